@@ -60,6 +60,8 @@ DOWN_S = 300.0
 """Time for the host to go down after the reboot command."""
 CHECK_S = 300.0
 """Time for the services to be as well as before. What `--settle` has beyond its default is added."""
+DOWNLOAD_S = 3 * 3600.0
+"""Time for lists and packages. apt waits for ever for a server that sends a byte now and then."""
 PLACEMENT_S = 3.0
 """Time after a resume in which other nodes may still decide to give daemons back to this one."""
 PROBE_PAUSE_S = 2.0
@@ -324,6 +326,8 @@ class HostRound:
             raise RoundFailed("unreachable", f"the command's monitor failed: {ending.monitor_error}")
         if ending.status is None:
             raise RoundFailed("unreachable", "the command ended with its host or from outside")
+        if ending.timed_out and self.state.stage == "begin":
+            raise RoundFailed("timed_out", f"its download was stopped after {span_text(DOWNLOAD_S * 1000)}")
         if ending.timed_out:
             raise RoundFailed("timed_out", "the command was stopped at its time limit")
         if ending.status != 0:
@@ -333,6 +337,7 @@ class HostRound:
         args, variables = job.args, node_variables(self._context)
         record = CommandRecord(self.state.job, job.by, "", "", wall_ms())
         limit_s = None if args.timeout_ms is None else args.timeout_ms / 1000
+        limit_s = DOWNLOAD_S if self.state.stage == "begin" else limit_s
         self._record(job, "run", None)
         try:
             return await RemoteCommand.start(self._command_folder, record, argv, variables, limit_s)

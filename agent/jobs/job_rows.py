@@ -7,7 +7,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from agent.chain.admin.admin_state import Job
-from agent.core.lists.jobs import at_work, left_out_text
+from agent.core.lists.jobs import WINDOW_CLOSED, at_work, left_out_text
 from agent.core.lists.list_spec import Row
 from agent.jobs.job_state import (
     HostStep,
@@ -142,7 +142,7 @@ def _why_no_turn(host: str, job: Job, progress: Progress, view: MeshView) -> str
         return "forgotten before its turn"
     if job.window is not None and host in progress.away:
         return "away"
-    return "the window had closed" if job.window is not None and view.now_ms >= job.args.until_ms else None
+    return WINDOW_CLOSED if job.window is not None and view.now_ms >= job.args.until_ms else None
 
 
 def _last_upgrade(progress: Progress, view: MeshView) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 from agent.context.node_context import NodeContext
+from agent.core.lists.patches import kept_texts
 from agent.core.ops.job_args import PatchArgs
 from agent.exec.remote_command import CommandRecord, RemoteCommand
 from agent.jobs.as_before import Lack
@@ -60,8 +61,8 @@ class PatchRound:
                 raise
             state.status = 0
         shutil.rmtree(self._folder / COMMAND_FOLDER, ignore_errors=True)  # the upgrade takes its place
-        kept = f"kept back: {some_names(plan.kept_back, 4)}" if plan.kept_back else None
-        state.output, state.unread, state.remark = None, plan.unread, joined(plan.error, plan.note, kept)
+        kept = kept_texts(plan.kept_back, plan.kept_fixes)
+        state.output, state.unread, state.remark = None, plan.unread, joined(plan.error, plan.note, *kept)
         return plan
 
     async def upgrade(self) -> None:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from agent.chain.admin.admin_rules import JOBS_KEPT
 from agent.chain.admin.admin_state import Job
+from agent.core.lists.jobs import WINDOW_CLOSED
 from agent.core.ops.job_args import HOSTS_MAX, SHORT_CHARS, JobArgs, PatchArgs, Window
 from agent.core.ops.job_batches import batch_size, plan_batches, tag_key
 from agent.jobs.job_state import Progress, stopped_by
@@ -63,9 +64,7 @@ def plan_missed(
     wanted = sorted(
         (node for node in nodes if selects(entry, node.record)), key=lambda node: node.record.name
     )
-    left_out = {
-        node.record.name: why_left_out(node) or "the window had closed" for node in wanted[:HOSTS_MAX]
-    }
+    left_out = {node.record.name: why_left_out(node) or WINDOW_CLOSED for node in wanted[:HOSTS_MAX]}
     args = replace(_job_args(entry, start_ms, [[writer]], []), until_ms=start_ms)
     return Window(entry.name, start_ms, left_out, why[:SHORT_CHARS]), args
 

@@ -37,6 +37,8 @@ KEEP_EDITS = ("--force-confdef", "--force-confold")
 UNASKED = ("-y", "-oDpkg::Use-Pty=0", *(f"-oDpkg::Options::={each}" for each in KEEP_EDITS))
 UPGRADE = (*UNASKED, "--no-remove")
 INTERRUPTED = "E: dpkg was interrupted"
+PINS = Path("/etc/apt/preferences"), Path("/etc/apt/preferences.d")
+WITHOUT_PINS = ("-oDir::Etc::Preferences=/dev/null", "-oDir::Etc::PreferencesParts=/dev/null")
 TARGET_FORMAT = "$(SITE) $(RELEASE) $(METAKEY) $(FILENAME)"
 MARK_FILE = "quarterdeck-fetch-failed"
 """A file among the lists. apt deletes files that it doesn't know there, but only after an update without an error."""
@@ -146,7 +148,20 @@ class Apt:
         plan = self._simulate(["dist-upgrade"])
         unjudged = [each.name for each in plan.packages if is_kernel(each.name) and not each.security]
         marks = any(each.security for each in plan.packages) or self._has_security_source()
-        return msgspec.structs.replace(plan, marks_security=marks, unjudged=unjudged)
+        kept = self._kept_fixes(plan)
+        return msgspec.structs.replace(plan, marks_security=marks, unjudged=unjudged, kept_fixes=kept)
+
+    def _kept_fixes(self, plan: Plan) -> list[str]:
+        """Returns the packages that have a security fix, and no upgrade in the plan. apt names none that a pin keeps."""
+        left = set(plan.kept_back)
+        if PINS[0].exists() or any(PINS[1].glob("*")):
+            with contextlib.suppress(ManagerFailed):
+                unpinned = read_simulation(self._simulated([*WITHOUT_PINS, "dist-upgrade"]))
+                left |= {each.name for each in unpinned.packages if each.before}
+        return sorted(self._with_fix(left - {each.name for each in plan.packages}))
+
+    def _with_fix(self, names: Collection[str]) -> set[str]:
+        return with_security_fix(run(["apt-cache", *self._options, "policy", *names]).output if names else "")
 
     def _has_security_source(self) -> bool:
         """Returns True if the suite of a source, or the label in its own index, says that it is for security."""
@@ -163,9 +178,7 @@ class Apt:
 
     def _simulate(self, action: Sequence[str]) -> Plan:
         plan = read_simulation(self._simulated(action))
-        others = [each.name for each in plan.packages if each.before and not each.security]
-        policy = run(["apt-cache", *self._options, "policy", *others]).output if others else ""
-        fixed = with_security_fix(policy)
+        fixed = self._with_fix([each.name for each in plan.packages if each.before and not each.security])
         packages = (msgspec.structs.replace(p, security=p.security or p.name in fixed) for p in plan.packages)
         return msgspec.structs.replace(plan, packages=by_weight(packages))
 
@@ -199,7 +212,9 @@ class Apt:
             return plan
         fixes = self._simulate(_action(plan, security))
         unjudged = [name for name in plan.unjudged if name not in {each.name for each in fixes.packages}]
-        return msgspec.structs.replace(fixes, marks_security=plan.marks_security, unjudged=unjudged)
+        return msgspec.structs.replace(
+            fixes, marks_security=plan.marks_security, unjudged=unjudged, kept_fixes=plan.kept_fixes
+        )
 
     def upgrade(self, plan: Plan, security: bool, *, download_only: bool) -> None:
         """After a dpkg that was cut off, apt-get doesn't even download. The repair runs the scripts of packages, so it waits

@@ -78,6 +78,7 @@ class PackageState(msgspec.Struct, frozen=True, kw_only=True):
     packages: list[Package] | None = None
     """Pending upgrades; None if they aren't known."""
     kept_back: list[str] = []
+    kept_fixes: list[str] = []
     reason: str | None = None
     fetched_ms: int | None = None
     reboot_needed: bool | None = None
@@ -105,7 +106,7 @@ class PackageState(msgspec.Struct, frozen=True, kw_only=True):
         old = f"its lists are {span_text(now_ms - self.fetched_ms)} old"
         why = f"{old}; {self.reason or '`qd patches --refresh` fetches new ones'}"
         return msgspec.structs.replace(
-            self, packages=None, kept_back=[], removed=[], old_kernels=[], reason=why
+            self, packages=None, kept_back=[], kept_fixes=[], removed=[], old_kernels=[], reason=why
         )
 
 
@@ -118,6 +119,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     unfinished: list[str] = []
     """Packages that an earlier run has left half installed."""
     kept_back: list[str] = []
+    kept_fixes: list[str] = []
+    """Packages whose security fix is held, pinned away, or can't be installed."""
     marks_security: bool = True
     """False if no source marks security fixes."""
     unjudged: list[str] = []

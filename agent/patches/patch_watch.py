@@ -162,6 +162,7 @@ class PatchWatch:
             ),
             packages=state.packages or [],
             kept_back=state.kept_back,
+            kept_fixes=tuple(state.kept_fixes),
             marks_security=state.marks_security,
             would_remove=tuple(state.removed),
             old_kernels=tuple(state.old_kernels),

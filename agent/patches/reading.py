@@ -108,6 +108,7 @@ def _with_pending(state: PackageState, folder: Path) -> PackageState:
         state,
         packages=None if (gap or plan.unfinished) and not upgrades else upgrades,
         kept_back=plan.kept_back,
+        kept_fixes=plan.kept_fixes,
         reason=joined(half if plan.unfinished else None, gap, plan.security_note),
         is_partial=bool(gap),
         marks_security=plan.marks_security,

@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.core import formatting
 from agent.core.formatting import mappings
-from agent.core.lists.patches import PATCHES
+from agent.core.lists.patches import PATCHES, kept_texts
 from agent.core.safe_text import clean, shorten
 from agent.views.fleet_answers import FleetAnswers
 from agent.views.list_view import Fields, ListRow, list_view
@@ -19,7 +19,6 @@ NAMES_MAX = 6
 LISTS = (
     ("would_remove", "a full upgrade fails, because it would remove"),
     ("restart_needed", "to restart"),
-    ("kept_back", "kept back"),
 )
 """The fields with names that a row's remarks show, each with its words."""
 
@@ -63,7 +62,8 @@ class PatchRow(ListRow):
         texts = (
             f"{what}: {some_names(names, NAMES_MAX)}" for key, what in LISTS if (names := self.listed(key))
         )
-        return [*filter(None, [self.reason, why and f"reboot: {why}"]), *texts]
+        kept = kept_texts(self.listed("kept_back"), self.listed("kept_fixes"))
+        return [*filter(None, [self.reason, why and f"reboot: {why}"]), *texts, *kept]
 
     def listed(self, key: str) -> list[str]:
         """Returns the names in a field that is an array."""

@@ -109,6 +109,18 @@ def test_source_that_fails_is_named_until_it_is_fetched_and_stops_no_other(lab: 
     assert lab.patches("web-1")["web-1"]["reason"] is None
 
 
+def test_security_fix_that_is_pinned_or_lacks_a_dependency_is_named(lab: Lab) -> None:
+    host, repository = lab.hosts[0], lab.repositories[0]
+    for name, fields in (("pinned", ""), ("needy", "Depends: absent\n")):
+        repository.add(name, "1", installed=True)
+        repository.add(name, "2", fields=fields, security=True)
+    repository.publish()
+    host.write("etc/apt/preferences.d/pin", "Package: pinned\nPin: version 1\nPin-Priority: 1001\n")
+    (row,) = lab.operator.ask("patch", "web-1", "--security", "--settle", "0")
+    assert "security fixes kept back: needy, pinned" in row["reason"]
+    assert lab.patches("web-1")["web-1"]["kept_fixes"] == ["needy", "pinned"]
+
+
 def test_old_kernels_go_around_a_new_one_but_none_that_is_held_or_manual(lab: Lab) -> None:
     host, repository = lab.hosts[1], lab.repositories[1]
     images = [f"linux-image-6.1.0-{number}-amd64" for number in range(1, 7)]

@@ -34,7 +34,7 @@ STAGES = {
 }
 COMMAND_CHARS, LABEL_CELLS = 120, 30
 REPORT_LINES, REPORT_CHARS = 7, 240
-NOTHING_PENDING = "nothing is pending"
+NOTHING_PENDING, WINDOW_CLOSED = "nothing is pending", "the window had closed"
 HOSTS = (
     "an array, in the order of the job: `node`, `node_id`, `batch`, `stage` (`begin`, `drain`, `run`, `reboot`, "
     "`check`, `done`, `failed`; null: not started), `result`, `status`, `reason`, `drained`, `rebooted`, `failed`, "
@@ -86,7 +86,7 @@ def hosts_of(job: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 def stage_text(host: Mapping[str, Any]) -> str:
     """Describes what a host does in a job."""
     stage = clean(host.get("stage"))
-    return STAGES.get(stage, stage) or "waits for its turn"
+    return STAGES.get(stage, stage) or ("has no turn" if host.get("reason") else "waits for its turn")
 
 
 def output_lines(host: Mapping[str, Any]) -> list[str]:
@@ -141,7 +141,9 @@ def job_troubles(job: ListedJob) -> Iterator[Trouble]:
     changed = [
         host for host in hosts if host.get("upgraded") or host.get("rebooted") or host.get("restarted")
     ]
-    has_news = bool(changed or job.newly_unread) or not job.done
+    has_news = (
+        bool(changed or job.newly_unread) or not job.done or WINDOW_CLOSED in (job.left_out or {}).values()
+    )
     if job.missed or (job.window and job.state == "done" and not job.failed and has_news):
         yield _report(job, changed, found)
         return

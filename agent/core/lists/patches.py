@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+from discovery.wording import some_names
 
 
 class Package(msgspec.Struct, frozen=True, rename={"before": "from"}):
@@ -19,6 +21,13 @@ class Package(msgspec.Struct, frozen=True, rename={"before": "from"}):
 
     def __str__(self) -> str:
         return f"{self.name} {self.before} → {self.to}" if self.before else f"{self.name} {self.to} (new)"
+
+
+def kept_texts(kept_back: Sequence[str], kept_fixes: Sequence[str]) -> list[str]:
+    """Names the packages that an upgrade leaves as they are."""
+    others = [name for name in kept_back if name not in kept_fixes]
+    groups = {"security fixes kept back": kept_fixes, "kept back": others}
+    return [f"{what}: {some_names(names, 6)}" for what, names in groups.items() if names]
 
 
 class ListedPatches(Listed, frozen=True, kw_only=True):
@@ -39,6 +48,10 @@ class ListedPatches(Listed, frozen=True, kw_only=True):
         list[Package], Doc("an array, security fixes first: `name`, `from`, `to`, `security`")
     ]
     kept_back: Annotated[list[str], Doc("packages with an upgrade that apt holds back; they don't count")]
+    kept_fixes: Annotated[
+        tuple[str, ...] | None,
+        Doc("packages whose security fix is held, pinned or can't be installed, with apt"),
+    ] = None
     marks_security: Annotated[bool | None, Doc("false if none of its sources marks security fixes")] = None
     would_remove: Annotated[
         tuple[str, ...] | None, Doc("packages that a full upgrade would remove, so that it fails")

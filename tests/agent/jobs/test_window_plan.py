@@ -10,6 +10,7 @@ from agent.chain.admin.admin_rules import JOBS_KEPT
 from agent.chain.admin.admin_state import Job
 from agent.chain.admin.windows import window_id
 from agent.chain.hlc import Position
+from agent.core.lists.jobs import stage_text
 from agent.core.lists.trouble import Rank
 from agent.jobs.job_rows import MeshView, job_rows
 from agent.jobs.job_state import HostStep, KnownJobs, Progress, next_hosts
@@ -183,6 +184,12 @@ def test_report_does_not_ring_as_a_failure():
 def test_window_that_changed_nothing_has_no_report():
     _, row = run_window(START, *((host, host, {"stage": "done", "status": 0}) for host in (A, B, C)))
     assert row.state == "done" and not row.is_report
+
+
+def test_window_that_closed_before_a_host_had_its_turn_has_a_report_though_it_changed_nothing():
+    _, row = run_window(START + 3 * HOUR, (A, A, {"stage": "done", "status": 0}))
+    assert row.is_report and "b (the window had closed)" in row.troubles[0].text
+    assert [stage_text(host) for host in row.hosts] == ["done", "has no turn", "has no turn"]
 
 
 def test_failure_behind_an_upgraded_host_names_its_packages():
