@@ -178,7 +178,12 @@ def main() -> int:
     only = "calm" if arguments.ci else arguments.only
     longest_first = sorted(chosen, key=lambda drill: -(drill.rings.bound_s if drill.rings else drill.quiet_s))
     playable = (drill for drill in longest_first if not drill.not_yet)
-    runs = [(drill.name, pace) for drill in playable for pace in paces_of(drill) if only in (None, pace)]
+    runs = [
+        (drill.name, pace)
+        for drill in playable
+        for pace in paces_of(drill)
+        if pace == (only or drill.usually_on or pace)
+    ]
     at_once = arguments.at_once or (
         len(runs) if arguments.ci else MACHINES_AT_ONCE if has_machine else AT_ONCE
     )

@@ -85,6 +85,8 @@ class Drill:
     in_ci: bool = False
     systems: tuple[str, ...] = ()
     """For the test machine: the systems on which it runs, if not on all."""
+    usually_on: str = ""
+    """The only one of them on which it runs unless another is asked for. All drills on all systems take over an hour."""
     is_recorded: bool = False
     """True if `--record` keeps what the host shows of its storage after each step."""
     not_yet: str = ""

@@ -12,7 +12,8 @@ from tests.drills.steps import pause, qd, shown
 from tests.hosts.machine_template import NEW_KERNEL
 from tests.hosts.qemu_host import QemuHost
 
-WITH_ZFS = ("debian-13",)
+OLD, NEW = "debian-12", "debian-13"
+WITH_ZFS = (NEW,)
 
 
 def machine(step: Callable[..., object], *given: object) -> Action:
@@ -87,7 +88,9 @@ for version in "1 $old" "2 $new"; do
     $version >/srv/meta/DEBIAN/control; dpkg-deb -b /srv/meta kernel-${{version%% *}}.deb
 done
 dpkg -i kernel-1.deb; uname -r >/srv/old-kernel
-for deb in *.deb; do dpkg-deb -f $deb; printf 'Filename: ./%s\\nSize: %s\\n\\n' $deb $(stat -c%s $deb); done >Packages
+for deb in *.deb; do
+  dpkg-deb -f $deb; printf 'Filename: ./%s\\nSize: %s\\nSHA256: %.64s\\n\\n' $deb $(stat -c%s $deb) "$(sha256sum $deb)"
+done >Packages
 echo 'deb [trusted=yes] file:/srv/apt ./' >/etc/apt/sources.list; rm -r /var/lib/apt/lists; apt-get update
 """
 """As Debian does it: the upgrade of a small package brings the real one of a new kernel."""
@@ -117,27 +120,33 @@ RESET = machine(QemuHost.unplug), s.boot("web-3")
 
 # fmt: off
 HOST = [
-    Drill("panic", do="sysctl kernel.panic=0; systemd-run --on-active=1 --timer-property=AccuracySec=1 "
+    Drill("panic", usually_on=OLD,
+          do="sysctl kernel.panic=0; systemd-run --on-active=1 --timer-property=AccuracySec=1 "
                       "sh -c 'echo c >/proc/sysrq-trigger'",
           cure=RESET, rings=HOST_DOWN),
-    Drill("memory-hangs", prepare="mkswap /dev/drive-c; swapon /dev/drive-c",
+    Drill("memory-hangs", usually_on=NEW,
+          prepare="mkswap /dev/drive-c; swapon /dev/drive-c",
           do=(f"systemd-run --on-active=3 --timer-property=AccuracySec=1 {HOG.format(100)}", machine(QemuHost.throttle)),
           cure=RESET, rings=Rings("host down", "host down, web-3", "no answer", 120)),
-    Drill("killed-for-memory", do=f"{HOG.format(200)} || true",
+    Drill("killed-for-memory", usually_on=OLD,
+          do=f"{HOG.format(200)} || true",
           rings=Rings("out of memory", "out of memory, web-3", "python3", DISK_S)),
 ]
 
 STORAGE = [
-    Drill("mount-gone-after-reboot", prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data")), do=boot_without("c"),
+    Drill("mount-gone-after-reboot", usually_on=NEW,
+          prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data")), do=boot_without("c"),
           cure=(push("c"), "mount /mnt || findmnt /mnt"), rings=disk("/mnt, missing", "fstab, noauto", BOOT_WAIT_S + DISK_S),
           is_recorded=True),
-    Drill("disk-pulled", prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data"),
+    Drill("disk-pulled", usually_on=OLD,
+          prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data"),
                                   "systemd-run --working-directory=/mnt sleep 9999"),
           do=pull("c"), cure=("umount -l /mnt || true", push("c"), "mount /mnt || findmnt /mnt"),
           rings=disk("/mnt, missing", "fstab", BOOT_WAIT_S + DISK_S), is_recorded=True),
     stopped("ext4"),
     stopped("xfs"),
-    Drill("root-stopped", do="echo drill >/sys/fs/ext4/vda/trigger_fs_error", rings=disk("/ on, read-only", "stopped"),
+    Drill("root-stopped", usually_on=OLD,
+          do="echo drill >/sys/fs/ext4/vda/trigger_fs_error", rings=disk("/ on, read-only", "stopped"),
           verify=shown("status", "web-3 read-only")),
     Drill("md-loses-members", prepare=(MIRROR, mounted("ext4", "LABEL=data"), shown("hardware web-3 --refresh", "md0")),
           do=(pull("c"), WRITE), rings=hardware("md0", "2 of 3"),
@@ -150,11 +159,13 @@ STORAGE = [
                                          "sync", shown("hardware web-3 --refresh", "Drill Disk")),
           do=(machine(QemuHost.break_drive, "a"), READ_A), rings=hardware("drive /dev/sd", "kernel, DRILL-A", LOG_S),
           is_recorded=True),
-    Drill("thin-pool-full", prepare=(THIN_POOL, shown("disks web-3", "my-vg/pool")),
+    Drill("thin-pool-full", usually_on=NEW,
+          prepare=(THIN_POOL, shown("disks web-3", "my-vg/pool")),
           do=FILL_GUEST.format(92), rings=disk("my-vg/pool", "92% used"),
           then=((s.acknowledge, FILL_GUEST.format(100)), disk("my-vg/pool", "100% used", is_worse=True)),
           cure="lvextend -L 300M my-vg/pool", is_recorded=True),
-    Drill("group-loses-disk", prepare=("vgcreate my-vg /dev/drive-[cd]; lvcreate -y -l 100%FREE -n guest my-vg",
+    Drill("group-loses-disk", usually_on=OLD,
+          prepare=("vgcreate my-vg /dev/drive-[cd]; lvcreate -y -l 100%FREE -n guest my-vg",
                                        shown("hardware web-3 --refresh", "my-vg")),
           do=pull("d"), cure=(push("d"), "vgchange --refresh my-vg"), rings=hardware("pool my-vg", "lacks"),
           is_recorded=True),
@@ -179,7 +190,8 @@ STORAGE = [
 
 QUIET_S = disk("", "").bound_s
 ORDINARY = [
-    Drill("scrub", prepare=("mdadm -C -R /dev/md0 --level 1 --assume-clean -n 2 /dev/drive-[ab]", BTRFS,
+    Drill("scrub", usually_on=OLD,
+          prepare=("mdadm -C -R /dev/md0 --level 1 --assume-clean -n 2 /dev/drive-[ab]", BTRFS,
                             "vgcreate vg /dev/md0; lvcreate -y -L 50M -n root vg", mounted("btrfs", "LABEL=data")),
           do="lvcreate -s -L 20M vg/root; btrfs subvolume snapshot /mnt /mnt/monday; btrfs scrub start -B /mnt; "
              "echo 2000 >/sys/block/md0/md/sync_speed_max; echo check >/sys/block/md0/md/sync_action",
@@ -188,9 +200,11 @@ ORDINARY = [
                                            shown("disks web-3", "/backup")),
           do=("zfs snapshot tank@monday; zpool scrub tank; zpool export backup", pull("c")), quiet_s=BOOT_WAIT_S,
           systems=WITH_ZFS, is_recorded=True),
-    Drill("backup-unplugged", prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data", "noauto")), do=(WRITE, pull("c"), WRITE),
+    Drill("backup-unplugged", usually_on=NEW,
+          prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data", "noauto")), do=(WRITE, pull("c"), WRITE),
           quiet_s=BOOT_WAIT_S, is_recorded=True),
-    Drill("new-kernel", prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data"), KERNEL_UPGRADE),
+    Drill("new-kernel", usually_on=NEW,
+          prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data"), KERNEL_UPGRADE),
           do=(lambda lab: lab.operator.begin("patch", "web-3"), shown("jobs", "patch"), s.job_is_done), quiet_s=QUIET_S,
           verify=("test $(uname -r) != $(cat /srv/old-kernel)", shown("status", "all is well"))),
 ]
