@@ -75,7 +75,7 @@ def test_agent_whose_python_an_upgrade_removes_names_the_cure_which_spares_its_d
     wait_for(lambda: cure in str(page(operator, "debian")["reason"]), "the agent names the cure", 60)
     assert "--python bundled debian" in operator.qd("doctor").stdout
     (row,) = operator.deploy(f"root@{hosts[1].addr}", "--python", "bundled")
-    assert row["result"] == "done", row
+    assert row["result"] == "done", row["reason"]
     assert operator.python_of("debian")["bundled"] is True
     assert runs_counter(hosts[1]) == daemon
 

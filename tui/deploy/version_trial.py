@@ -85,7 +85,11 @@ class VersionTrial:
         max_role = (row and row.get("max_role")) or "admin"
         if max_role == "observe" or self.order.get("max_role") not in (None, max_role):
             in_place = False  # such an agent refuses `qd update`
-        if in_place:
+        if in_place and not (here.code / "versions" / str(before) / "bin/python3").exists():
+            in_place = False  # an agent whose Python is gone may lack a module that its update needs
+            self.compile(record)
+            self.restart_without_goodbye()
+        elif in_place:
             self.compile(record)
             asked = here.qd(str(before), "update", was["name"], "--yes", "--timeout", "25s")
             if asked.returncode:
@@ -129,6 +133,12 @@ class VersionTrial:
         """Starts a version that has not run yet."""
         self.compile(record)
         self.here.keeper.install(record["unit"])
+        self.here.keeper.restart()
+
+    def restart_without_goodbye(self) -> None:
+        """A goodbye would end the agent's daemons."""
+        self.here.keeper.kill()
+        time.sleep(0.5)
         self.here.keeper.restart()
 
     def up_within(
@@ -179,9 +189,7 @@ class VersionTrial:
         here.keeper.install(record["unit"])
         row, before = here.row(record), record["row"]
         if restart or not row or not before or row["state"] not in UP or row["build"] != before["build"]:
-            here.keeper.kill()  # a goodbye would end its daemons
-            time.sleep(0.5)
-            here.keeper.restart()
+            self.restart_without_goodbye()
             self.up_within(TRIAL_S if wait else 0, record)
         self.settled()
 
