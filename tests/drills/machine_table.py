@@ -87,6 +87,7 @@ for version in "1 $old" "2 $new"; do
   printf 'Package: kernel\\nVersion: %s\\nDepends: %s\\nArchitecture: all\\nMaintainer: tests\\nDescription: test\\n' \\
     $version >/srv/meta/DEBIAN/control; dpkg-deb -b /srv/meta kernel-${{version%% *}}.deb
 done
+systemctl mask zfs-load-module  # OpenZFS is built for the old kernel only
 dpkg -i kernel-1.deb; uname -r >/srv/old-kernel
 for deb in *.deb; do
   dpkg-deb -f $deb; printf 'Filename: ./%s\\nSize: %s\\nSHA256: %.64s\\n\\n' $deb $(stat -c%s $deb) "$(sha256sum $deb)"

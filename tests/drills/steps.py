@@ -207,6 +207,9 @@ def add_debian_13(lab: Lab) -> None:
     """Deploys web-4, on which the further steps of the drill take place."""
     (lab.host,) = lab.network.up("web-4", templates={"web-4": debian_template("trixie")})
     lab.hosts.append(lab.host)
+    lab.host.write(
+        "etc/containers/storage.conf", PODMAN_STORAGE
+    )  # before the agent's first question starts Podman
     lab.operator.make_mesh("web-4")
 
 

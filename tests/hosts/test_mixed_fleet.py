@@ -36,7 +36,7 @@ CRASHES = "while test ! -e /srv/app/broken; do sleep 1; done; sleep 1; exit 2"
 ALWAYS = {"restart": "always"}
 CHECK = {"healthcheck": {"test": "test ! -e /srv/app/broken", "interval": "3s", "retries": 1}}
 STOP, KILL = "{engine} stop -t 1 {name}", "kill -KILL $({engine} inspect -f '{{{{.State.Pid}}}}' {name})"
-RUN_ONCE = "! {compose} run -T --name {name} crashed /bin/sh -c 'exit 3'"
+RUN_ONCE = "{compose} run -T --name {name} one-off; test $? = 3"
 CASES = {
     "stopped": Case(RUNS, ALWAYS, STOP, "stopped", False, "stopped by somebody"),
     "stopped-with-error": Case("trap 'exit 1' TERM; sleep 9999 & wait", {}, STOP, "stopped", False, "stopped by somebody"),
@@ -46,9 +46,10 @@ CASES = {
     "crash-loop": Case(CRASHES, ALWAYS, "", None, True, "exit status 2"),
     "unhealthy": Case(RUNS, CHECK, "", "running", True, "its health check fails"),
     "recreated": Case(RUNS, ALWAYS, "{compose} up -d -t 1 --force-recreate recreated", "running", False),
-    "one-off": Case("", {}, RUN_ONCE, "failed", False, "exit status 3"),
+    "one-off": Case("exit 3", {"profiles": ["by-hand"]}, RUN_ONCE, "failed", False, "exit status 3"),
 }  # fmt: skip
 SUITES = {"deb-12": "bookworm", "deb-13": "trixie"}
+AGENT_PID = "systemctl show -P MainPID quarterdeck"
 SOCKETS = {"podman": "/run/podman/podman.sock", "docker": "/run/docker.sock"}
 SPEC = '[[daemon]]\nname = "{0}"\ncontainer = "{0}-adopted-and-stopped"\nall = true\n'
 
@@ -67,7 +68,6 @@ def project(engine: str) -> str:
             **case.settings,
         }
         for name, case in CASES.items()
-        if case.script
     }
     return json.dumps({"services": services})
 
@@ -102,7 +102,10 @@ def engines(operator: Operator) -> list[tuple[NspawnHost, str]]:
             host.output(
                 f"set -e; systemctl start {engine}.socket\n{IMAGE.format(engine=engine)}{compose(engine)} up -d"
             )
-    operator.make_mesh(*SUITES)
+    operator.output("qd deploy root@deb-12 --mesh lab --python system")
+    agent = hosts[0].output(AGENT_PID)
+    operator.output("qd deploy root@deb-12 root@deb-13 --python bundled")
+    assert hosts[0].output(AGENT_PID) == agent, "the step from Python 3.11 to 3.13 is done in place"
     operator.apply("".join(map(SPEC.format, SOCKETS)))
     wait_for(
         lambda: [row["state"] for row in operator.ask("daemons")] == ["running"] * 4, "all are adopted", 120
