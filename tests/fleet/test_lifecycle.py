@@ -153,20 +153,24 @@ def test_node_that_was_restored_from_a_snapshot_goes_on_and_others_keep_its_reco
         for verb in ("cordon", "uncordon"):
             assert fleet.qd(verb, "b", "--via", "b", "--yes").returncode == 0
 
+    def a_gets(text: str) -> None:
+        copies = (fleet.home / "state/alpha/a").glob
+        wait_for(
+            lambda: any(text.encode() in f.read_bytes() for f in copies("chains.db*")), f"a has {text!r}"
+        )
+
+    def record(text: str) -> None:
+        assert fleet.qd("run", "b", "--yes", "--", "true", text).returncode == 0
+        a_gets(text)
+
     work()
+    record("before the restore")
     b.stop()
     shutil.rmtree(folder)
     snapshot.rename(folder)
     work()
-
-    def a_has(text: bytes) -> bool:
-        return any(text in file.read_bytes() for file in (fleet.home / "state/alpha/a").glob("chains.db*"))
-
-    wait_for(
-        lambda: a_has(b"other nodes hold other records"), "b has noticed; what it wrote before stays with it"
-    )
-    assert fleet.qd("run", "b", "--yes", "--", "true", "since the restore").returncode == 0
-    wait_for(lambda: a_has(b"since the restore"), "a has it")
+    a_gets("other nodes hold other records")  # what b wrote before it noticed stays with it
+    record("since the restore")
     for name in "ab":
         checks = json.loads(fleet.qd("doctor", "--via", name, "--json").stdout)["checks"]
         assert {check["ok"] for check in checks if check["what"] in ("chains", "journal")} == {True}, checks

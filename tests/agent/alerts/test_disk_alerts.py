@@ -6,7 +6,7 @@ from typing import Any
 
 from agent.alerts.alert_details import largest_lines
 from agent.chain.admin.admin_state import Acked, AdminState
-from agent.core.lists.disks import DU
+from agent.core.lists.disks import DU, WANTED_BY_FSTAB
 from tests.agent.alerts.one_sender import Mesh, about, rule
 
 
@@ -62,7 +62,7 @@ def test_acknowledged_disk_still_rings_when_it_has_nothing_left_turns_read_only_
 
 def test_subvolumes_of_a_missing_disk_are_one_message_that_names_noauto() -> None:
     mesh = watched()
-    mesh.disks = [disk(2, mount, "missing", reason="fstab wants it mounted") for mount in ("/a", "/b")]
+    mesh.disks = [disk(2, mount, "missing", reason=WANTED_BY_FSTAB) for mount in ("/a", "/b")]
     ((_, message),) = mesh.notifications(200)
     assert message.title == "disk full: /a on n2 is missing" and "add noauto to its line" in message.text
 
