@@ -31,8 +31,8 @@ def qd(line: str) -> Action:
     return lambda lab: lab.operator.output(f"qd {line}")
 
 
-def write(name: str, text: str, machine: str = "web-3") -> Action:
-    return lambda lab: lab.network[machine].write(name.lstrip("/"), text)
+def write(name: str, text: str, machine: str = "") -> Action:
+    return lambda lab: (lab.network[machine] if machine else lab.host).write(name.lstrip("/"), text)
 
 
 def pause(seconds: float) -> Action:

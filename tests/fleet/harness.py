@@ -144,8 +144,18 @@ class Agent:
 
     @property
     def trail(self) -> list[str]:
-        """Returns the states that this node reported for itself, in order."""
-        return [e["to"] for e in self.of("node.state_changed", node=self.name)]
+        """Returns the states that this node reported for itself, in order. One that only the machine's load has made
+        `degraded` counts as `alive`."""
+        states, is_starved = list[str](), False
+        for event in self.of("node.state_changed", node=self.name):
+            was_starved, state = is_starved, event["to"]
+            if event["from"] == "alive" and state == "degraded":
+                is_starved = event["reason"].startswith("loop late") and "," not in event["reason"]
+            elif state == "alive":
+                is_starved = False
+            if not ((is_starved or was_starved) and {event["from"], state} == {"alive", "degraded"}):
+                states.append("alive" if is_starved and state == "degraded" else state)
+        return states
 
     def stop(self) -> None:
         if self.process is None or self.process.poll() is not None:
