@@ -24,7 +24,7 @@ from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import size_text
 from agent.core.safe_text import clean, shorten
-from agent.host.changes.hint import nearest
+from agent.host.changes.hint import is_named_in, names_service, nearest
 from agent.host.disks.space import FULL_UNTIL
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
@@ -35,6 +35,8 @@ from discovery.wording import some_names, span_text
 WAIT_S, DEAD_WAIT_S = 3.0, 1.0
 """Time for the answers. The message goes without those that come later, and that about a dead host is urgent."""
 CHANGED_BEFORE_MS = 900_000
+SECONDS_BEFORE_MS = 60_000
+"""Time in which a change counts that has nothing in common with the trouble. A check takes that long to be down."""
 KILLED_BEFORE_MS = 180_000
 LATE_MS = 5_000
 """Time by which the beginning of an alert may seem earlier than the change that caused it."""
@@ -127,23 +129,33 @@ async def with_details(alert: Alert, sources: DetailSources, ports: Collection[s
 
 
 def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
-    """Returns the line about the change of a host that may have caused an alert. A boot says nothing of a cause, and a
-    new spec only of a service. No setting fills a disk or wears out a drive."""
-    idle: tuple[str, ...] = ("boot",) if alert.cause == DAEMON else ("boot", "spec")
-    if alert.state in (FULL, FILLING):
-        idle += ("file", "unit", "clock", "address", "agent")
-    elif alert.state == FAILING:
-        idle = tuple(kind for kind in KINDS if kind not in ("disk", "kernel"))
+    """Returns the line about the change of a host that may have caused an alert: one that belongs to the thing, or one that
+    came seconds before and can cause such trouble."""
+    kinds, failed = _kinds_that_cause(alert), "" if alert.subject == alert.node else alert.subject
+
+    def may_cause(row: Row) -> bool:
+        if row["kind"] not in kinds or not row["text"] or row["at_ms"] > alert.began_ms + LATE_MS:
+            return False
+        belongs = is_named_in(row, alert.text) or (alert.cause == DAEMON and names_service(row, failed))
+        return belongs or alert.began_ms - row["at_ms"] <= SECONDS_BEFORE_MS
+
     rows = [
         {**row, "at_ms": min(row["at_ms"], alert.began_ms)}
         | ({"text": "the spec"} if row["kind"] == "spec" else {})
-        for row in reversed(changes)
-        if row["text"] and row["kind"] not in idle and row["at_ms"] <= alert.began_ms + LATE_MS
+        for row in filter(may_cause, reversed(changes))
     ]
-    hint = nearest(
-        rows, alert.began_ms, CHANGED_BEFORE_MS, "" if alert.subject == alert.node else alert.subject
-    )
+    hint = nearest(rows, alert.began_ms, CHANGED_BEFORE_MS, failed, alert.text)
     return [f"Changed: {hint}"] if hint else []
+
+
+def _kinds_that_cause(alert: Alert) -> Collection[str]:
+    """No setting or package fills a disk or wears out a drive. A boot explains nothing, and a spec only a service."""
+    if alert.state in STATE_WORDS:
+        return ("command", "copy")
+    if alert.state == FAILING:
+        return ("disk", "kernel")
+    idle = ("boot",) if alert.cause == DAEMON else ("boot", "spec")
+    return {*KINDS} - {*idle, *["disk"] * alert.is_event}
 
 
 def undo_lines(unconfirmed: Sequence[Row], node_id: str) -> list[str]:

@@ -15,7 +15,6 @@ from agent.core.lists.trouble import (
     Trouble,
     Watch,
     failing,
-    ignore_advice,
     place,
     port_of,
     same_row,
@@ -148,8 +147,6 @@ def service_troubles(row: AnyService) -> Iterator[Trouble]:
     details = []
     if row.is_failing and row.restarts and row.health != "unhealthy":
         details.append(f"It was restarted {counted(row.restarts, 'time')}")
-    if row.is_failing and row.kind != "daemon":
-        details.append(ignore_advice("ignore_services", row.name.removesuffix(".service"), row.node))
     runs_well = row.state == "running" and not is_unhealthy and not row.is_failing
     yield found._replace(
         more=found.more if row.is_waiting else logs_command(row.node, row.name),

@@ -93,7 +93,10 @@ def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
     cause = disk.dataset_id or group
     if is_in_fstab and (disk.device or "").startswith("/dev/"):  # the subvolumes of one disk
         cause = f"{disk.machine or disk.node_id} {disk.device}"
-    advice = _ON_PURPOSE if is_in_fstab else ignore_advice("ignore_disks", disk.mount, disk.node)
+    advice = [_ALWAYS_FULL] * (state == FULL and not has_nothing_left) + [_ON_PURPOSE] * is_in_fstab
+    is_dataset = disk.fstype == "zfs" and "/" in (disk.device or "")  # it may be full on purpose
+    if is_dataset or (state == MISSING and not is_in_fstab):
+        advice.append(ignore_advice("ignore_disks", disk.mount, disk.node))
     calm = Rank.NOTE if disk.errors else Rank.WELL
     yield Trouble(
         disk.mount,
@@ -107,7 +110,7 @@ def disk_troubles(disk: ListedDisk) -> Iterator[Trouble]:
         text=f"{where} ({what}){verb}: {disk.reason or f'{formatting.fill(disk.used)} used, {free}'}",
         more=f"qd du {shlex.quote(f'{disk.node}:{disk.mount}')}" if looks_inside else f"qd disks {disk.node}",
         state=state,
-        details=(*[_ALWAYS_FULL] * (state == FULL and not has_nothing_left), advice),
+        details=tuple(advice),
         group=group,
         is_current=state != HANGING,
         causes=(same_row("disks", cause, state),) if state else (),

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from agent.core.lists.disks import READ_ONLY
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
-from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, ignore_advice, same_row, with_reason
+from agent.core.lists.trouble import BuiltinAlert, Rank, Trouble, Watch, same_row, with_reason
 
 KINDS = ("drive", "raid", "pool", "sensor")
 FAILING = "failing"
@@ -65,7 +65,6 @@ def device_troubles(device: ListedHardware) -> Iterator[Trouble]:
         text=with_reason(f"{name} on {device.node} {verdict}", device.reason) + f" ({which})" * bool(which),
         more=f"qd hardware {device.node}",
         state=state,
-        details=(ignore_advice("ignore_hardware", device.serial or device.name, device.node),),
         lapse=f"{name} on {device.node}: {device.lapse}" if device.lapse else "",
         group=group,
         is_current=state != "unknown",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -194,7 +195,10 @@ def with_reason(trouble: str, why: str | None) -> str:
 
 
 def ignore_advice(setting: str, name: str, node: str | None) -> str:
-    return f'If it doesn\'t matter: {setting} = ["{name}"] in config.toml on {node}'
+    """Returns a line for trouble that is likely not to matter. A string of JSON is one of TOML, too."""
+    return (
+        f"If it doesn't matter: {setting} = [{json.dumps(name, ensure_ascii=False)}] in config.toml on {node}"
+    )
 
 
 def last_lines(head: str, lines: list[str]) -> tuple[str, ...]:

@@ -35,16 +35,24 @@ def hint_text(row: Row, before_ms: int) -> str:
     return text
 
 
-def nearest(rows: Sequence[Row], at_ms: int, within_ms: int, failed: str = "") -> str | None:
+def names_service(row: Row, service: str) -> bool:
+    name = re.split(r"[.@]", service)[0].lower()
+    return len(name) >= NAME_CHARS_MIN and name in str(row["text"]).lower()
+
+
+def is_named_in(row: Row, error: str) -> bool:
+    return row["kind"] == "file" and bool(row.get("subject")) and row["subject"] in error
+
+
+def nearest(rows: Sequence[Row], at_ms: int, within_ms: int, failed: str = "", error: str = "") -> str | None:
     """Returns the words for the likeliest cause among the changes before `at_ms`, or None. `failed`: the service.
 
-    A change that names the service comes first, then the last one. A command counts only if nothing else changed: a restart
-    shows what an earlier change has broken.
+    A change that names the service, or a file that its error names, comes first; then the last one. A command counts only if
+    nothing else changed: a restart shows what an earlier change has broken.
     """
-    name = re.split(r"[.@]", failed)[0].lower()
 
     def names_it(row: Row) -> bool:
-        return len(name) >= NAME_CHARS_MIN and name in str(row["text"]).lower()
+        return names_service(row, failed) or is_named_in(row, error)
 
     before = [
         row

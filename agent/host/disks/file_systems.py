@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from agent.process.host_text import host_text
+
 import re
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
@@ -117,7 +119,8 @@ def file_systems(
 def is_ignored(ignored: Iterable[str], *names: str) -> bool:
     """Returns True if a pattern of `ignore_disks` matches a folder or a device."""
     patterns = (pattern.rstrip("/") or "/" for pattern in ignored)
-    return any(name == pattern or fnmatchcase(name, pattern) for pattern in patterns for name in names)
+    shown = [host_text(name) for name in names]
+    return any(name == pattern or fnmatchcase(name, pattern) for pattern in patterns for name in shown)
 
 
 def takes_no_writes(file_system: FileSystem, seen_by_init: Sequence[Mount]) -> bool:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import tomllib
 from typing import Any
 
 from agent.alerts.alert_details import largest_lines
 from agent.chain.admin.admin_state import Acked, AdminState
-from agent.core.lists.disks import DU, WANTED_BY_FSTAB
+from agent.core.lists.disks import DU, WANTED_BY_FSTAB, ListedDisk, disk_troubles
+from agent.host.disks.file_systems import is_ignored
+from agent.process.host_text import host_text
 from tests.agent.alerts.one_sender import Mesh, about, rule
 
 
@@ -35,10 +39,9 @@ def test_full_disk_is_one_message_after_a_minute_and_one_for_its_end() -> None:
     assert mesh.titles(55) == []
     ((_, message),) = mesh.notifications()
     assert message.title == "disk full: /srv on n2"
-    assert message.text.splitlines()[:4] == [
+    assert message.text.splitlines()[:3] == [
         "/srv on n2 (ext4, /dev/sdb) is full: 97% used, 3.0G of 100.0G free",
         "If it is always this full: `qd ack` keeps it quiet until it gets worse",
-        'If it doesn\'t matter: ignore_disks = ["/srv"] in config.toml on n2',
         "More: qd du n2:/srv",
     ]
     mesh.disks = [disk(2, state="ok")]
@@ -134,3 +137,10 @@ def test_largest_folders_and_a_deleted_file_are_named() -> None:
         "Largest: /var over 30.0G (mostly /var/log/nginx), /usr 5M",
         "Deleted, but still open in java (pid 7): /tmp/x 2.0G",
     ]
+
+
+def test_line_that_ignores_a_dataset_works_for_a_name_that_is_not_utf_8() -> None:
+    name = os.fsdecode(b'/tank/b\xe4r "1"')
+    row = ListedDisk(mount=host_text(name), device="tank/a", fstype="zfs", state="full", node="n2")
+    line = next(disk_troubles(row)).details[-1].partition(": ")[2].removesuffix(" in config.toml on n2")
+    assert is_ignored(tomllib.loads(line)["ignore_disks"], name)

@@ -27,7 +27,7 @@ def test_failing_drive_is_one_message_with_its_cause_and_a_warning_is_none() -> 
     assert message.title.startswith("hardware failing: drive /dev/sda on n")
     assert "is failing: the drive itself reports a failure (Disk 4000, serial S1)" in message.text
     assert "More: qd hardware n" in message.text
-    assert 'ignore_hardware = ["S1"]' in message.text
+    assert "doesn't matter" not in message.text
     mesh.hardware = [about(2) | drive | {"name": "/dev/sdb"}]  # as after a boot
     assert mesh.titles(400) == []
     mesh.hardware = [about(2) | drive | {"state": "ok"}]

@@ -19,7 +19,7 @@ from agent.alerts.matchers import RuleMatcher, ViewRows
 from agent.alerts.messages import make_digest, make_notification
 from agent.core.lists.listing import Listing
 from agent.core.lists.services import with_services
-from agent.core.lists.trouble import Trouble, death
+from agent.core.lists.trouble import DAEMON, DEAD, Trouble, death
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN, rules_in_force
 from agent.spec.parser import read_spec
@@ -132,13 +132,12 @@ def test_rules_on_different_views_name_the_same_cause() -> None:
     assert len(set().union(*groups) - {frozenset()}) == 4
 
 
-def test_message_about_a_unit_has_place_cause_setting_and_command() -> None:
+def test_message_about_a_unit_has_place_cause_and_command() -> None:
     alert = alert_of("service failed", match_of("service failed", DaemonRow(UNIT, 0.0)), over_ms=None)
     message = make_notification(alert, "firing", "lab", 0)
     assert message.title == message.fields["title"] == "service failed: shop.service on web-1"
     assert message.text.splitlines() == [
         "shop.service on web-1 has failed: exit status 1: no disk",
-        'If it doesn\'t matter: ignore_services = ["shop"] in config.toml on web-1',
         "More: qd logs web-1/shop.service",
         "(mesh lab, alert k3)",
     ]
@@ -313,13 +312,42 @@ def test_planned_work_and_first_starts_are_no_trouble(fields: dict[str, Any], wa
         assert alerts.add_match.called != is_waiting
 
 
+@pytest.mark.parametrize(
+    ("about", "kind", "subject", "before_s", "is_named"),
+    [
+        ({"subject": "nginx.service", "cause": DAEMON}, "package", "nginx-common", 600, True),
+        ({"subject": "nginx.service", "cause": DAEMON}, "package", "libssl3", 5, True),
+        ({"subject": "nginx.service", "cause": DAEMON}, "package", "vim", 240, False),
+        (
+            {"subject": "web.service", "cause": DAEMON, "text": "/etc/shop.conf:3: bad"},
+            "file",
+            "/etc/shop.conf",
+            600,
+            True,
+        ),
+        ({"subject": "/srv", "state": "full"}, "package", "vim", 5, False),
+        ({"subject": "/srv", "state": "read_only"}, "disk", "/srv", 31, False),
+        ({"subject": "/srv", "state": "full"}, "copy", "/srv/dump.sql", 5, True),
+        ({"subject": "md0", "state": "failing"}, "disk", "/dev/sdb", 20, True),
+        ({"subject": "web-1", "cause": DEAD}, "package", "vim", 240, False),
+        ({"subject": "python3", "is_event": True}, "disk", "/dev/md127", 22, False),
+    ],
+)
+def test_change_is_named_only_if_it_belongs_to_the_trouble_or_came_seconds_before(
+    about, kind, subject, before_s, is_named
+) -> None:
+    alert = Alert(id="k", name="n", row="r", node="web-1", began_ms=10**6, **about)
+    change = {"at_ms": 10**6 - 1000 * before_s, "kind": kind, "subject": subject, "text": subject}
+    assert bool(change_lines([change], alert)) == is_named
+
+
 def test_details_name_the_last_report_the_change_before_and_the_kill() -> None:
     alert = alert_of("service failed", match_of("service failed", DaemonRow(UNIT, 0.0)))
     changes = [
         {"at_ms": at_ms, "kind": kind, "text": kind}
         for at_ms, kind in ((700_000, "file"), (760_000, "package"), (900_000, "boot"), (1_050_000, "unit"))
     ]
-    assert change_lines(changes, alert) == ["Changed: package, 4 min before"]
+    assert change_lines(changes, alert) == []
     edit = [{"at_ms": 990_000, "kind": "file", "text": "/etc/motd"}]
     assert change_lines(edit, alert) == ["Changed: /etc/motd, 10 s before"]
     for state in ("full", "failing"):  # of a disk, of a drive
