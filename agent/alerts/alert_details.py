@@ -23,7 +23,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import size_text
-from agent.core.safe_text import clean, shorten
+from agent.core.safe_text import clean, elide, shorten
 from agent.host.changes.hint import is_named_in, names_service, nearest
 from agent.host.disks.space import FULL_UNTIL
 from agent.process.event_log import wall_ms
@@ -47,11 +47,11 @@ LARGEST_NAMED = 3
 
 class DetailSources(NamedTuple):
     """Asks other nodes. `last_seen(node)` returns that part of a dead node's page, without asking the node.
-    `last_line(node, service)` returns the last line of a log. `failing_now(names)` has checks probed at once."""
+    `cause_in_log(node, service)` returns a line of a log. `failing_now(names)` has checks probed at once."""
 
     gather: Callable[[ListSpec[Any], Query], Awaitable[Listing]]
     last_seen: Callable[[int], Awaitable[Row]]
-    last_line: Callable[[int, str], Awaitable[str]]
+    cause_in_log: Callable[[int, str], Awaitable[str]]
     failing_now: Callable[[Collection[str]], Awaitable[Mapping[str, str]]]
 
 
@@ -95,10 +95,14 @@ async def with_details(alert: Alert, sources: DetailSources, ports: Collection[s
         return []
 
     async def logged() -> list[str]:
-        """The reason of a unit or daemon has its last line already, but not that of a container."""
+        """The reason of a unit or daemon has that line already, but not that of a container."""
         is_service = alert.subject != alert.node and (alert.cause == DAEMON or alert.state == FAILED)
-        line = await sources.last_line(int(node, 16), f"container:{alert.subject}") if is_service else ""
-        return [f"Last line: {line}"] if line.strip() and line not in alert.text else []
+        line = await sources.cause_in_log(int(node, 16), f"container:{alert.subject}") if is_service else ""
+        return (
+            [f"From its log: {elide(line, LINE_CHARS - 20)}"]
+            if line.strip() and line not in alert.text
+            else []
+        )
 
     async def largest() -> list[str]:
         if alert.state not in (FULL, FILLING):

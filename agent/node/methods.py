@@ -374,13 +374,13 @@ class NodeMethods:
         )
         from agent.alerts.remote_rows import RemoteRows
 
-        async def last_line(node: int, name: str) -> str:
+        async def cause_in_log(node: int, name: str) -> str:
             swim = self._gossip.swim
             member = swim.local if node == swim.local.id else swim.members.get(node)
-            return await self._service_methods.last_line(member, name) if member and member.present else ""
+            return await self._service_methods.cause_in_log(member, name) if member and member.present else ""
 
         sources = DetailSources(
-            self.lists.gather, self._pages.last_seen, last_line, self._workload.checks.probe_again
+            self.lists.gather, self._pages.last_seen, cause_in_log, self._workload.checks.probe_again
         )
         return RemoteRows(
             self._context.mesh,

@@ -9,11 +9,13 @@ from functools import partial
 from typing import Any, cast
 
 from agent.context.node_context import NodeContext
+from agent.core.formatting import number
 from agent.core.ops.message import Service
 from agent.host.log_query import LogQuery, SentLine, messages, select_lines
 from agent.host.services.container_ends import ENDS, WatchedEnds
 from agent.host.services.host_services import HostServices
 from agent.mesh.network.call_params import mapping, text_of
+from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.programs.assignments import Assignments
 from agent.programs.engine import Engine
 from agent.programs.supervisor import failed_commands
@@ -91,9 +93,9 @@ class ServiceMethods:
             async for message in messages(lines, query):
                 yield message
 
-    async def last_line(self, member: Member, name: str) -> str:
-        """Returns the last line in the log of a unit or container on a node of this mesh; empty if it has none."""
-        query = LogQuery(1)
+    async def cause_in_log(self, member: Member, name: str) -> str:
+        """Returns the `cause_line` of a unit or container on a node of this mesh; empty if its log has no line."""
+        query = LogQuery(LINES_READ)
         lines: AsyncGenerator[Any, None]
         if member.id == self._context.id:
             lines = self._host_services.read_log(await self._host_services.find_log(name), query)
@@ -101,8 +103,8 @@ class ServiceMethods:
             lines = cast(Any, self._forwarder.stream(member, "service_log", {"name": name, **query.params()}))
         async with contextlib.aclosing(lines):
             found = [mapping(item) async for item in lines]
-        last = [mapping(line) for item in found for line in item.get("lines") or [item]][-1:]
-        return "".join(str(line.get("line") or "") for line in last)
+        last = [mapping(line) for item in found for line in item.get("lines") or [item]]
+        return cause_line((number(line.get("at_ms")), str(line.get("line") or "")) for line in last)
 
     async def _command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
         me = self._context

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from agent.process.host_text import host_text
-
 import re
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from agent.process.host_text import host_text
 from agent.process.system.mounts import NETWORK_KINDS, Mount, visible_mounts
 
 ZFS, THIN_POOL = "zfs", "lvm-thin"

@@ -17,9 +17,8 @@ from agent.host.services.service import KILLED_UNWARNED
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
 from agent.process.run_program import open_output
-from agent.process.system.log_levels import level_of
+from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.process.system.path_calls import call_on_path
-from agent.process.system.textfiles import strip_colours
 from discovery.errors import Refused
 
 ENTRY_MAX_BYTES = 1 << 20
@@ -32,8 +31,6 @@ NO_JOURNAL = (
     "systemd-journald"
 )
 MESSAGE_TIMEOUT_S = 1.0
-LINES_READ = 30
-"""Journal lines that are searched after a unit failed."""
 MESSAGES_KEPT = 200
 _GREPPED = re.compile(r"(?!.*(  |\\))[ -~]+")
 """Texts that are in a message as in its lines, where control characters are replaced."""
@@ -233,15 +230,15 @@ def _cut(line: str) -> str:
 
 
 def failure_line(lines: list[JournalLine]) -> str:
-    """Reason that a failed unit gave since its last start: its first error line, or else its last line."""
-    messages: list[str] = []
+    """Reason that a failed unit gave since its last start."""
+    messages: list[JournalLine] = []
     # systemd's process for the program may log its error before the manager logs "Started"
-    early: list[str] = []
+    early: list[JournalLine] = []
     restarts = False
     for line in lines:
         if line.by != "systemd":
-            messages.append(line.line)
-            early += [line.line] if str(line.by).startswith("(") else []
+            messages.append(line)
+            early += [line] if str(line.by).startswith("(") else []
         elif line.line.startswith("Started "):
             messages, early = early, []
         elif "Scheduled restart job" in line.line:
@@ -250,12 +247,9 @@ def failure_line(lines: list[JournalLine]) -> str:
             restarts = False  # keeps the error of the last run, in case the start limit allows no further one
         elif line.line.startswith(("Starting ", "Stopped ")):
             messages, early = [], []
-    from agent.core.safe_text import shorten  # imported here because an agent needs it only after a failure
+    from agent.core.safe_text import elide  # imported here because an agent needs it only after a failure
 
-    messages = [strip_colours(line) for line in messages]
-    messages = [line for line in messages if not line[:1].isspace()] or messages  # without continued lines
-    chosen = next((line for line in messages if level_of(line) == "error"), messages[-1] if messages else "")
-    return shorten(chosen, MESSAGE_MAX_CELLS)
+    return elide(cause_line((line.at_ms, line.line) for line in messages), MESSAGE_MAX_CELLS)
 
 
 def with_message(reason: str | None, message: str) -> str:

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from agent.host.log_query import LogQuery
 from agent.host.services.journalctl import (
-    LINES_READ,
     MESSAGE_TIMEOUT_S,
     JournalLine,
     failure_line,
@@ -25,6 +24,7 @@ from agent.host.services.service import CRASH_SHOWN_MS, UNREAD_CRASH, unit_reaso
 from agent.host.services.systemd_dbus import Bus, SystemdConnection, runtime_folder
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
+from agent.process.system.cause_line import LINES_READ
 from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
 from discovery.errors import Refused
