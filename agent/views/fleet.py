@@ -451,6 +451,10 @@ class Fleet:
         return clean(self.me.get("mesh"))
 
     @property
+    def has_daemons(self) -> bool:
+        return any(row.daemons and row.daemons[1] for row in self.rows.values())
+
+    @property
     def publishers(self) -> Collection[str]:
         """Ids of the nodes that publish a mesh; none while there is no other mesh to publish to."""
         return self.directory.holders if len(self.directory.rows) > 1 else ()

@@ -1,4 +1,4 @@
-"""The views that have a key and a tab in the console. The first screen is drawn from this, before any view is imported."""
+"""The views that have a key in the console. The first screen is drawn from this, before any view is imported."""
 
 TABS = {
     "fleet": ("1", "Fleet"),
@@ -20,5 +20,7 @@ TABS = {
 }
 """Key and title by view. Any other view is opened by its name."""
 
-ON_DEMAND = frozenset({"map", "meshes", "chains", "failures", "checks", "patches", "hardware", "jobs"})
-"""Views that have a tab only while they have something to show. Their keys always work."""
+BAR = ("fleet", "alerts", "daemons", "checks", "disks", "patches", "jobs", "events", "meshes")
+"""The views that have a tab, in the order of their use."""
+ON_DEMAND = frozenset({"checks", "jobs", "meshes"})
+"""Those that have one only while they have something to show. Their keys always work."""

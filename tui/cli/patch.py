@@ -16,7 +16,8 @@ from agent.core.safe_text import clean
 from agent.patches.kernels import is_kernel
 from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
-from tui.cli.rolling_run import Rolling, batch_options, run_rolling, settle_option
+from tui.cli.rolling_run import batch_options, run_rolling, settle_option
+from tui.model.job_plan import Rolling
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
-import msgspec
 
 from agent.core.ops.job_args import SETTLE_MAX_MS, SETTLE_MS
 from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order, tag_key
@@ -21,6 +20,7 @@ from tui.cli.common import colours, json_out, node_names, run, scoped
 from tui.cli.send_op import send_op
 from tui.cli.targets import ask_confirmation, is_term, near_targets, select_targets
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
+from tui.model.job_plan import Rolling, job_fields, plan_text
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, say
 
@@ -37,16 +37,6 @@ KEYS = (
     *("node", "result", "status", "stdout", "stderr", "took_ms", "drained", "rebooted"),
     *("reason", "code", "op_id", "confirm_id"),
 )
-
-
-class Rolling(msgspec.Struct, frozen=True):
-    """Options of a job."""
-
-    batch: str = "1"
-    apart: str | None = None
-    drain: bool = False
-    reboot: str = "never"
-    settle_ms: int | None = None
 
 
 def _settle_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
@@ -114,7 +104,7 @@ async def run_rolling(
 ) -> int:
     """Starts a job and follows it to its end. `fields`: the command, as for `run`, or `patch`. With `preview`
     nothing is started: it gets the plan in words, and the hosts in their batches."""
-    from tui.ops.job_client import JOB_MS, JobFollower
+    from tui.ops.job_client import JobFollower
 
     verb = "patch" if "patch" in fields else "run --rolling" if fields.get("argv") else "reboot"
     async with scope.resolver() as resolver:
@@ -144,30 +134,19 @@ async def run_rolling(
         settling = _settle_fields(verb, options.settle_ms, targets)
         if options.reboot != "never":
             await _name_started_by_hand(targets)
-        plan = _plan_text(fields, options, batches, names)
+        plan = plan_text(fields, options, batches, names)
         if preview is not None:
             by_id = {target.id: target for target in targets}
             return await preview(plan, [[by_id[host] for host in batch] for batch in batches])
         ask_confirmation(scope, verb, plan, selection)
-        others = [
-            row["id"] for row in await client.nodes(client.mesh) if _counts(row) and row["id"] not in names
-        ]
-        wall_ms = (await client.challenge(client.id))["wall_ms"]
-        job = {
-            **fields,
-            **settling,
-            "batches": batches,
-            "others": others,
-            "drain": options.drain,
-            "reboot": options.reboot,
-            "until_ms": wall_ms + JOB_MS,
-        }
+        nodes, wall_ms = await client.nodes(client.mesh), (await client.challenge(client.id))["wall_ms"]
+        job = job_fields({**fields, **settling}, options, batches, nodes, wall_ms)
         (result,) = await send_op(scope, "job", [(targets[0].agent(client), job)])
         if status := exit_status(result):
             raise Fail(status, f"{verb}: {result['reason']}")
         job_id = str(result["op_id"])
         say(f"job {job_id}: {counted(len(targets), 'host')}; it continues when you leave")
-        if others and result["recorded"] == "local":
+        if job["others"] and result["recorded"] == "local":
             say(f"only {client.name} has the job yet: wait until the first host begins before you leave")
         follower = JobFollower(job_id, client, lambda: resolver.reach(targets[0]))
         try:
@@ -258,15 +237,6 @@ async def _max_role(target: Target) -> str:
     return str(row.get("max_role") or ADMIN)
 
 
-def _counts(row: Mapping[str, Any]) -> bool:
-    """Returns True for a running node that is expected to stay: no console, and no workstation."""
-    return (
-        row.get("state") not in ("dead", "leaving", None)
-        and row.get("kind") != "console"
-        and not row.get("workstation")
-    )
-
-
 def _plan(verb: str, targets: Sequence[Target], options: Rolling, is_typed: bool) -> list[list[str]]:
     """Returns the batches of host ids. If the order `is_typed`, no host goes before one that stands before it."""
     try:
@@ -292,24 +262,6 @@ def _plan(verb: str, targets: Sequence[Target], options: Rolling, is_typed: bool
 def _tag(target: Target, key: str) -> str | None:
     tags = (target.row or {}).get("tags")
     return str(tags[key]) if isinstance(tags, dict) and key in tags else None
-
-
-def _plan_text(
-    fields: Mapping[str, Any], options: Rolling, batches: Sequence[Sequence[str]], names: Mapping[str, str]
-) -> str:
-    """Describes a job for the person who confirms it."""
-    import shlex
-
-    steps = ["drain"] if options.drain else []
-    if "patch" in fields:
-        steps = ["download", *steps, "install security fixes" if fields["patch"]["security"] else "upgrade"]
-    if fields.get("argv"):
-        steps.append(shlex.join(fields["argv"]))
-    if options.reboot != "never":
-        steps.append("reboot" if options.reboot == "always" else "reboot if the system needs it")
-    order = ", then ".join(" and ".join(names[host] for host in batch) for batch in batches[:8])
-    more = f", and {len(batches) - 8} more" if len(batches) > 8 else ""
-    return f"each: {', '.join(steps)}; in this order: {order}{more}"
 
 
 async def _follow(scope: Scope, follower: JobFollower, job_id: str, targets: Sequence[Target]) -> int:

@@ -13,11 +13,12 @@ import click
 from agent.core.quantities import duration_ms
 from tui.cli.common import colours, json_out, node_names, run, scoped
 from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
-from tui.cli.rolling_run import Rolling, batch_options, run_rolling, settle_option
+from tui.cli.rolling_run import batch_options, run_rolling, settle_option
 from tui.cli.send_op import Missed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.cli.text_arguments import require_text
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail
+from tui.model.job_plan import Rolling
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, say
 

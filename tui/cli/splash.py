@@ -7,9 +7,8 @@ import sys
 from types import TracebackType
 
 from agent.views.spans import line_text
-from agent.views.tabs import ON_DEMAND, TABS
 from tui.client.session import JOINING
-from tui.model.view_tabs import view_tabs
+from tui.model.view_tabs import tab_names, view_tabs
 
 OPEN, CLOSED = "\x1b[?1049h\x1b[?25l\x1b[2J\x1b[H", "\x1b[?25h\x1b[?1049l"
 
@@ -25,8 +24,7 @@ class Splash:
             return
         Splash._there = True
         cells = shutil.get_terminal_size().columns
-        views = [(key, name, title) for name, (key, title) in TABS.items() if name not in ON_DEMAND]
-        names, _ = view_tabs(views, "fleet", cells, ":")
+        names, _ = view_tabs(tab_names("fleet"), "fleet", cells, ":")
         self._write(f"{OPEN}\x1b[1m QUARTERDECK\x1b[0m\r\n{line_text(names)}\r\n ! {JOINING}")
 
     def __exit__(self, kind: type[BaseException] | None, why: object, where: TracebackType | None) -> None:

@@ -37,5 +37,5 @@ def of_node(action: Action, row: NodeRow | None) -> str:
     if row is not None and action.verb in _idle_verbs(row):
         return ""
     gone = row is not None and not row.present and row.state != UNSEEN
-    useless = bool(action.verb) if gone else action.id == "revive"
+    useless = action.verb not in (None, "silence") if gone else action.id == "revive"
     return "" if useless else action.label

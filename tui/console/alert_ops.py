@@ -50,6 +50,12 @@ def forecast_alerts(verb: str, alerts: Sequence[AlertRow], data_age_ms: float) -
     )
 
 
+def forecast_silence(noun: str, names: Sequence[str]) -> Forecast:
+    """Returns the forecast of a silence for hosts or checks."""
+    lines = tuple((name, "no message about it until then; its trouble still shows here") for name in names)
+    return Forecast(f"Silence {counted(len(names), noun)}", lines, (), False, False, 0.0, len(names))
+
+
 def _end_text(alert: AlertRow) -> str:
     """Says whose silence ends, and what else it muted."""
     own = alert.silence == locator_of(alert)

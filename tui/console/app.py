@@ -449,7 +449,7 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
         if not action.works_in(self.view_for_keys()):
             self.say(f"{action.label} does not work in this view")
         elif action.verb:
-            self.ops.ask(action.verb)
+            self.ops.ask(action.verb, action.id)
         elif do := self.doer(action):
             do()
         elif action.id.startswith("view_"):

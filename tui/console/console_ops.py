@@ -18,21 +18,25 @@ from agent.core.safe_text import clean
 from agent.views.chains import ChainRow, Chains
 from agent.views.fleet import NodeRow
 from agent.views.jobs import JobRow
+from agent.views.locator import Locator, Term
 from discovery.errors import QuarterdeckError, Unreachable
-from discovery.wording import counted
+from discovery.wording import counted, some_names
 from tui.console.alert_ops import (
     SILENCE_FOR,
     ends_silences,
     forecast_alerts,
+    forecast_silence,
     node_of_mesh,
     ops_of,
     selected_alerts,
 )
+from tui.console.host_ops import JOBS, forecast_job, why_no_job
 from tui.console.keymap import OP_VERBS, Action
 from tui.console.mesh_queries import client_for
+from tui.console.prompt import Prompt
 from tui.console.widgets.dialogs import Confirm, Pick
 from tui.model.blast import Forecast, forecast
-from tui.model.job_plan import left_by_cancel
+from tui.model.job_plan import job_fields, left_by_cancel
 from tui.model.op_list import OpEntry, SentOps
 from tui.model.replica_sections import chain_text, held_chains
 from tui.model.rolling_state import rolling_text
@@ -98,11 +102,14 @@ class ConsoleOps:
         self.rights = Permissions(app.options.rights, app.changed)
         self._slots = asyncio.Semaphore(SIDE_BY_SIDE)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._commands: list[str] = []
+        """The commands that were typed for hosts."""
         self._held: dict[str, Chains] = {}
         """Mesh → chains and artifacts, asked for a forecast."""
 
-    def ask(self, verb: str) -> None:
-        """Opens the confirm panel for an op on the marked rows, or on the selected one."""
+    def ask(self, verb: str, action: str = "") -> None:
+        """Opens the confirm panel for an op on the marked rows, or on the selected one. `action` tells apart the actions
+        that have one verb."""
         app = self._app
         if self.read_only:
             cure = app.options.unlocked_by if self.locked else f"{app.key_of('read_only')} switches it off"
@@ -111,6 +118,10 @@ class ConsoleOps:
         if app.session.client is None:
             app.say("no agent connected: the command can't be sent now", "error")
             return
+        if action in JOBS:
+            return self._ask_job(action)
+        if action == "silence":
+            return self._ask_silence()
         asks = {
             Service: self._ask_daemons,
             Ack: self._ask_alerts,
@@ -238,6 +249,61 @@ class ConsoleOps:
         ends = ends_silences(verb, alerts)
         lasting = SILENCE_FOR if verb == "silence" and not ends else None
         self._offer(verb, {node_of_mesh(app, alert.mesh) for alert in alerts}, look, send, lasting, not ends)
+
+    def _ask_silence(self) -> None:
+        """Opens the panel that silences the selected check, or the chosen hosts."""
+        app = self._app
+        view: Any = app.view_shown()
+        is_check = view.view == "checks"
+        rows = view.table.targets() if is_check else view.chosen_nodes()
+        if not rows:
+            return app.say("nothing is selected")
+
+        def send(for_ms: float | None, reason: str) -> None:
+            for row in rows:
+                locator = Locator(
+                    "checks" if is_check else "fleet", (Term("compare", row.name, "name", "="),)
+                )
+                args = {
+                    "locator": locator.text(),
+                    "for_ms": int(for_ms or 0),
+                    **({"reason": reason} if reason else {}),
+                }
+                if (node := node_of_mesh(app, row.mesh)) is None:
+                    app.say(f"silence {row.name}: no node of mesh {row.mesh} is in view", "error")
+                else:
+                    self._start("silence", node, row.name, args)
+
+        look = partial(forecast_silence, "check" if is_check else "host", [row.name for row in rows])
+        self._offer("silence", {node_of_mesh(app, row.mesh) for row in rows}, look, send, SILENCE_FOR, True)
+
+    def _ask_job(self, action: str) -> None:
+        """Opens the panel for a job on the chosen hosts. The one that answers this console goes last."""
+        app = self._app
+        hosts = sorted(app.view_shown().chosen_nodes(), key=lambda row: row.id == app.fleet.my_id)
+        if why := why_no_job(action, hosts, app.fleet) if hosts else "put the cursor on a host":
+            return app.say(f"{action}: {why}", "error")
+
+        def offer_command(text: str) -> None:
+            if text.strip():
+                self._offer_job(action, {"argv": ["sh", "-c", text]}, hosts)
+
+        if action == "run":
+            app.prompt = Prompt("$ ", None, offer_command, lambda: None, lambda text: (), self._commands)
+        else:
+            self._offer_job(action, JOBS[action][0], hosts)
+
+    def _offer_job(self, action: str, fields: Mapping[str, object], hosts: Sequence[NodeRow]) -> None:
+        app, fleet = self._app, self._app.fleet
+
+        def send(_: float | None, __: str) -> None:
+            nodes = [row.data for row in fleet.rows.values() if row.mesh == fleet.mesh]
+            job = job_fields(fields, JOBS[action][1], [[row.id] for row in hosts], nodes, app.wall_ms())
+            self._start("job", fleet.my_id, f"{action} {some_names((row.name for row in hosts), 2)}", job)
+            app.filled_views.add("jobs")
+            app.call_after_refresh(app.visit, "jobs")
+
+        self._offer("job", [fleet.my_id], lambda: forecast_job(action, fields, hosts, fleet, app.now()), send)
 
     def _ask_jobs(self, verb: str) -> None:
         """Opens the panel for an op on the marked jobs, or on the selected one."""

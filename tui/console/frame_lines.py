@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING
 from agent.core import formatting
 from agent.core.safe_text import clean, elide, shorten, width, wrap
 from agent.views.spans import Line, fit, justify, line_width
-from agent.views.tabs import ON_DEMAND
 from tui.client.session import JOINING, SILENT_AFTER_S
 from tui.console.keymap import Action, key_sign
 from tui.model.status_lines import alarms, notices, silence_text
-from tui.model.view_tabs import Tab, view_tabs
+from tui.model.view_tabs import Tab, tab_names, view_tabs
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -20,6 +19,9 @@ if TYPE_CHECKING:
 LEAST_CELLS, LEAST_LINES = 40, 10
 """Below this a terminal is told to be too small."""
 GAP_VIEWS = ("fleet", "alerts", "contacts")
+FOOTER_KEYS = 5
+"""Keys in the footer beside help, quit and the user's own commands."""
+FOR_DAEMONS = ("op_drain",)
 MESH_ROOM = 20
 """Columns of the header that are kept for the meshes when a warning needs room."""
 
@@ -79,14 +81,14 @@ class FrameLines:
             line += [(" ", "text"), *piece] if line else piece
         return line
 
-    def viewbar(self, cells: int) -> list[Line]:
-        """Returns the keys and names of the views."""
+    def tab_names(self) -> list[str]:
         app = self._app
-        empty = ON_DEMAND - app.filled_views - {app.view_name}
-        if len(app.fleet.meshes()) > 1:
-            empty -= {"map", "meshes"}
-        views = [view for view in app.switches if view[1] not in empty]
-        line, self._tabs = view_tabs(views, app.view_name, cells, app.key_of("command"))
+        return tab_names(app.view_name, {*app.filled_views, *["meshes"] * (len(app.fleet.meshes()) > 1)})
+
+    def viewbar(self, cells: int) -> list[Line]:
+        """Returns the names of the views."""
+        app = self._app
+        line, self._tabs = view_tabs(self.tab_names(), app.view_name, cells, app.key_of("command"))
         return [fit(line, cells)]
 
     def view_at(self, x: int) -> str | None:
@@ -193,7 +195,11 @@ class FrameLines:
         room = cells - sum(line_width(hint(action)) + 2 for action in last)
         line: Line = []
         self._hints = []
-        for action in [*(action for action in actions if action not in last and says(action)), *last]:
+        useful = [action for action in actions if action not in last and says(action)]
+        own = [action for action in useful if action.id.startswith("own_")]
+        if not app.fleet.has_daemons:
+            useful = [action for action in useful if action.id not in FOR_DAEMONS]
+        for action in dict.fromkeys([*useful[:FOOTER_KEYS], *own, *last]):
             piece = hint(action)
             x, size = line_width(line), line_width(piece)
             if x + 2 + size > (cells if action in last else room):

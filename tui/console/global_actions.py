@@ -20,7 +20,7 @@ from discovery.errors import QuarterdeckError, Refused
 from tui.console.export import Export
 from tui.console.fleet_poll import Poll
 from tui.console.suspend import Suspend
-from tui.console.widgets.dialogs import Choice, Help, OpList, Palette
+from tui.console.widgets.dialogs import Choice, Help, Menu, OpList, Palette
 from tui.console.widgets.search_panel import SearchPanel
 from tui.model.op_list import OP_COLUMNS
 from tui.model.search_results import SearchResults
@@ -308,6 +308,26 @@ class GlobalActions:
     def do_export(self) -> None:
         view = self._app.view_shown()
         self._app.saving.ask(view.shown_rows, getattr(view, "save_all", None))
+
+    def do_menu(self) -> None:
+        app, view = self._app, self._app.view_shown()
+        every = filter(app.ops.offers, app.keymap.menu(app.view_for_keys()))
+        actions = [replace(action, label=label) for action in every if (label := view.label(action))]
+        if (title := view.chosen_text()) and actions:
+            app.open_panel(Menu(title, actions, app.run_key_action, app.glyphs.name == "ascii"))
+        else:
+            app.say("nothing is selected")
+
+    def do_next_tab(self) -> None:
+        self._step_tab(1)
+
+    def do_previous_tab(self) -> None:
+        self._step_tab(-1)
+
+    def _step_tab(self, by: int) -> None:
+        app, names = self._app, self._app.chrome.tab_names()
+        name = names[(names.index(app.view_name) + by) % len(names)]
+        app.visit(name, app.led.before(name))
 
     def do_palette(self) -> None:
         app = self._app

@@ -49,60 +49,77 @@ GROUPS = ("Act", "Mark", "Move", "Find", "Look", "Leave")
 
 ACTIONS: tuple[Action, ...] = (
     Action(
+        "menu", (".",), "actions",
+        "Show what can be done to the selected row, or to the marked ones",
+        "Act", ROWS | SERVICES | {"alerts", "checks", "jobs"}, None, 17,
+    ),
+    Action(
+        "patch", ("p",), "patch",
+        "Install the host's pending upgrades; it reboots if it needs to",
+        "Act", ROWS | {"patches"}, "job", 32,
+    ),
+    Action("reboot", ("W",), "reboot", "Reboot the host, and wait until it is as well as before", "Act", ROWS, "job"),
+    Action("run", ("$",), "run", "Run a command on the host", "Act", ROWS, "job"),
+    Action(
+        "silence", ("z",), "silence",
+        "Send no messages about the host or check for a while",
+        "Act", ROWS | {"checks"}, "silence", 33,
+    ),
+    Action(
         "op_drain", ("d",), "drain",
         "Drain the node: it takes no new work, and its daemons stop or move by a deadline",
-        "Act", ROWS, "drain", 20,
+        "Act", ROWS, "drain", 27,
     ),
     Action(
         "op_update", ("u",), "update",
         "Update the node: its agent restarts with the version installed on its host",
-        "Act", ROWS, "update", 21,
+        "Act", ROWS, "update",
     ),
     Action(
         "op_resume", ("r",), "resume",
         "Resume the node: it takes work again after a drain or cordon",
-        "Act", ROWS, "resume", 22,
+        "Act", ROWS, "resume",
     ),
     Action(
         "op_kill", ("X",), "kill",
         "Kill the node: its agent stops its daemons and exits",
-        "Act", ROWS, "kill", 23,
+        "Act", ROWS, "kill",
     ),
     Action(
         "op_maintenance_enter", ("m",), "maint",
         "Enter maintenance: stops the node's daemons and moves its copies of data to other nodes, by a deadline",
-        "Act", ROWS, "maintenance_enter", 41,
+        "Act", ROWS, "maintenance_enter",
     ),
     Action(
         "op_maintenance_exit", ("M",), "exit maint",
         "Exit maintenance: starts the node's daemons; after a recovery time the node is active again",
-        "Act", ROWS, "maintenance_exit", 42,
+        "Act", ROWS, "maintenance_exit",
     ),
     Action(
         "op_cordon", ("c",), "cordon",
         "Cordon the node: it takes no new work; what runs there continues",
-        "Act", ROWS, "cordon", 43,
+        "Act", ROWS, "cordon",
     ),
-    Action("op_uncordon", ("C",), "uncordon", "Uncordon the node: it takes new work again", "Act", ROWS, "uncordon", 44),
+    Action("op_uncordon", ("C",), "uncordon", "Uncordon the node: it takes new work again", "Act", ROWS, "uncordon"),
     Action(
         "op_restart_daemons", ("R",), "restart",
         "Restart all running daemons of the node; daemons that wait after a crash keep waiting",
-        "Act", ROWS, "restart_daemons", 45,
+        "Act", ROWS, "restart_daemons",
     ),
     Action(
         "op_clear_avoid", ("A",), "clear avoid",
         "Clear the list of slow nodes that this node avoids",
-        "Act", ROWS, "clear_avoid", 46,
+        "Act", ROWS, "clear_avoid",
     ),
     Action(
         "op_drop_replicas", ("D",), "drop",
         "Drop copies: the node deletes its copies of the chains and files that you choose",
-        "Act", ROWS, "drop_replicas", 47,
+        "Act", ROWS, "drop_replicas",
     ),
     Action(
         "op_invalidate_placement", ("I",), "placement",
         "Choose new nodes for the copies that this node manages",
-        "Act", ROWS, "invalidate_placement", 48,
+        "Act", ROWS, "invalidate_placement",
     ),
     Action(
         "confirm", ("O",), "confirm",
@@ -157,17 +174,17 @@ ACTIONS: tuple[Action, ...] = (
     Action(
         "shell", ("!",), "shell",
         "Open a shell on the host with your ssh; the console returns when you exit",
-        "Act", ROWS | SERVICES | {"alerts"}, None, 35,
+        "Act", ROWS | SERVICES | {"alerts"}, None, 28,
     ),
     Action(
         "spawn", ("N",), "spawn",
         "Start a new node on this host; it keeps running after you quit the console",
-        "Act", ROWS | {"meshes"}, None, 62,
+        "Act", ROWS | {"meshes"},
     ),
     Action(
         "ops", ("o",), "commands",
         "Show all commands of this session with their results",
-        "Act", None, None, 60,
+        "Act",
     ),
     Action(
         "read_only", ("ctrl+r",), "read-only",
@@ -177,7 +194,7 @@ ACTIONS: tuple[Action, ...] = (
     Action(
         "mark", ("space",), "mark",
         "Mark or unmark the row under the cursor; commands act on all marked rows, and Logs shows their logs",
-        "Mark", MARKED, None, 10,
+        "Mark", MARKED,
     ),
     Action("mark_all", ("*",), "all", "Mark all rows that are shown; press again to clear the marks", "Mark", MARKED),
     Action("up", ("up", "k"), "up", "Up", "Move"),
@@ -192,17 +209,17 @@ ACTIONS: tuple[Action, ...] = (
         "open", ("enter",), "open",
         "Open the node's page; in Meshes its nodes, in Services the log, in Chains the nodes with a copy, in Jobs the "
         "job's hosts, in Disks what fills it; on an apply in Audit and Events what it changed",
-        "Move", VIEWS | PAGE, None, 29,
+        "Move", VIEWS | PAGE, None, 16,
     ),
     Action(
         "everything", ("a",), "all",
         "Show what is hidden: the system's own units and routine events",
-        "Look", PAGE | {"daemons", "events"}, None, 23,
+        "Look", PAGE | {"daemons", "events"}, None, 30,
     ),
     Action(
         "engine", ("e",), "agent",
         "Show the agent's own state: its build, copies, links to other nodes and counters; or the host again",
-        "Look", PAGE, None, 24,
+        "Look", PAGE, None, 26,
     ),
     Action(
         "page", ("p",), "node",
@@ -211,9 +228,11 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "log", ("l",), "log",
-        "Open the log of the daemon, unit or container under the cursor; for a node, its events",
-        "Look", SERVICES | {"fleet", "node"}, None, 36,
+        "Open the log of the service; for a host its events, for a job its progress and output",
+        "Look", SERVICES | {"fleet", "node", "jobs"}, None, 23,
     ),
+    Action("next_tab", ("tab",), "next tab", "Go to the next tab", "Move"),
+    Action("previous_tab", ("shift+tab",), "previous tab", "Go to the previous tab", "Move"),
     Action("back", ("-",), "back", "Go back to the previous view", "Move"),
     Action(
         "escape", ("escape",), "back",
@@ -223,17 +242,17 @@ ACTIONS: tuple[Action, ...] = (
     Action(
         "filter", ("/",), "filter",
         "Filter the rows: words, /regex/, !not, column:value, column>n, tag.key=value",
-        "Find", VIEWS, None, 30,
+        "Find", VIEWS, None, 29,
     ),
     Action(
         "search_all", ("L",), "search",
         "Look for a text everywhere: events, failures, commands, alerts, services, logs, changes and specs of all nodes",
-        "Find", None, None, 32,
+        "Find", None, None, 36,
     ),
     Action(
         "command", (":",), "go",
         "Go to a view or a node, or run an action, by name; Tab completes",
-        "Find", None, None, 31,
+        "Find", None, None, 35,
     ),
     Action(
         "search", ("F",), "find",
@@ -300,7 +319,7 @@ ACTIONS: tuple[Action, ...] = (
     Action(
         "span_more", ("[",), "longer",
         "Show load over a longer time: an hour, 6 hours, a day, a week, 30 days, a year",
-        "Look", PAGE, None, 38,
+        "Look", PAGE, None, 25,
     ),
     Action(
         "point_earlier", ("left",), "who it was",
@@ -318,7 +337,7 @@ ACTIONS: tuple[Action, ...] = (
     Action(
         "spec", ("E",), "spec",
         "Show the spec, which says what the mesh runs; edit it, go back to the one before, or see all earlier ones",
-        "Look", None, None, 59,
+        "Look",
     ),
     Action("specs", (), "all specs", "List the specs that were applied to the mesh, and what each changed", "Look"),
     Action("widen", (), "every mesh", "Show all meshes again, after a start with --mesh", "Look"),
@@ -343,9 +362,44 @@ YIELDING = frozenset(
         "search_all",
         "sort_cpu",
         "sort_mem",
+        "menu",
+        "patch",
+        "reboot",
+        "run",
+        "silence",
+        "next_tab",
+        "previous_tab",
     }
 )
 """Actions that 0.2.0 lacks: their keys may be in use in a user's own settings, which keep working."""
+USUAL = (
+    *(
+        "op_restart",
+        "op_stop",
+        "op_start",
+        "op_ack",
+        "op_silence",
+        "op_job_pause",
+        "op_job_resume",
+        "op_job_cancel",
+    ),
+    *("revive", "log", "shell", "patch", "reboot", "run", "silence", "open"),
+)
+"""The actions that stand first in the menu of a row."""
+FIRST_WEEK = (
+    "open",
+    "escape",
+    "menu",
+    "log",
+    "shell",
+    "mark",
+    "filter",
+    "search_all",
+    "command",
+    "next_tab",
+    "quit",
+)
+"""The actions that stand first in the help."""
 OP_VERBS = {action.verb: action for action in ACTIONS if action.verb}
 
 KEY_SIGNS = {
@@ -361,6 +415,7 @@ KEY_SIGNS = {
     "home": "Home",
     "end": "End",
     "tab": "Tab",
+    "shift+tab": "Shift+Tab",
 }
 _ASCII_SIGNS = {"space": "Spc", "enter": "Ret", "up": "Up", "down": "Down", "left": "Left", "right": "Right"}
 
@@ -448,6 +503,14 @@ class Keymap:
         if view not in PAGE and view != "logs":
             found = [a for a in found if a.id != "escape"]
         return sorted(found, key=lambda a: a.hint or 0)
+
+    def menu(self, view: str) -> list[Action]:
+        """Returns what can be done to a row of a view, the usual first."""
+        on_rows = (
+            a for a in self.actions if a.id in USUAL or (a.group == "Act" and a.views and a.id != "menu")
+        )
+        found = [action for action in on_rows if action.works_in(view)]
+        return sorted(found, key=lambda a: USUAL.index(a.id) if a.id in USUAL else len(USUAL))
 
     def of(self, view: str) -> list[Action]:
         """Returns the actions that work in a view, by group."""

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import ALERTS
-from agent.core.lists.chains import CHAINS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Note, Query, Unread
@@ -172,14 +171,7 @@ class TroublePoll:
 
     def filled_views(self) -> set[str]:
         """Returns the views that have something to show."""
-        nodes = self._app.fleet.rows.values()
-        rows = {
-            **{name: bool(self._models[name].rows) for name in self._list_polls},
-            "patches": any(row.figure("patches") or row.flag("reboot_needed") for row in nodes),
-            "chains": any(not chain.is_system for chain in self._models[CHAINS.name].rows.values()),
-            "failures": any(row.figure("failures") for row in nodes),
-        }
-        return {view for view, is_filled in rows.items() if is_filled}
+        return {name for name in self._list_polls if self._models[name].rows}
 
     def stop(self) -> None:
         for poll in (self.poll, self._alert_poll, self.services, *self._list_polls.values()):

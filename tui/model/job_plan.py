@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
+
+import msgspec
 
 from agent.core.formatting import number
 from agent.core.lists.jobs import hosts_of, is_busy, stage_text
@@ -13,7 +16,60 @@ from discovery.wording import counted
 ENDED = ("done", "failed", "cancelled")
 """States of a job that begins no further host by itself."""
 
+JOB_MS = 3 * 24 * 3_600_000
+"""Time after its start in which a job begins hosts."""
+
 Row = Mapping[str, Any]
+
+
+class Rolling(msgspec.Struct, frozen=True):
+    """Options of a job."""
+
+    batch: str = "1"
+    apart: str | None = None
+    drain: bool = False
+    reboot: str = "never"
+    settle_ms: int | None = None
+
+
+def job_fields(
+    fields: Row, options: Rolling, batches: Sequence[Sequence[str]], nodes: Iterable[Row], wall_ms: float
+) -> dict[str, object]:
+    """Returns the arguments of the op that starts a job. `fields`: its command, or `patch`. `nodes`: those of its mesh."""
+    hosts = {host for batch in batches for host in batch}
+    return {
+        **fields,
+        "batches": batches,
+        "others": [row["id"] for row in nodes if _counts(row) and row["id"] not in hosts],
+        "drain": options.drain,
+        "reboot": options.reboot,
+        "until_ms": int(wall_ms) + JOB_MS,
+    }
+
+
+def _counts(row: Mapping[str, Any]) -> bool:
+    """Returns True for a running node that is expected to stay: no console, and no workstation."""
+    return (
+        row.get("state") not in ("dead", "leaving", None)
+        and row.get("kind") != "console"
+        and not row.get("workstation")
+    )
+
+
+def plan_text(
+    fields: Mapping[str, Any], options: Rolling, batches: Sequence[Sequence[str]], names: Mapping[str, str]
+) -> str:
+    """Describes a job for the person who confirms it."""
+    steps = ["drain"] if options.drain else []
+    if "patch" in fields:
+        steps = ["download", *steps, "install security fixes" if fields["patch"]["security"] else "upgrade"]
+    if fields.get("argv"):
+        steps.append(shlex.join(fields["argv"]))
+    if options.reboot != "never":
+        steps.append("reboot" if options.reboot == "always" else "reboot if the system needs it")
+    order = ", then ".join(" and ".join(names[host] for host in batch) for batch in batches[:8])
+    more = f", and {len(batches) - 8} more" if len(batches) > 8 else ""
+    return f"each: {', '.join(steps)}; in this order: {order}{more}"
 
 
 def has_ended(job: Row) -> bool:

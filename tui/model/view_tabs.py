@@ -1,17 +1,12 @@
-"""Lays out the keys and names of the views in one line."""
+"""Lays out the names of the views in one line."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from agent.views.spans import Line, line_width
-
-KEPT_LONGEST = (
-    *("fleet", "daemons", "alerts", "map", "meshes", "checks", "disks", "events", "patches"),
-    *("logs", "hardware", "changes", "jobs", "failures", "audit", "chains"),
-)
-"""Views in the order in which they get a tab on a narrow terminal."""
+from agent.views.tabs import BAR, ON_DEMAND, TABS
 
 
 class Tab(NamedTuple):
@@ -20,32 +15,26 @@ class Tab(NamedTuple):
     view: str
 
 
-def view_tabs(
-    views: Sequence[tuple[str, str, str]], here: str, cells: int, go_key: str
-) -> tuple[Line, list[Tab]]:
-    """Returns the line, and the columns of each view. `views`: (key, name, title); `here`: the view on screen.
-
-    A view without a key is there only while it is shown. Views that have no room are counted after `go_key`, which leads to
-    each of them.
-    """
-    views = [view for view in views if view[0] or view[1] == here]
-    names = {name for _, name, _ in views}
-    kept = [name for name in dict.fromkeys((here, *KEPT_LONGEST, *sorted(names))) if name in names]
-    line, tabs = _tabs(views, here)
-    for count in range(len(kept) - 1, 0, -1):
-        if line_width(line) <= cells:
-            break
-        line, tabs = _tabs([view for view in views if view[1] in kept[:count]], here)
-        line.append((f"  {go_key} {len(kept) - count} more", "soft"))
-    return line, tabs
+def tab_names(here: str, filled: Collection[str] = ()) -> list[str]:
+    """Returns the views that have a tab now. `here`, the view on screen, always has one. `filled`: those with rows."""
+    names = [name for name in BAR if name == here or name in filled or name not in ON_DEMAND]
+    return names if here in names else [*names, here]
 
 
-def _tabs(views: Sequence[tuple[str, str, str]], here: str) -> tuple[Line, list[Tab]]:
+def view_tabs(names: Sequence[str], here: str, cells: int, go_key: str) -> tuple[Line, list[Tab]]:
+    """Returns the line, and the columns of each view. The last ones leave if there is no room; `go_key` leads to all."""
+    shown, more = list(names), [(f"  {go_key}", "key"), (" more", "soft")]
+    while line_width(_tabs(shown, here)[0] + more) > cells and len(shown) > 1:
+        shown.remove(next(name for name in reversed(shown) if name != here))
+    line, tabs = _tabs(shown, here)
+    return line + more, tabs
+
+
+def _tabs(names: Sequence[str], here: str) -> tuple[Line, list[Tab]]:
+    """The view on screen stands in brackets, so that it shows without colours too."""
     line, tabs = Line(), list[Tab]()
-    for key, name, title in views:
-        line.append(("  " if line else " ", "text"))
-        begin = line_width(line)
-        line.append((key, "key" if name == here else "soft"))
-        line.append((" " * bool(key) + title, "title" if name == here else "text"))
+    for name in names:
+        begin, title = line_width(line), TABS[name][1] if name in TABS else name.capitalize()
+        line.append((f"[{title}]", "title") if name == here else (f" {title} ", "text"))
         tabs.append(Tab(begin, line_width(line), name))
     return line, tabs

@@ -21,8 +21,6 @@ LOOK_EVERY_S = 0.5
 SILENT_S = 660.0
 """Time without any agent that answers. The one that we use may be rebooted, too."""
 OUTPUT_S = 20.0
-JOB_MS = 3 * 24 * 3_600_000
-"""Time after its start in which a job begins hosts."""
 
 
 async def list_jobs(client: Client) -> list[Row]:

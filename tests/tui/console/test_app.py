@@ -63,10 +63,10 @@ def test_every_line_at_80_cells_ends_inside_the_screen() -> None:
             lines = here.text.splitlines()
             assert len(lines) == 24
             assert all(len(line) == 80 for line in lines)
-            assert all(word in lines[-1] for word in ("help", "quit", "start", "shell", "filter"))
+            assert all(word in lines[-1] for word in ("help", "quit", "start", "shell", "actions"))
             await here.press("down")
             await here.until(
-                lambda: all(word in here.text.splitlines()[-1] for word in ("kill", "drain", "quit"))
+                lambda: all(word in here.text.splitlines()[-1] for word in ("actions", "log", "quit"))
             )
 
     asyncio.run(main())
@@ -359,9 +359,9 @@ def test_palette_finds_an_action_and_does_it() -> None:
 def test_remapped_key_acts_and_the_old_one_does_not() -> None:
     async def main() -> None:
         async with console(keys={"op_kill": "K"}) as here:
-            await here.press("down")
-            await here.shows("K kill")
-            await here.press("down", "X")
+            await here.press("down", ".")
+            await here.shows("K   kill")
+            await here.press("escape", "down", "X")
             assert here.app.panel.dialog is None
             await here.press("K")
             await here.shows("Kill 1 node")
@@ -533,10 +533,10 @@ def test_fleet_says_that_all_is_well_only_while_every_list_is_known_and_has_no_t
 def test_view_without_rows_has_no_tab_and_its_key_still_works() -> None:
     async def main() -> None:
         async with console(first_frame([row("web-1", 1)]), size=WIDE) as here:
-            await here.shows("web-1", "1 Fleet  4 Services")
+            await here.shows("web-1", "[Fleet] Alerts  Services  Disks  Patches  Events   : more")
             assert "Map" not in here.text and "Meshes" not in here.text
             await here.press("2")
-            await here.shows("1 Fleet  2 Map  4 Services")
+            await here.shows("Events [Map]")
 
     asyncio.run(main())
 
@@ -544,13 +544,11 @@ def test_view_without_rows_has_no_tab_and_its_key_still_works() -> None:
 @pytest.mark.parametrize(
     ("cells", "bar"),
     [
-        (40, "1 Fleet  4 Services  8 Audit  : 13 more"),
-        (80, "1 Fleet  2 Map  3 Meshes  4 Services  8 Audit  0 Alerts  K Checks  : 9 more"),
+        (40, " Fleet  Alerts  Services [Audit]  : more"),
+        (80, " Fleet  Alerts  Services  Checks  Disks  Patches  Jobs  Events [Audit]  : more"),
     ],
 )
-def test_narrow_terminal_has_the_open_view_and_the_main_ones_and_counts_the_rest(
-    cells: int, bar: str
-) -> None:
+def test_narrow_terminal_has_the_open_view_and_the_main_ones(cells: int, bar: str) -> None:
     async def main() -> None:
         async with console(size=(cells, 24)) as here:
             here.app.filled_views |= ON_DEMAND

@@ -325,12 +325,15 @@ def test_key_without_the_right_is_offered_no_op_and_told_why(roles: tuple[str, s
     async def main() -> None:
         async with console(rights=rights) as here:
             await here.press("down")
-            await here.hides("X kill")
+            await here.press(".")
+            await here.shows("shell")
+            assert "kill" not in here.text
+            await here.press("escape")
             await here.press("ctrl+p", "=kill:")
             await here.shows("no action matches")
             await here.press("escape", "X")
             if offered:
-                await here.shows("Kill 1 node", "X kill")  # the key is in that host's own operators file
+                await here.shows("Kill 1 node")  # the key is in that host's own operators file
             else:
                 await here.shows("your key may only observe on alpha.broker.77b1e9")
                 assert here.app.panel.dialog is None

@@ -45,7 +45,7 @@ def test_view_of_meshes_shows_every_mesh_and_says_what_is_wrong_with_it(size: tu
             assert "●5 ↻1 ▽1 ◐1 ✕1 gateway.4f1a77" in here.line("● alpha")
             names = [line.split()[1] for line in here.text.splitlines() if line[1:2] in "!●○" and "%" in line]
             assert names == ["beta", "alpha", "gamma", "omega"]
-            assert "N spawn" in here.text and "/ filter" in here.text
+            assert "/ filter" in here.text
 
     asyncio.run(main())
 
@@ -247,7 +247,7 @@ def test_meshes_are_readable_without_colour_and_in_ascii(monkeypatch: pytest.Mon
 
 def test_palette_help_and_locators_know_the_meshes() -> None:
     async def main() -> None:
-        async with console(wide_frame(), size=(100, 130)) as here:
+        async with console(wide_frame(), size=(100, 150)) as here:
             await here.press("3", "?")
             await here.shows("Help · meshes", "time until the publisher must renew")
             await here.press("escape", ":", "=meshes sort:-nodes nodes>3", "enter")

@@ -136,9 +136,9 @@ def test_key_in_the_footer_that_is_clicked_is_pressed() -> None:
             await click(here, "? help")
             await here.shows("Help")
             await here.press("escape", "down")
-            await here.shows("d drain")
-            await click(here, "d drain")
-            await here.shows("Drain 1 node")
+            await here.shows(". actions")
+            await click(here, ". actions")
+            await here.shows("Drain the node")
 
     asyncio.run(main())
 

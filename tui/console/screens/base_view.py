@@ -13,6 +13,7 @@ from agent.views.daemons import DaemonRow
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
 from agent.views.spans import Line
+from discovery.wording import some_names
 from tui.console import action_labels
 from tui.console.clipboard import copy
 from tui.console.export import Export
@@ -187,6 +188,12 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         """Returns the text that `y` copies: the name of the selected row."""
         row = self.row()
         return row.name if row is not None else ""
+
+    def chosen_text(self) -> str:
+        """Names what an action would work on: the marked rows, or the selected one."""
+        services = [f"{each.node}/{each.op_name}" for each in self.daemon_targets()]
+        marked = [row.name for row in self.chosen_nodes()] if len(self.chosen_nodes()) > 1 else []
+        return some_names(services or marked, 3) or self.name_text()
 
     def copy_text(self) -> str:
         """Returns the text that `Y` copies: the whole selected row."""

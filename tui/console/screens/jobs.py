@@ -2,15 +2,51 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from agent.core.lists.jobs import JOBS
+from agent.core.lists.jobs import JOBS, output_lines
 from agent.core.lists.listing import Query
+from agent.core.safe_text import clean, wrap
+from agent.views.jobs import JobRow
+from agent.views.spans import Line
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
+from tui.console.widgets.panel import Dialog
+from tui.model.job_plan import host_text, state_text
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
+
+
+class JobPanel(Dialog):
+    """The hosts of a job with their last lines. `find` returns its newest row."""
+
+    wish = 114
+
+    def __init__(self, job: JobRow, find: Callable[[str], JobRow | None]) -> None:
+        self.title = job.command
+        self._job = job
+        self._find = find
+
+    def body(self, cells: int) -> list[Line]:
+        job = self._job = self._find(self._job.id) or self._job
+        lines: list[Line] = [
+            [(part, "text")] for part in wrap(f"{state_text(job.data)}; {job.progress} done", cells)
+        ]
+        for host in job.hosts:
+            role = "dead" if host.get("failed") else "name"
+            lines += [
+                [],
+                *([(part, role)] for part in wrap(f"{clean(host.get('node'))}: {host_text(host)}", cells)),
+            ]
+            lines += [
+                [(f"  {part}", "text")] for line in output_lines(host) for part in wrap(line, cells - 2)
+            ]
+        return lines
+
+    def foot(self, cells: int) -> list[Line]:
+        return [[], [("Esc", "key"), (" closes", "soft")]]
 
 
 class JobsView(ListView):
@@ -19,6 +55,10 @@ class JobsView(ListView):
     async def ask(self, client: Any) -> Any:
         """Asks only the attached agent, which gets those commands, too."""
         return await client.fetch(JOBS, Query(mesh=self._mesh()))
+
+    def do_log(self) -> None:
+        if (job := self.table.current) is not None:
+            self.app.open_panel(JobPanel(job, lambda key: self.model.rows.get(key)))
 
 
 def make(app: QuarterdeckApp) -> ConsoleView:

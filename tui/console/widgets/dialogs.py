@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 from agent.core import formatting
 from agent.core.ops.message import REASON_MAX
@@ -13,7 +14,7 @@ from agent.core.safe_text import elide, pad, shorten, width, wrap
 from agent.views.daemons import STATE_ROLES as DAEMON_ROLES
 from agent.views.glyphs import GLYPH_SETS
 from agent.views.spans import Line, line_text, line_width
-from tui.console.keymap import GROUPS, Action, key_sign
+from tui.console.keymap import FIRST_WEEK, GROUPS, USUAL, Action, key_sign
 from tui.console.widgets.panel import Dialog, highlight
 from tui.model.blast import Forecast, age_text
 from tui.model.lineedit import LineEdit
@@ -232,18 +233,24 @@ class Help(Dialog):
         return lines or [[("nothing in this help has that text", "soft")]]
 
     def _first_keys(self, cells: int) -> list[Line]:
-        """Returns the keys that lead somewhere, side by side."""
-        lines: list[Line] = [[("Go", "title")], []]
-        for action in self._actions:
-            if action.keys and (action.id in ("open", "back") or action.id.startswith("view_")):
-                piece: Line = [
-                    (f"  {key_sign(action.keys[0], self._ascii)}", "key"),
-                    (f" {action.label}", "text"),
-                ]
-                if line_width(lines[-1] + piece) > cells:
-                    lines.append([])
-                lines[-1] += piece
-        return [*lines, []]
+        """Returns the keys that are enough to begin, side by side."""
+        by_id = {action.id: action for action in self._actions}
+        groups = {
+            "To begin": [by_id[name] for name in FIRST_WEEK if name in by_id],
+            "Here": [by_id[name] for name in USUAL if name in by_id and name not in FIRST_WEEK],
+            "Views": [action for action in self._actions if action.id.startswith("view_")],
+        }
+        lines: list[Line] = []
+        for title, actions in groups.items():
+            pieces: list[Line] = [
+                [(f"{key_sign(each.keys[0], self._ascii):>5}", "key"), (f" {pad(each.label, 9)}", "text")]
+                for each in actions
+                if each.keys
+            ]
+            across = max(1, cells // 15)
+            rows = [[*chain(*pieces[at : at + across])] for at in range(0, len(pieces), across)]
+            lines += [[(title, "title")], *rows, []] if rows else []
+        return lines
 
     def _has(self, *texts: str) -> bool:
         """Returns True if one of these texts has all words that are searched."""
@@ -338,6 +345,40 @@ class Palette(Dialog):
 
     def paste(self, text: str) -> None:
         self.typed.insert(text)
+
+
+class Menu(Dialog):
+    """What can be done to a row. The key of an action runs it, and so does Enter on its line."""
+
+    wish = 78
+
+    def __init__(
+        self, title: str, actions: list[Action], run: Callable[[Action], None], ascii_only: bool
+    ) -> None:
+        self.title = title
+        self._actions = actions
+        self._run = run
+        self._ascii = ascii_only
+        self.at = 0
+
+    def body(self, cells: int) -> list[Line]:
+        self.cursor_line = self.at
+        lines: list[Line] = []
+        for at, action in enumerate(self._actions):
+            key = key_sign(action.keys[0], self._ascii) if action.keys else ""
+            line: Line = [(pad(key, 4), "key"), (pad(action.label, 12), "name")]
+            line.append((shorten(action.about, cells - line_width(line)), "soft"))
+            lines.append(highlight(line) if at == self.at else line)
+        return lines
+
+    def key(self, key: str, character: str | None) -> bool:
+        if key in ("up", "down", "k", "j"):
+            self.at = (self.at + (1 if key in ("down", "j") else -1)) % len(self._actions)
+            return True
+        by_key = (action for action in self._actions if key in action.keys or character in action.keys)
+        if chosen := self._actions[self.at] if key == "enter" else next(by_key, None):
+            self._run(chosen)
+        return chosen is None and key not in ("escape", "q") and character != "."
 
 
 class OpList(Dialog):

@@ -1,0 +1,130 @@
+"""The menu of a row, the jobs and silences that it leads to, and the tabs."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from agent.core.ops.job_args import JobArgs
+from discovery.levels import PATCHING
+from tests.tui.console.console_fixture import NORMAL, WIDE, console
+from tests.tui.console.fake_client import first_frame, row
+
+ME, ONE, TWO = (f"{number:016x}" for number in (0x31AA90, 1, 2))
+
+
+def hosts(**second):
+    rows = [
+        row("alpha.console.31aa90", 0x31AA90, source="self", level=PATCHING),
+        row("web-1", 1, level=PATCHING, patches=7, security_patches=2),
+        row("web-2", 2, **{"level": PATCHING, **second}),
+    ]
+    return first_frame() | {"rows": rows, "events": []}
+
+
+def play(scenario, frame=None, **options):
+    async def main():
+        async with console(frame or hosts(), **options) as here:
+            await scenario(here)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("size", [NORMAL, WIDE])
+def test_menu_of_a_host_has_the_usual_first_and_the_footer_five_keys(size):
+    async def scenario(here):
+        footer = here.text.splitlines()[-1].strip()
+        assert footer == "⏎ open  . actions  l log  ! shell  / filter  ? help  q quit"
+        await here.press(".")
+        await here.shows("web-1", "reboot")
+        labels = [action.label for action in here.app.panel.dialog._actions]
+        assert labels[:8] == ["log", "shell", "patch", "reboot", "run", "silence", "open", "drain"]
+
+    play(scenario, size=size)
+
+
+def test_footer_offers_the_drain_only_where_there_are_daemons():
+    async def scenario(here):
+        assert "d drain" in here.text.splitlines()[-1]
+
+    play(scenario, hosts(daemons={"running": 1, "total": 1}))
+
+
+@pytest.mark.parametrize(
+    ("keys", "forecast", "fields"),
+    [
+        ((".", "p"), "7 upgrades pending, 2 for security", {"drain": True, "reboot": "needed"}),
+        (("W",), "each: drain, reboot", {"drain": True, "reboot": "always", "patch": None}),
+        (
+            ("$", "=df -h | tail", "enter"),
+            "sh -c 'df -h | tail'",
+            {"argv": ["sh", "-c", "df -h | tail"], "drain": False},
+        ),
+    ],
+)
+def test_job_is_sent_after_its_forecast_and_shown_in_jobs(keys, forecast, fields):
+    async def scenario(here):
+        await here.press(*keys)
+        await here.shows(forecast, "Enter to confirm")
+        assert here.client.ops == []
+        await here.press("enter")
+        await here.until(lambda: here.client.ops and here.app.view_name == "jobs")
+        ((verb, target, args),) = here.client.ops
+        job = msgspec.convert(args, JobArgs)
+        assert (verb, target, job.batches, job.others) == ("job", ME, [[ONE]], [TWO])
+        assert {key: getattr(job, key) for key in fields} == fields
+
+    play(scenario)
+
+
+def test_marked_hosts_go_one_after_the_other_once_their_number_is_typed():
+    async def scenario(here):
+        await here.press("/", "=web", "enter", "*", "W")
+        await here.shows("Reboot web-1, web-2", "web-1, then web-2", "Type 2")
+        await here.press("2", "enter")
+        await here.until(lambda: here.client.ops)
+        assert here.client.ops[0][2]["batches"] == [[ONE], [TWO]]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("second", "options", "why"),
+    [
+        ({"state": "dead"}, {}, "web-2 doesn't run"),
+        ({"max_role": "operate"}, {}, "allows no jobs"),
+        ({"level": 1}, {}, "older version"),
+        ({}, {"read_only": True}, "read-only mode"),
+    ],
+)
+def test_job_that_cannot_work_is_not_offered(second, options, why):
+    async def scenario(here):
+        await here.press("/", "=web-2", "enter", "p")
+        await here.shows(why)
+        assert here.app.panel.dialog is None
+
+    play(scenario, hosts(**second), **options)
+
+
+def test_dead_host_can_be_silenced():
+    async def scenario(here):
+        await here.press(".", "z")
+        await here.shows("Silence 1 host")
+        await here.press("enter")
+        await here.until(lambda: here.client.ops)
+        assert here.client.ops == [("silence", ME, {"locator": "fleet name=web-2", "for_ms": 7_200_000})]
+
+    play(scenario, hosts(state="dead"))
+
+
+def test_tab_goes_round_the_tabs_and_other_views_have_one_while_they_are_shown():
+    async def scenario(here):
+        await here.press("tab")
+        await here.shows("Fleet [Alerts] Services  Disks  Patches  Events")
+        await here.press("shift+tab", "8")
+        await here.shows("[Audit]")
+        await here.press("tab")
+        await here.shows("[Fleet]")
+        assert "Audit" not in here.text
+
+    play(scenario)
