@@ -88,20 +88,21 @@ LOADS = (("cpu", "cpu_most", "CPU"), ("mem", "mem_most", "memory"), ("disk", "",
 
 
 def load_graphs(
-    course: Mapping[str, Any],
-    cells: int,
-    lines: int,
-    *,
-    glyphs: Glyphs = UNICODE,
-    role: str = "text",
+    course: Mapping[str, Any], cells: int, lines: int, *, glyphs: Glyphs = UNICODE, role: str = "text"
 ) -> list[Line]:
-    """Draws all loads of a node, one below the other, `lines` high each, with its last and highest value.
+    """Draws all loads of a node, one below the other."""
+    return [line for graph in each_graph(course, cells, lines, glyphs=glyphs, role=role) for line in graph]
+
+
+def each_graph(
+    course: Mapping[str, Any], cells: int, lines: int, *, glyphs: Glyphs = UNICODE, role: str = "text"
+) -> Iterator[list[Line]]:
+    """Yields a graph of each load, `lines` high at most, with its last and highest value. CPU and memory come first.
 
     `course` is an `agent.chain.journal.load_rollup.LoadCurve` as another node sent it. A load without records
     is one line that says so.
     """
     from_ms, to_ms = number(course.get("from_ms")) or 0.0, number(course.get("to_ms")) or 0.0
-    drawn: list[Line] = []
     for key, most, name in LOADS:
         values = read_shares(course.get(key))
         peaks = read_shares(course.get(most)) or values
@@ -109,12 +110,10 @@ def load_graphs(
         highest = max((value for value in peaks if value is not None), default=None)
         if known:
             caption = f"{load_share(key, known[-1])} last, {load_share(key, highest)} at most"
-            drawn.append([(f" {name}", "title"), (f"  {caption}", "soft")])
-            drawn += load_graph(
-                values, from_ms, to_ms, cells, lines - 1, peaks=peaks, glyphs=glyphs, role=role
-            )
+            plot = load_graph(values, from_ms, to_ms, cells, lines - 1, peaks=peaks, glyphs=glyphs, role=role)
+            yield [[(f" {name}", "title"), (f"  {caption}", "soft")], *plot]
         else:
-            drawn.append([(f" {name}", "title"), ("  nothing recorded", "soft")])
+            yield [[(f" {name}", "title"), ("  nothing recorded", "soft")]]
     for figure in FIGURES:
         values = [None if value is None else value / figure.scale for value in read_figure(course, figure)]
         if not (known := [value for value in values if value is not None]):
@@ -122,14 +121,14 @@ def load_graphs(
         caption = (
             f"{figure_text(known[-1], figure.unit)} last, {figure_text(max(known), figure.unit)} at most"
         )
-        drawn.append([(f" {figure.name}", "title"), (f"  {caption}", "soft")])
+        drawn: list[Line] = [[(f" {figure.name}", "title"), (f"  {caption}", "soft")]]
         if figure.unit != "share" or max(known) >= FLAT_SHARE:
             top, label = _top(figure, max(known))
             drawn += load_graph(
                 [None if value is None else value / top for value in values], from_ms, to_ms, cells,
                 min(lines - 1, FIGURE_LINES), glyphs=glyphs, role=role, scale=(label, "", "0"),
             )  # fmt: skip
-    return drawn
+        yield drawn
 
 
 def _top(figure: Figure, highest: float) -> tuple[float, str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 from agent.core import formatting
 from agent.core.formatting import mappings, number
@@ -19,7 +19,7 @@ from agent.views.fleet_columns import load_role, node_detail
 from agent.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.views.graph import load_graph, load_graphs, read_shares
 from agent.views.spans import Line, line_width
-from tui.model import engine_sections, host_sections, node_sections, service_sections
+from tui.model import engine_sections, host_screen, host_sections, node_sections, service_sections
 from tui.model.check_page import checks_of_node
 from tui.model.host_sections import changes_before, patch_lines
 from tui.model.last_seen import last_seen, section_title
@@ -73,6 +73,11 @@ def gauges(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
     return [[(text, "dim") for text, _ in line] for line in lines] if row.is_stale(now) else lines
 
 
+def _is_drawn(course: object) -> TypeGuard[Mapping[str, Any]]:
+    known = read_shares(course.get("cpu")) if isinstance(course, Mapping) else []
+    return sum(value is not None for value in known) >= GRAPH_SAMPLES_MIN
+
+
 def load_lines(
     row: NodeRow, document: Mapping[str, Any], now: float, cells: int, glyphs: Glyphs, wall_ms: float | None
 ) -> tuple[list[Line], list[Line]]:
@@ -80,10 +85,7 @@ def load_lines(
     graph has those seen from here."""
     lines = gauges(row, now, cells, glyphs)
     course = document.get("course")
-    if (
-        isinstance(course, Mapping)
-        and sum(value is not None for value in read_shares(course.get("cpu"))) >= GRAPH_SAMPLES_MIN
-    ):
+    if _is_drawn(course):
         graphs = load_graphs(course, cells, GRAPH_LINES, glyphs=glyphs, role="spark")
         usage = list[Line]()
         if isinstance(point := document.get("point"), PlotPoint):
@@ -187,10 +189,12 @@ def _where(row: NodeRow, now: float, cells: int) -> list[Line]:
 def node_page(
     row: NodeRow | None, doc: Mapping[str, Any] | None, doc_age_ms: float | None, error: str, fleet: Fleet, now: float,
     cells: int, glyphs: Glyphs = UNICODE, wall_ms: float | None = None, parts: Collection[str] = (HOST, ENGINE),
+    height: int = 0,
 ) -> list[Line]:  # fmt: skip
     """Returns the page of a node: its live row, and the document that was fetched, with its age.
 
-    Trouble and its causes come first. On a wide screen plots and facts stand beside them. `wall_ms`: the time now.
+    Trouble and its causes come first. On a wide screen plots and facts stand beside them. `wall_ms`: the time now. With
+    the `height` of a screen, a host that runs begins with all that matters in so many lines.
     """
     if row is None:
         return [
@@ -209,6 +213,8 @@ def node_page(
     right_cells = cells - left_cells - 2 if beside else cells
     passed_ms = doc_age_ms or 0.0
     first, vitals, rest, facts, engine = (list[Line]() for _ in range(5))
+    if HOST in parts and height and row.present:
+        return _whole_host(row, document, top, passed_ms, fleet, now, cells, height, glyphs, wall_ms)
     if HOST in parts:
         first, rest = _host_sections(row, document, passed_ms, fleet, right_cells, glyphs)
         over = f", the last {span}" if (span := clean(document.get("span"))) else ""
@@ -225,6 +231,57 @@ def node_page(
     if beside:
         return top + side_by_side(vitals + facts, first + rest + engine, left_cells)
     return top + first + vitals + rest + facts + engine
+
+
+def _whole_host(
+    row: NodeRow, document: Mapping[str, Any], head: list[Line], passed_ms: float, fleet: Fleet, now: float, cells: int,
+    height: int, glyphs: Glyphs, wall_ms: float | None,
+) -> list[Line]:  # fmt: skip
+    """Returns the first screen of a host, and below it the sections that no other view has."""
+    top = [head[0][:1] + host_screen.identity(row, now, cells - line_width(head[0][:1]), glyphs), *head[1:]]
+    top += node_sections.maintenance(document, passed_ms, cells)
+    top += host_screen.trouble_lines(row, document, passed_ms, cells, height, glyphs)
+    parts = host_screen.part_lines(row, document, cells, height, glyphs)
+    course, point = document.get("course"), document.get("point")
+    plots, more_plots = load_lines(row, document, now, cells, glyphs, wall_ms)
+    if _is_drawn(course):
+        plots = host_screen.plots(course, point, cells, height - len(top) - len(parts) - 1, glyphs)
+        plots += usage_lines(point, wall_ms, cells, glyphs) if isinstance(point, PlotPoint) else []
+    else:
+        plots = [line for line in plots if line not in gauges(row, now, cells, glyphs)[2:]]
+    span = section(f"the last {clean(document.get('span'))}" if _is_drawn(course) else "load", cells, glyphs)
+    below = (
+        ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
+        ("what it will do next", node_sections.wants(document, passed_ms, cells)),
+        ("held back", node_sections.held_back(document, passed_ms, cells)),
+        ("busiest processes", service_sections.processes(document, cells, glyphs)),
+        ("units and containers", service_sections.services(document, cells, glyphs)),
+        ("changed shortly before its trouble", changes_before(document, cells)),
+        ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
+        ("what it did, newest first", _deeds(document, cells, glyphs)),
+        ("events, newest first", _events(row, document, fleet, cells, glyphs)),
+        (
+            "facts",
+            gauges(row, now, cells, glyphs)
+            + host_facts(row, now, cells)
+            + _source(row, document, passed_ms, cells),
+        ),
+        ("more plots", more_plots),
+    )
+    return [*top, span, *plots, *parts, *_titled(below, document, passed_ms, cells, glyphs)]
+
+
+def _deeds(document: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
+    deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]
+    return event_lines(reversed(deeds), cells, glyphs)
+
+
+def _events(
+    row: NodeRow, document: Mapping[str, Any], fleet: Fleet, cells: int, glyphs: Glyphs
+) -> list[Line]:
+    why = [EventRow(event, at) for at, event in enumerate(mappings(document.get("why")))]
+    about = [event for event in why or fleet.events.of_node(row.id, 12) if _explains(event)]
+    return event_lines(reversed(about), cells, glyphs)
 
 
 TWO_COLUMN_CELLS, LEFT_COLUMN_CELLS = 130, 58
@@ -294,21 +351,19 @@ def _host_sections(
         ),
         ("busiest processes", [] if is_well else busiest),
     )
-    deeds = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]
     then = (
         *((title, lines) for name, title, lines in parts if not troubled.get(name)),
         ("patches", patch_lines(document, cells)),
         ("busiest processes", busiest if is_well else []),
         ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
-        ("what it did, newest first", event_lines(reversed(deeds), cells, glyphs)),
+        ("what it did, newest first", _deeds(document, cells, glyphs)),
     )
     trouble, rest = (_titled(found, document, passed_ms, cells, glyphs) for found in (first, then))
     if last := last_seen(document, cells, glyphs):
         trouble = [[], section(section_title(document, passed_ms), cells, glyphs), *last, *trouble]
-    why = [EventRow(event, at) for at, event in enumerate(mappings(document.get("why")))]
-    about = [event for event in why or fleet.events.of_node(row.id, 12) if _explains(event)]
+    about = _events(row, document, fleet, cells, glyphs)
     title = f"{'events' if is_well else 'why it is in this state'}, newest first"
-    led = [[], section(title, cells, glyphs), *event_lines(reversed(about), cells, glyphs)] if about else []
+    led = [[], section(title, cells, glyphs), *about] if about else []
     return (trouble, rest + led) if is_well else (trouble + led, rest)
 
 

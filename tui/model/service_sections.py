@@ -23,6 +23,8 @@ Doc = Mapping[str, Any]
 ROWS_MAX = 20
 PROCESS_KEY = "process "
 """Prefix of the key of a process row."""
+TROUBLE_KEY = "trouble "
+"""The same for the row about a service's trouble."""
 
 
 def host_services(doc: Doc) -> list[DaemonRow]:
@@ -87,7 +89,7 @@ def service_at(doc: Doc, key: str | None) -> DaemonRow | None:
     """Returns the service under a row of the page; for a process the one that it belongs to."""
     every = [*Daemons.read(mappings(doc.get("daemons"))), *host_services(doc)]
     if key is None or not key.startswith(PROCESS_KEY):
-        return next((one for one in every if one.id == key), None)
+        return next((one for one in every if one.id == (key or "").removeprefix(TROUBLE_KEY)), None)
     row = next((r for r in mappings(doc.get("processes")) if f"{PROCESS_KEY}{r.get('pid')}" == key), None)
     name = clean(row.get("service")) if row is not None else ""
     if row is None or not name:

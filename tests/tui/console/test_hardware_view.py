@@ -41,7 +41,7 @@ def test_enter_opens_the_page_with_the_hardware_and_left_goes_back_minute_by_min
             await here.press(":", *"hardware", "enter")
             await here.shows("2 devices", "1 failing", "degraded: 1 of 2", "51 °C")
             await here.press("enter")
-            await here.shows("1 sensor without trouble; the hottest: cpu, 51 °C")
+            await here.shows("degraded: 1 of 2", " drives ")
             for count in (1, 2):
                 await here.press("left")
                 await here.shows("who it was at", f"backup-{count}")

@@ -279,7 +279,7 @@ def test_keys_act_on_the_row_under_the_cursor_and_above_all_rows_on_the_node() -
             await here.shows("Cordon 1 node")
             await here.press("escape", "down", "t")
             await here.shows("Start 1 daemon", f"{NAME}/crasher", "its crash count is reset")
-            await here.press("escape", "down", "down", "r")
+            await here.press("escape", *["down"] * 3, "r")
             await here.shows("Restart 1 service", f"{NAME}/unit:nginx.service")
             await here.press("escape", "c")
             assert here.app.panel.dialog is None, "an op on nodes is none on a service"
@@ -305,9 +305,9 @@ def test_loads_have_a_time_axis_and_its_span_is_chosen_by_keys() -> None:
             await here.shows("CPU  as recorded by this console", "100%")
             here.client.history = history  # type: ignore[attr-defined]
             await here.press("[")
-            await here.shows("vitals, the last 6 hours", "50% last, 50% at most", "┬")
+            await here.shows("the last 6 hours ─", "50% last, 50% at most", "┬")
             await here.press("]")
-            await here.shows("vitals, the last hour")
+            await here.shows("the last hour ─")
             assert asked == [6, 1]
 
     asyncio.run(main())

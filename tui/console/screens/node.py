@@ -16,7 +16,7 @@ from agent.core.safe_text import clean
 from agent.views.daemons import DaemonRow
 from agent.views.disks import DiskRow
 from agent.views.fleet import FleetChange, NodeRow
-from agent.views.locator import Locator
+from agent.views.locator import Locator, Term
 from agent.views.logs import sources_locator
 from agent.views.spans import Line, justify, line_text
 from discovery.errors import QuarterdeckError, Refused
@@ -25,7 +25,7 @@ from tui.console.keymap import Action
 from tui.console.mesh_queries import client_for
 from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.scroll_page import RowsView
-from tui.model import host_sections, node_page, plot_point, service_sections
+from tui.model import host_screen, host_sections, node_page, plot_point, service_sections
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
@@ -109,8 +109,13 @@ class NodeView(ConsoleView):
             (each for each in host_sections.disks_of(self._host_rows) if each.id == self.sheet.cursor), None
         )
 
+    def _part(self) -> str:
+        """Returns the view that the selected row opens; empty if there is none."""
+        key = self.sheet.cursor or ""
+        return key.split()[1] if key.startswith(host_screen.OPENS) else ""
+
     def do_open(self) -> None:
-        if self._disk() or self.service():
+        if self._disk() or self.service() or self._part():
             super().do_open()
 
     def scope(self) -> str:
@@ -118,7 +123,10 @@ class NodeView(ConsoleView):
 
     def daemon_targets(self) -> list[DaemonRow]:
         service = self.service()
-        return [service] if service is not None and service.state else []
+        if service is None or not service.state:
+            return []
+        service.received = self._doc_at
+        return [service]
 
     def log_here(self) -> str:
         service = self.service()
@@ -127,6 +135,10 @@ class NodeView(ConsoleView):
     def opens(self) -> Locator | None:
         if disk := self._disk():
             return disk.opens()
+        if (view := self._part()) and (row := self.row()):
+            return Locator(
+                view, (Term("word", row.name) if view == "checks" else Term("compare", row.name, "node"),)
+            )
         return sources_locator([name]) if (name := self.log_here()) else None
 
     def label(self, action: Action) -> str:
@@ -134,7 +146,7 @@ class NodeView(ConsoleView):
             return "host"
         service = self.service()
         if action.id == "open" and service is None:
-            return "folders" if self._disk() else ""
+            return "folders" if self._disk() else action.label * bool(self._part())
         return super().label(action) if service is None else action_labels.of_service(action, service)
 
     def log_names(self) -> list[str]:
@@ -326,6 +338,7 @@ class NodeView(ConsoleView):
             app.glyphs,
             app.wall_ms(),
             (node_page.ENGINE if self.shows_engine else node_page.HOST,),
+            self.sheet.size.height,
         )
 
     def do_engine(self) -> None:

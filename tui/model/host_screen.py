@@ -1,0 +1,207 @@
+"""The first screen of a host's page: what it is, its trouble, plots, and a line or a few for each of its parts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import zip_longest
+from typing import Any
+
+from agent.core import formatting
+from agent.core.formatting import mappings, number
+from agent.core.lists import LISTS, WATCHED
+from agent.core.lists.trouble import Rank, Trouble, worst
+from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.host.changes.hint import hint_text, is_bookkeeping, is_named_in, names_service
+from agent.views.checks import CheckRow
+from agent.views.daemons import DaemonRow, Daemons, resources_text
+from agent.views.fleet import NodeRow
+from agent.views.fleet_columns import load_role
+from agent.views.glyphs import Glyphs, bar
+from agent.views.graph import each_graph
+from agent.views.patches import PatchRow
+from agent.views.spans import Line, fit, line_width
+from discovery.wording import counted
+from tui.model.host_sections import disks_of
+from tui.model.page_rows import RowLine, row_lines
+from tui.model.plot_point import PlotPoint, with_pointer
+from tui.model.service_sections import TROUBLE_KEY, host_services
+
+Doc = Mapping[str, Any]
+OPENS = "opens "
+"""Prefix of the key of a row that opens a view. The view's name and a number follow."""
+LABEL_CELLS, BAR_CELLS = 10, 20
+SHARE_OF_TROUBLE, SHARE_OF_DISKS = 3, 6
+"""The troubles get one part in so many of the screen's lines, and the disks likewise."""
+PLOT_LINES_MIN, PLOT_LINES_MAX, MORE_PLOT_LINES = 5, 14, 6
+PLOT_CELLS_MIN, MORE_PLOT_CELLS = 30, 40
+MORE_PLOTS_FROM_CELLS = 120
+_SIGNS = {Rank.WELL: "alive", Rank.NOTE: "degraded", Rank.WARNING: "degraded", Rank.FAILING: "dead"}
+
+
+def identity(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> Line:
+    """Returns system, size, uptime and address."""
+    up_ms = row.figure("uptime_ms") if row.present else None
+    up = "" if up_ms is None else f"up {formatting.age(up_ms + (now - row.received) * 1000)}"
+    facts = (
+        row.text("os"),
+        resources_text(row.data.get("capacity")),
+        up,
+        row.text("addr").rpartition(":")[0],
+    )
+    return [
+        (" " + shorten(f" {glyphs.separator} ".join(filter(None, facts)), cells - 2, glyphs.ellipsis), "soft")
+    ]
+
+
+def trouble_lines(
+    row: NodeRow, doc: Doc, passed_ms: float, cells: int, height: int, glyphs: Glyphs
+) -> list[Line]:
+    """Returns each trouble with its error and the change that belongs to it, the worst first, as many as have room."""
+    found = sorted(_troubles(row, doc), key=lambda each: -each[1].rank)
+    lines: list[Line] = []
+    for at, (key, trouble) in enumerate(found):
+        if at < len(found) - 1 and len(lines) >= height // SHARE_OF_TROUBLE - 1:
+            rest = ", ".join(f"{each.label} {each.words}" for _, each in found[at:])
+            return [*lines, [(f"   {shorten(f'and {rest}', cells - 4, glyphs.ellipsis)}", "text")]]
+        age = "" if trouble.since_ms is None else f" {formatting.age(trouble.since_ms + passed_ms)}"
+        head: Line = [
+            (" ", "text"),
+            *_marked(trouble, glyphs),
+            (f" {trouble.words}{age}", _SIGNS[trouble.rank]),
+        ]
+        why = [part for part in wrap(trouble.reason or "", cells - 4)[:3] if part]
+        if len(why) == 1 and line_width(head) + width(why[0]) + 3 <= cells:
+            head.append((f": {why.pop()}", "text"))
+        why += [shorten(change, cells - 4, glyphs.ellipsis) for change in _change_of(trouble, doc)]
+        lines += row_lines([head, *([(f"   {part}", "text")] for part in why)], key)
+    return lines
+
+
+def _troubles(row: NodeRow, doc: Doc) -> Iterator[tuple[str, Trouble]]:
+    """Yields the warnings and failures, each with the key of its row."""
+    found = [(TROUBLE_KEY + each.id, worst(each.troubles)) for each in _services(doc)]
+    found += [(f"{OPENS}checks {at}", worst(each.troubles)) for at, each in enumerate(_own_checks(row, doc))]
+    for name in sorted(WATCHED.keys() - {"daemons", "services", "checks"}):
+        rows = enumerate(mappings(doc.get(name)))
+        found += [(f"{OPENS}{name} {at}", worst(LISTS[name].troubles(each))) for at, each in rows]
+    return (each for each in found if each[1].rank > Rank.NOTE or each[1].is_blind_spot)
+
+
+def _change_of(trouble: Trouble, doc: Doc) -> list[str]:
+    """Returns the last change that has the name of a service, or is the file in its error."""
+    rows = (row for row in mappings(doc.get("changes")) if row.get("text") and not is_bookkeeping(row))
+    own = (
+        row for row in rows if names_service(row, trouble.subject) or is_named_in(row, trouble.reason or "")
+    )
+    texts = [
+        clean(hint_text(row, round(number(row.get("before_ms")) or 0)))
+        for row in own
+        if row["kind"] != "command"
+    ]
+    return [f"changed: {text}" for text in texts[:1] if trouble.daemons]
+
+
+def _services(doc: Doc) -> list[DaemonRow]:
+    return [*Daemons.read(mappings(doc.get("daemons"))), *host_services(doc)]
+
+
+def _own_checks(row: NodeRow, doc: Doc) -> list[CheckRow]:
+    every = (CheckRow(data, 0.0) for data in mappings(doc.get("checks")))
+    return [check for check in every if any(host.node_id == row.id for host in check.hosts)]
+
+
+def _marked(trouble: Trouble, glyphs: Glyphs) -> Line:
+    role = _SIGNS[trouble.rank]
+    return [(f"{glyphs.state(role)} ", role), (trouble.label, "name")]
+
+
+def plots(course: Doc, point: object, cells: int, height: int, glyphs: Glyphs) -> list[Line]:
+    """Returns CPU and memory side by side in about `height` lines, and on a large screen a row of further plots."""
+    has_more = cells >= MORE_PLOTS_FROM_CELLS and height >= 2 * MORE_PLOT_LINES + PLOT_LINES_MIN
+    high = max(PLOT_LINES_MIN, min(PLOT_LINES_MAX, height - MORE_PLOT_LINES * has_more))
+
+    def drawn(wide: int, lines: int) -> list[list[Line]]:
+        graphs = list(each_graph(course, wide - 1, lines, glyphs=glyphs, role="spark"))
+        if isinstance(point, PlotPoint):
+            return [with_pointer(graph, point, course, wide - 1, glyphs) for graph in graphs]
+        return graphs
+
+    if cells < 2 * PLOT_CELLS_MIN:
+        return [line for graph in drawn(cells, PLOT_LINES_MIN)[:2] for line in graph]
+    lines = _beside(drawn(cells // 2, high)[:2], cells // 2)
+    if has_more:
+        across = cells // MORE_PLOT_CELLS
+        further = [graph for graph in drawn(cells // across, MORE_PLOT_LINES)[2:] if len(graph) > 1]
+        lines += _beside(further[:across], cells // across)
+    return lines
+
+
+def _beside(graphs: Sequence[list[Line]], cells: int) -> list[Line]:
+    return [[span for line in row for span in fit(line or [], cells)] for row in zip_longest(*graphs)]
+
+
+def part_lines(row: NodeRow, doc: Doc, cells: int, height: int, glyphs: Glyphs) -> list[Line]:
+    """Returns the lines about disks, services, checks, patches and drives. A part without rows has none."""
+    devices = [each for each in mappings(doc.get("hardware")) if each.get("kind") != "sensor"]
+    of_devices = [worst(LISTS["hardware"].troubles(each)) for each in devices]
+    parts = {
+        ("services", "daemons"): _services_line(_services(doc), glyphs),
+        ("checks", "checks"): _names([worst(each.troubles) for each in _own_checks(row, doc)], glyphs),
+        ("patches", "patches"): _patches_line(doc),
+        ("drives", "hardware"): _names(of_devices, glyphs),
+    }
+    return _disk_lines(doc, cells, max(2, height // SHARE_OF_DISKS), glyphs) + [
+        RowLine(fit([_label(label), *line], cells), f"{OPENS}{view}")
+        for (label, view), line in parts.items()
+        if line
+    ]
+
+
+def _label(text: str) -> tuple[str, str]:
+    return f" {pad(text, LABEL_CELLS)}", "title"
+
+
+def _names(troubles: Sequence[Trouble], glyphs: Glyphs) -> Line:
+    ordered = sorted(troubles, key=lambda each: -each.rank)
+    return [span for each in ordered for span in (*_marked(each, glyphs), ("  ", "text"))]
+
+
+def _services_line(services: Sequence[DaemonRow], glyphs: Glyphs) -> Line:
+    running = [each for each in services if each.state == "running"]
+    containers = sum(each.text("kind") == "container" for each in running)
+    counts = f"{len(running)} running" + f", {counted(containers, 'container')} among them" * bool(containers)
+    ailing = [found for each in services if (found := worst(each.troubles)).rank > Rank.WELL]
+    return [*_names(ailing[:3], glyphs), (counts, "text")] if services else []
+
+
+def _patches_line(doc: Doc) -> Line:
+    rows = [
+        PatchRow(data, 0.0) for data in mappings(doc.get("patches")) if data.get("reboot_needed") is not None
+    ]
+    return [("; ".join([row.headline, *row.remarks]), "text") for row in rows[:1]]
+
+
+def _disk_lines(doc: Doc, cells: int, most: int, glyphs: Glyphs) -> list[Line]:
+    """Returns the file systems with trouble and the fullest ones. Enter on one shows what fills it."""
+    every = disks_of(doc)
+    shown = every if len(every) <= most else every[: most - 1]
+    name_cells = min(max((width(disk.name) for disk in shown), default=0), max(8, cells // 4))
+    lines: list[Line] = []
+    for disk in shown:
+        used, trouble = disk.figure("used"), worst(disk.troubles)
+        filled, rest = bar(used, min(BAR_CELLS, cells // 5), glyphs)
+        free = "" if used is None else f"{formatting.size(disk.figure('free_bytes'))} free"
+        line: Line = [
+            _label("" if lines else "disks"),
+            (pad(elide(disk.name, name_cells), name_cells + 2), "name"),
+        ]
+        line += [
+            (filled, load_role(used, "spark")),
+            (rest, "track"),
+            (f" {formatting.fill(used):>4}", load_role(used)),
+        ]
+        line += [(f"  {free}", "text"), (f"  {trouble.words}", _SIGNS[trouble.rank])]
+        lines.append(RowLine(fit(line, cells), disk.id))
+    if rest_count := len(every) - len(shown):
+        lines.append(RowLine([_label(""), (f"and {rest_count} more", "soft")], f"{OPENS}disks"))
+    return lines
