@@ -299,7 +299,8 @@ class ConsoleOps:
         def send(_: float | None, __: str) -> None:
             nodes = [row.data for row in fleet.rows.values() if row.mesh == fleet.mesh]
             job = job_fields(fields, JOBS[action][1], [[row.id] for row in hosts], nodes, app.wall_ms())
-            self._start("job", fleet.my_id, f"{action} {some_names((row.name for row in hosts), 2)}", job)
+            name = f"{action} {some_names((row.name for row in hosts), 2)}"
+            self._start("job", fleet.my_id, name, job, key=app.key_of(action))
             app.filled_views.add("jobs")
             app.call_after_refresh(app.visit, "jobs")
 
@@ -446,8 +447,9 @@ class ConsoleOps:
         name: str,
         args: Mapping[str, object],
         after: Sequence[asyncio.Task[None]] = (),
+        key: str = "",
     ) -> asyncio.Task[None]:
-        entry = OpEntry(verb, OP_VERBS[verb].keys[0], node, name, self._app.now())
+        entry = OpEntry(verb, key or OP_VERBS[verb].keys[0], node, name, self._app.now())
         self.sent.entries.append(entry)
         return self._spawn(self._follow(entry, args, after))
 

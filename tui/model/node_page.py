@@ -238,17 +238,24 @@ def _whole_host(
     height: int, glyphs: Glyphs, wall_ms: float | None,
 ) -> list[Line]:  # fmt: skip
     """Returns the first screen of a host, and below it the sections that no other view has."""
-    top = [head[0][:1] + host_screen.identity(row, now, cells - line_width(head[0][:1]), glyphs), *head[1:]]
-    top += node_sections.maintenance(document, passed_ms, cells)
-    top += host_screen.trouble_lines(row, document, passed_ms, cells, height, glyphs)
+    troubles = host_screen.trouble_lines(row, document, passed_ms, cells, height, glyphs)
+    if troubles and row.state == "alive":  # its reason only names them
+        head = [
+            line for line in head if not (line and line[0][0].strip() and line[0][0].strip() in row.reason)
+        ]
+    state = head[0][:1]
+    top = [state + host_screen.identity(row, now, cells - line_width(state), glyphs), *head[1:]]
+    top += node_sections.maintenance(document, passed_ms, cells) + troubles
     parts = host_screen.part_lines(row, document, cells, height, glyphs)
+    room = height - len(top) - len(parts) - 1
     course, point = document.get("course"), document.get("point")
     plots, more_plots = load_lines(row, document, now, cells, glyphs, wall_ms)
     if _is_drawn(course):
-        plots = host_screen.plots(course, point, cells, height - len(top) - len(parts) - 1, glyphs)
+        plots = host_screen.plots(course, point, cells, room, glyphs)
         plots += usage_lines(point, wall_ms, cells, glyphs) if isinstance(point, PlotPoint) else []
     else:
         plots = [line for line in plots if line not in gauges(row, now, cells, glyphs)[2:]]
+        plots = plots if len(plots) <= room or point else plots[:2]
     span = section(f"the last {clean(document.get('span'))}" if _is_drawn(course) else "load", cells, glyphs)
     below = (
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),

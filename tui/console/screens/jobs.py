@@ -10,6 +10,7 @@ from agent.core.lists.listing import Query
 from agent.core.safe_text import clean, wrap
 from agent.views.jobs import JobRow
 from agent.views.spans import Line
+from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 from tui.console.widgets.panel import Dialog
@@ -17,6 +18,12 @@ from tui.model.job_plan import host_text, state_text
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
+
+WORKS_ON = {
+    "job_pause": ("running",),
+    "job_resume": ("paused", "failed"),
+    "job_cancel": ("running", "paused", "failed"),
+}
 
 
 class JobPanel(Dialog):
@@ -55,6 +62,12 @@ class JobsView(ListView):
     async def ask(self, client: Any) -> Any:
         """Asks only the attached agent, which gets those commands, too."""
         return await client.fetch(JOBS, Query(mesh=self._mesh()))
+
+    def label(self, action: Action) -> str:
+        """Offers only what changes the selected job."""
+        job = self.table.current
+        is_idle = action.verb in WORKS_ON and (job is None or job.state not in WORKS_ON[action.verb])
+        return "" if is_idle else super().label(action)
 
     def do_log(self) -> None:
         if (job := self.table.current) is not None:
