@@ -22,13 +22,16 @@ from agent.core.lists.trouble import Trouble
 from agent.mesh.federation.fanout import Fanout
 from agent.metrics.check_samples import check_samples
 from agent.metrics.http_server import PageServer
+from agent.metrics.last_days import LastDays
 from agent.metrics.samples import Sample, build_samples
 from agent.process.event_log import wall_ms
 from agent.rpc.judged_rows import mesh_troubles
 from agent.rpc.lists import Lists
+from agent.rpc.load_history import LoadHistory
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import MissingDaemons
 from agent.rpc.node_table import NodeTable
+from agent.views.node_kinds import is_host
 from discovery.identity import id_text
 from discovery.member import Addr, addr_text
 
@@ -116,6 +119,7 @@ class Exporter:
         fanout: Fanout,
         checks: CheckManager,
         lists: Lists,
+        history: LoadHistory,
     ) -> None:
         self._context = context
         self._alerts = alerts
@@ -125,6 +129,7 @@ class Exporter:
         self._fanout = fanout
         self._checks = checks
         self._lists = lists
+        self._last_days = LastDays(history)
         self._troubles: dict[str, list[Trouble]] = {}
         self._troubles_s = float("-inf")
         self._gathering = asyncio.Lock()
@@ -160,16 +165,16 @@ class Exporter:
     async def _status_page(self, accepted: str) -> tuple[str, bytes]:
         from agent.metrics.status_page import CONTENT_TYPE, Snapshot, render_status
 
-        _, checks, troubles = await asyncio.gather(
-            self._table.refresh_vitals(), self._checks.rows(), self._mesh_troubles()
+        ids = [row["id"] for row in self._node_rows() if is_host(row)]
+        _, checks, troubles, days = await asyncio.gather(
+            self._table.refresh_vitals(), self._checks.rows(), self._mesh_troubles(), self._last_days.of(ids)
         )
         seen = Snapshot(
             self._context.mesh,
             self._context.name,
             wall_ms(),
-            hosts=[
-                row for row in self._node_rows() if row["kind"] != "console" and not row.get("workstation")
-            ],
+            hosts=list(filter(is_host, self._node_rows())),
+            days=days,
             checks=checks,
             troubles=troubles,
             alerts=[row for row in self._alert_rows() if row["state"] != "over"],

@@ -15,6 +15,7 @@ from agent.core.formatting import age, load_share, number, rtt, zoned_date
 from agent.core.lists.checks import CHECKS, UP, ListedCheck, check_troubles
 from agent.core.lists.trouble import CUT_OFF, DEAD, Rank, Trouble, worst
 from agent.core.safe_text import clean
+from agent.metrics.last_days import Day
 from agent.views.node_causes import causes_of, only_busy
 from discovery.lifecycle import State
 from discovery.wording import counted
@@ -34,9 +35,9 @@ _BAR_TONES = {"u": GOOD, "d": BAD, "p": WARN}
 
 STYLE = f"""
 :root {{ color-scheme: light dark; --page: #f3f4f6; --card: #fff; --text: #16181d; --faint: #565d69; --line: #d9dce1;
-  --good: #17733a; --warn: #8f5a00; --bad: #c21f24; }}
+  --good: #17733a; --warn: #8f5a00; --bad: #c21f24; --cpu: #1f62c2; }}
 @media (prefers-color-scheme: dark) {{ :root {{ --page: #101216; --card: #1c1f26; --text: #e9ebef; --faint: #a1a8b5;
-  --line: #363b46; --good: #4ec878; --warn: #f0b43c; --bad: #ff7470; }} }}
+  --line: #363b46; --good: #4ec878; --warn: #f0b43c; --bad: #ff7470; --cpu: #74aaff; }} }}
 * {{ box-sizing: border-box; margin: 0; padding: 0; }}
 body {{ background: var(--page); color: var(--text); font: 1rem/1.4 system-ui, sans-serif; padding: 1rem;
   overflow-wrap: anywhere; }}
@@ -53,6 +54,10 @@ li > p:first-child {{ display: flex; justify-content: space-between; gap: .75rem
 .bar {{ display: flex; gap: 2px; height: .7rem; margin-top: .35rem; }}
 .bar i {{ flex: 1; border-radius: 2px; background: var(--tone); }}
 .bar .quiet {{ background: var(--line); }}
+svg {{ display: block; width: 100%; height: 2.5rem; margin-top: .35rem; background: var(--page); border-radius: 2px; }}
+path {{ fill: none; stroke: currentColor; stroke-width: 1.5; stroke-linecap: round; vector-effect: non-scaling-stroke; }}
+.cpu {{ color: var(--cpu); }} .memory {{ color: var(--faint); }} path.memory {{ stroke-dasharray: 1 3; }}
+.key {{ font-size: .75rem; }}
 .good {{ --tone: var(--good); }} .warn {{ --tone: var(--warn); }}
 .bad {{ --tone: var(--bad); }} .quiet {{ --tone: var(--faint); }}
 #old {{ visibility: hidden; position: fixed; inset: 0 0 auto; padding: 1rem; background: var(--warn); color: var(--page);
@@ -77,6 +82,8 @@ class Snapshot(NamedTuple):
     """Rows as in `qd alerts`, of those that haven't ended, each with `cause` and `planned` as in `Alert`."""
     troubles: Mapping[str, Sequence[Trouble]] = {}
     """The warnings and failures of each list."""
+    days: Mapping[str, Day] = {}
+    """The last day of each host, by its id."""
 
 
 class _Card(NamedTuple):
@@ -85,6 +92,7 @@ class _Card(NamedTuple):
     state: object
     facts: Sequence[str]
     bar: str = ""
+    day: Day | None = None
 
 
 def render_status(seen: Snapshot) -> str:
@@ -98,7 +106,7 @@ def render_status(seen: Snapshot) -> str:
             for each in found
             if name != CHECKS.name or each.subject not in check_names
         ],
-        "host": [_host_card(row) for row in seen.hosts],
+        "host": [_host_card(row)._replace(day=seen.days.get(row.get("id", ""))) for row in seen.hosts],
         "check": [_check_card(check, seen.at_ms) for check in seen.checks],
     }
     tone, summary = _summary(sections)
@@ -211,7 +219,29 @@ def _item(card: _Card) -> str:
         f'<li class="{card.tone}"><p><b>{_text(card.name)}</b> <span class="state">{_text(card.state)}</span></p>'
         f'<p class="facts">{facts}</p>'
         + (f'<p class="bar" role="img" aria-label="The last 12 hours">{bar}</p>' if bar else "")
+        + (_plot(card.day) if card.day else "")
         + "</li>\n"
+    )
+
+
+def _plot(day: Day) -> str:
+    """Returns CPU and memory from 0 to 100 %, with gaps where nothing is recorded."""
+    paths = "".join(
+        f'<path class="{name}" d="{_strokes(shares)}"/>' for name, shares in day._asdict().items()
+    )
+    return (
+        f'<svg viewBox="0 -3 {max(1, len(day.cpu))} 106" preserveAspectRatio="none" role="img" '
+        f'aria-label="CPU and memory of the last day">{paths}</svg>'
+        '<p class="facts key"> last day: <b class="cpu">CPU</b> <b class="memory">memory</b></p>'
+    )
+
+
+def _strokes(shares: Sequence[float | None]) -> str:
+    """Returns the path through the middle of each step. Behind a gap it begins again."""
+    return "".join(
+        f"{'M' if not at or shares[at - 1] is None else 'L'}{at + 0.5} {100 - round(share * 100)}h0"
+        for at, share in enumerate(shares)
+        if share is not None
     )
 
 

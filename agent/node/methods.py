@@ -402,6 +402,7 @@ class NodeMethods:
             fanout=self._fanout,
             checks=self._workload.checks,
             lists=self.lists,
+            history=self._load_history,
         )
 
     def table(self) -> dict[str, Handler]:

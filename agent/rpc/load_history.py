@@ -175,8 +175,10 @@ class LoadHistory:
         return await self._read_local(_parse_query(params))
 
     async def history(self, link: Link, params: Any) -> History:
+        return await self.find(_parse_query(params))
+
+    async def find(self, query: HistoryQuery) -> History:
         """Returns the history of any node, alive or gone. Raises Refused `not_held` if no node that answers has any."""
-        query = _parse_query(params)
         if query.node == id_text(self._context.id):
             return await self._read_local(query)
         target = None

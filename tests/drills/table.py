@@ -25,7 +25,6 @@ from tests.hosts.patch_lab import shop
 
 CHECK_S = check_notice_s(s.EVERY_S)
 # The issues that make the other drills pass.
-PATCHES_ISSUE = "Patches that tell the truth"
 CAUSE_ISSUE, CHECKS_ISSUE = "Every message names the real cause", "Moving in takes five minutes"
 
 SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
@@ -108,7 +107,10 @@ SERVICES = [
           do="echo 'oops;' >/etc/nginx/conf.d/oops.conf; systemctl restart nginx || true",
           cure="rm /etc/nginx/conf.d/oops.conf; systemctl restart nginx",
           rings=service_failed("nginx", "oops, shop"), in_ci=True),
-    Drill("nftables-typo", not_yet=f"the cause in its message is only a caret ({CAUSE_ISSUE})"),
+    Drill("nftables-typo",
+          do="echo 'table inet f { chain in { tcp dprot 22; }; }' >/etc/nftables.conf; systemctl restart nftables || true",
+          cure="echo >/etc/nftables.conf; systemctl restart nftables",
+          rings=service_failed("nftables", "syntax error, Changed: /etc/nftables.conf")),
     Drill("sshd-typo",
           do="echo 'Oops yes' >/etc/ssh/sshd_config.d/oops.conf; systemctl restart ssh || true",
           cure=(write("/etc/ssh/sshd_config.d/oops.conf", ""), qd("start web-3/ssh")),

@@ -177,13 +177,14 @@ def test_status_doctor_and_status_page_name_its_trouble(toys: Toys) -> None:
     )
     page = fetch(toys.a.wait("metrics.ready")["addr"], "/")
     assert '<b>kite on b</b> <span class="state">broken</span>' in page and "string" not in page
+    assert page.count('<path class="cpu"') == 3
 
 
 def test_first_screen_and_page_of_the_host_name_its_trouble(toys: Toys) -> None:
     with toys.console("console", "fleet name=b", "--attach", toys.fleet.addr(toys.a)) as terminal:
         terminal.shows("kite on a, b broken: its string tore", timeout_s=60)
         terminal.keys("Enter")
-        terminal.shows("kite on b is broken: its string tore")
+        terminal.shows("node b", "✕ kite broken", ": its string tore")
 
 
 def test_its_built_in_alert_rings_after_an_announcement(toys: Toys, fleet: Fleet, tmp_path: Path) -> None:

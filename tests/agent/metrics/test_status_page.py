@@ -12,6 +12,7 @@ import pytest
 
 from agent.core.lists.checks import HostResult, ListedCheck
 from agent.core.lists.disks import DISKS
+from agent.metrics.last_days import Day
 from agent.metrics.status_page import Snapshot, render_status
 from tests.needs import needs
 
@@ -36,8 +37,9 @@ SEEN = Snapshot(
     "lab",
     "web-1",
     NOW_MS,
+    days={"1": Day([at % 24 / 30 for at in range(96)], [0.4] * 40 + [None] * 10 + [0.7] * 46)},
     hosts=[
-        host("web-1", "alive", cpu=0.12, mem=0.4, disk=0.71, vitals_age_ms=3000),
+        host("web-1", "alive", id="1", cpu=0.12, mem=0.4, disk=0.71, vitals_age_ms=3000),
         host("nas", "dead", last_seen_ms=125_000),
         host("w" * 128, "draining"),
     ],
@@ -81,12 +83,20 @@ def test_page_has_states_figures_and_ages_with_trouble_first() -> None:
     assert shown[:1] + shown[2:3] + shown[4:] == [
         "check failed: shop firing | for 5m",
         "nas dead | for 2m · last heard 2m ago",
-        "web-1 alive | CPU 12% · memory 40% · disk 71% · 3s ago",
+        "web-1 alive | CPU 12% · memory 40% · disk 71% · 3s ago last day: CPU memory",
         "blog up | for 5m · 43ms · 99.99% up · certificate ends in 4d · probed 12s ago",
         "shop down | for 5m · 99.99% up · probed 12s ago",
         "backup up | for 5m · 99.99% up · ran 12s ago",
     ]
     assert "lab: no trouble" in render_status(SEEN._replace(hosts=SEEN.hosts[:1], checks=[], alerts=[]))
+
+
+def test_host_has_a_plot_of_its_last_day_with_gaps_where_nothing_is_recorded() -> None:
+    page = render_status(SEEN._replace(days={"1": Day([0.1, 1.0, None, 0.0], [None] * 4)}))
+    assert re.findall('<path class="(\\w+)" d="(.*?)"', page) == [
+        ("cpu", "M0.5 90h0L1.5 0h0M3.5 100h0"),
+        ("memory", ""),
+    ]
 
 
 def test_trouble_of_a_list_shows_only_its_title_and_state() -> None:
