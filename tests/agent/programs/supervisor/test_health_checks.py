@@ -22,8 +22,15 @@ from tests.needs import find, needs
 SPEC = spec("true")
 
 
-def check(**fields: object) -> str:
-    return asyncio.run(check_once(HealthCheck(timeout_s=0.3, **fields), SPEC, {"PATH": "/usr/bin:/bin"}))  # type: ignore[arg-type]
+def limit_s(words: str) -> float:
+    """Only a test of the limit has a short one: a busy machine may take longer than that for any answer."""
+    return 0.3 if "within 0.3 s" in words else 60.0
+
+
+def check(words: str = "", **fields: object) -> str:
+    return asyncio.run(
+        check_once(HealthCheck(timeout_s=limit_s(words), **fields), SPEC, {"PATH": "/usr/bin:/bin"})
+    )  # type: ignore[arg-type]
 
 
 def test_worse_condition_in_any_order_is_the_same_and_keeps_its_reason() -> None:
@@ -47,7 +54,7 @@ def test_worse_condition_in_any_order_is_the_same_and_keeps_its_reason() -> None
     ],
 )
 def test_exec_check_by_exit_status_succeeds_or_fails(argv: list[str], words: str) -> None:
-    reason = check(exec=argv)
+    reason = check(words, exec=argv)
     assert words in reason if words else reason == ""
 
 
@@ -84,7 +91,7 @@ def test_http_check_with_status_2xx_or_3xx_succeeds(answer: bytes | None, words:
     async def play() -> str:
         async with answering(answer) as port:
             url = f"http://127.0.0.1:{port}/health?deep=1"
-            return await check_once(HealthCheck(http=url, timeout_s=0.3), SPEC, {})
+            return await check_once(HealthCheck(http=url, timeout_s=limit_s(words)), SPEC, {})
 
     reason = asyncio.run(play())
     assert words in reason if words else reason == ""
