@@ -232,21 +232,22 @@ def _cut(line: str) -> str:
 def failure_line(lines: list[JournalLine]) -> str:
     """Reason that a failed unit gave since its last start."""
     messages: list[JournalLine] = []
-    # systemd's process for the program may log its error before the manager logs "Started"
+    # the journal may have the first lines of a run before the manager's "Starting" or "Started"
     early: list[JournalLine] = []
-    restarts = False
+    restarts = has_stopped = False
     for line in lines:
         if line.by != "systemd":
             messages.append(line)
-            early += [line] if str(line.by).startswith("(") else []
-        elif line.line.startswith("Started "):
-            messages, early = early, []
+            early += [line] if has_stopped or str(line.by).startswith("(") else []
+        elif line.line.startswith(("Starting ", "Started ")):
+            messages, early, has_stopped = early, [], False
+        elif "Failed with result" in line.line:
+            early = []
         elif "Scheduled restart job" in line.line:
             restarts = True
-        elif line.line.startswith("Stopped ") and restarts:
-            restarts = False  # keeps the error of the last run, in case the start limit allows no further one
-        elif line.line.startswith(("Starting ", "Stopped ")):
-            messages, early = [], []
+        elif line.line.startswith("Stopped "):
+            # the error of the last run stays, in case the start limit allows no further one
+            messages, early, restarts, has_stopped = messages if restarts else [], [], False, True
     from agent.core.safe_text import elide  # imported here because an agent needs it only after a failure
 
     return elide(cause_line((line.at_ms, line.line) for line in messages), MESSAGE_MAX_CELLS)

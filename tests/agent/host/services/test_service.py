@@ -208,5 +208,8 @@ def test_failure_line_is_first_error_since_last_start() -> None:
         failure_line([*now, *end, *(line("systemd", text) for text in limit)]) == "[emerg] unknown directive"
     )
     assert failure_line([*now, line("systemd", "Stopped web.service.")]) == ""
+    overtaken = [line("systemd", "Stopped nginx.service."), now[1], before[1], now[2], *end]
+    assert failure_line(overtaken) == "[emerg] unknown directive"
     early = [line("(web)", "web.service: Failed at step EXEC"), line("systemd", "Started web.service.")]
     assert failure_line([*now, *early, *end]) == "web.service: Failed at step EXEC"
+    assert failure_line([before[1], early[0], *end, before[1], now[0]]) == "reading"
