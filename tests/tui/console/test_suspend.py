@@ -44,7 +44,7 @@ def test_shell_has_the_terminal_for_itself_and_the_console_takes_it_back_whole()
         own = here.seen.partition(b"61 71 03")[0]
         assert b"alpha" not in own and b"QUARTERDECK" not in own, "the console drew into the shell"
         here.until_shown(b"back from alpha.compute.9e02f1, exit status 7")
-        for part in (b"QUARTERDECK", b"[Fleet]", b"alpha.gateway.4f1a77", b"filter"):
+        for part in (b"QUARTERDECK", b"[Fleet]", b"alpha.gateway.4f1a77", b"actions"):
             here.until_shown(part)
         here.types(b"4")
         here.until_shown(b"RETRY IN")
