@@ -23,4 +23,4 @@ TABS = {
 BAR = ("fleet", "alerts", "daemons", "checks", "disks", "patches", "jobs", "events", "meshes")
 """The views that have a tab, in the order of their use."""
 ON_DEMAND = frozenset({"checks", "jobs", "meshes"})
-"""Those that have one only while they have something to show. Their keys always work."""
+"""Views whose tab is hidden while they are empty. Their keys always work."""

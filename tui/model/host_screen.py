@@ -143,10 +143,11 @@ def _beside(graphs: Sequence[list[Line]], cells: int) -> list[Line]:
 def part_lines(row: NodeRow, doc: Doc, cells: int, height: int, glyphs: Glyphs) -> list[Line]:
     """Returns the lines about disks, services, checks, patches and drives. A part without rows has none."""
     devices = [each for each in mappings(doc.get("hardware")) if each.get("kind") != "sensor"]
-    of_devices = [worst(LISTS["hardware"].troubles(each)) for each in devices]
+    of_devices = [(worst(LISTS["hardware"].troubles(each)), each.get("state")) for each in devices]
+    of_checks = [(worst(each.troubles), each.state) for each in _own_checks(row, doc)]
     parts = {
         ("services", "daemons"): _services_line(_services(doc), glyphs),
-        ("checks", "checks"): _names([worst(each.troubles) for each in _own_checks(row, doc)], glyphs),
+        ("checks", "checks"): _names(of_checks, glyphs),
         ("patches", "patches"): _patches_line(doc),
         ("drives", "hardware"): _names(of_devices, glyphs),
     }
@@ -161,16 +162,21 @@ def _label(text: str) -> tuple[str, str]:
     return f" {pad(text, LABEL_CELLS)}", "title"
 
 
-def _names(troubles: Sequence[Trouble], glyphs: Glyphs) -> Line:
-    ordered = sorted(troubles, key=lambda each: -each.rank)
-    return [span for each in ordered for span in (*_marked(each, glyphs), ("  ", "text"))]
+def _names(things: Sequence[tuple[Trouble, object]], glyphs: Glyphs) -> Line:
+    """Returns the names, the worst first. Each comes with its state, since one without a verdict must not look well."""
+    line: Line = []
+    for trouble, state in sorted(things, key=lambda each: -each[0].rank):
+        is_unjudged = trouble.rank == Rank.WELL and state in ("unknown", "pending")
+        line += [(f"? {trouble.label}", "soft")] if is_unjudged else _marked(trouble, glyphs)
+        line.append(("  ", "text"))
+    return line
 
 
 def _services_line(services: Sequence[DaemonRow], glyphs: Glyphs) -> Line:
     running = [each for each in services if each.state == "running"]
     containers = sum(each.text("kind") == "container" for each in running)
     counts = f"{len(running)} running" + f", {counted(containers, 'container')} among them" * bool(containers)
-    ailing = [found for each in services if (found := worst(each.troubles)).rank > Rank.WELL]
+    ailing = [(found, each.state) for each in services if (found := worst(each.troubles)).rank > Rank.WELL]
     return [*_names(ailing[:3], glyphs), (counts, "text")] if services else []
 
 

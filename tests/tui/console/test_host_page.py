@@ -10,6 +10,7 @@ from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame, row
 
 ABOUT = {"node": "web-1", "node_id": f"{1:016x}", "mesh": "alpha"}
 ERROR = 'exit status 1: unknown directive "servr_name" in /etc/nginx/conf.d/shop.conf:3'
+DRIVES = (("/dev/sda", "ok"), ("/dev/sdb", "unknown"))
 WAVE = [round(400 + 300 * math.sin(at / 9)) for at in range(120)]
 
 
@@ -32,7 +33,7 @@ class HostClient(FakeClient):
                 unit | {"name": "db", "kind": "container"},
             ],
             "disks": [disk | {"mount": "/", "used": 0.38}, disk | {"mount": "/srv", "used": 0.84}],
-            "hardware": [ABOUT | {"kind": "drive", "name": "/dev/sda", "state": "ok"}],
+            "hardware": [ABOUT | {"kind": "drive", "name": name, "state": state} for name, state in DRIVES],
             "patches": [
                 ABOUT | {"pending": 7, "security": 2, "reboot_needed": False, "packages": [], "kept_back": []}
             ],
@@ -63,7 +64,7 @@ def test_one_screen_has_the_error_its_change_two_plots_and_each_part(size):
         assert "Debian 12" in here.line("up 41d") and "memory" in here.line(" CPU ")
         assert "shop.conf, 3 s before" in here.line("changed:")
         assert "84%" in here.line("/srv") and "2 running, 1 container" in here.line(" services ")
-        assert "7" in here.line(" patches ") and "/dev/sda" in here.line(" drives ")
+        assert "7" in here.line(" patches ") and "● /dev/sda  ? /dev/sdb" in here.line(" drives ")
         assert (" disk  " in here.text.partition(" disks ")[0]) == (size == WIDE)
 
     on_page(scenario, size)

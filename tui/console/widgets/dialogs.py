@@ -348,7 +348,7 @@ class Palette(Dialog):
 
 
 class Menu(Dialog):
-    """What can be done to a row. The key of an action runs it, and so does Enter on its line."""
+    """The menu of actions for a row. An action runs by its own key, or by Enter on its line."""
 
     wish = 78
 
