@@ -21,6 +21,7 @@ from agent.rpc.forward import Forwarder
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text
 from discovery.levels import LEVEL
+from discovery.lifecycle import State
 from discovery.links import Link
 from discovery.member import Member
 from discovery.swim import Swim
@@ -85,6 +86,7 @@ class OpMethods:
                 "ssh_port": self._context.settings.ssh_port,
                 "level": LEVEL,
                 "key": me.pub.hex(),
+                "updating": me.state is State.UPDATING,
                 "features": ["copy_keep", "confirm"],
             }
         self._duplicates.refuse_twins([id_text(target.id)])

@@ -97,6 +97,8 @@ class OpSender:
 
         def readable(challenge: Challenge) -> Fields:
             nonlocal signed
+            if challenge.get("updating") and verb != "kill":  # it may end before it has answered the op
+                raise Refused("in_update", "the node is updating; try again when it is back")
             signed = fields if supports(challenge, PLANNED_ENDS) else plain
             return signed
 

@@ -18,6 +18,8 @@ class Challenge(TypedDict):
     """The target's public key in hex, for which a secret is encrypted. Up to 0.3.0 it is missing."""
     features: NotRequired[list[str]]
     """Tells 0.3.0, which knows no levels, that the target isn't older than itself."""
+    updating: NotRequired[bool]
+    """True if the target is about to restart for an update."""
 
 
 class Outcome(TypedDict):

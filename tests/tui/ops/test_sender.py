@@ -106,6 +106,18 @@ def test_op_on_an_updating_node_is_tried_again_signed_anew() -> None:
     assert any("update" in stage for stage in stages)
 
 
+def test_op_is_not_sent_to_a_node_that_says_it_is_updating() -> None:
+    class Updating(FakeClient):
+        asked = 0
+
+        async def challenge(self, target: str) -> dict[str, Any]:
+            self.asked += 1
+            return {**await super().challenge(target), "updating": self.asked < 3}
+
+    client = Updating({"result": "done"})
+    assert send(client, "resume")[0]["result"] == "done" and (client.asked, len(client.messages)) == (3, 1)
+
+
 def test_op_on_a_node_that_stays_in_update_ends_refused_at_the_timeout() -> None:
     client = FakeClient(*[{"result": "refused", "code": "in_update", "reason": "updating"}] * 50)
     result, _ = send(client, timeout_s=0.6)
