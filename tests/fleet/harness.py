@@ -194,6 +194,7 @@ class Fleet:
         self.env |= {
             "QD_CPU_BUDGET": "100",
             "QD_MEM_BUDGET": "100",
+            "QD_RTT_LIMIT": "30s",  # else a busy machine has nodes keep copies from each other for five minutes
             "QD_IGNORE_DISKS": "*",
             "QD_IGNORE_HARDWARE": "*",
             "QD_REBOOT_COMMAND": "false",

@@ -137,7 +137,10 @@ def test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role(
     assert mesh.qd("confirm", json.loads(waiting.stdout)[0]["confirm_id"], "--yes").returncode == 0
     mesh.qd("run", "--confirm", "1h", "--undo", "true", "admin", "--", "true", "QUOTEDWAITING")
     login = ("--via", mesh.addr(mesh.agents["admin"]), "--operator-key", str(key))
-    wait_for(lambda: "QUOTEDJOB" in qd(mesh, "alerts --json").stdout, "the alert about the job")
+    wait_for(
+        lambda: any(row["state"] != "pending" for row in mesh.qd_json("alerts", "--via", "admin")),
+        "the alert about the job is recorded",
+    )
     for line in (
         "alerts",
         "audit",
