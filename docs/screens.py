@@ -2,6 +2,8 @@
 
 Starts eight agents on this machine with names of ordinary hosts, and gives them programs. One program crashes, one fails its
 health check, one is slow to stop, one agent is killed and one is frozen.
+
+The pictures of the fleet and of a host need real hosts: `python docs/screens.py DIR HOST` draws them from your own mesh.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import socket
 import sys
 import tempfile
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,10 +27,10 @@ sys.path.insert(0, str(ROOT))
 if TYPE_CHECKING:
     from agent.process.home.home import Home
     from tui.client.client import Client
+    from tui.client.session import Connect
 
 HOSTS = ("edge-1", "db-1", "db-2", "web-1", "web-2", "web-3", "build-1", "build-2")
 PICTURES: dict[str, Sequence[str]] = {
-    "fleet": (),
     "services": ("4",),
     "logs": ("4", "/", "=proxy", "enter", "l"),
 }
@@ -116,14 +119,11 @@ async def attach(home: Home) -> Client:
     return await attach_entry(home, next(entry for entry in home.running() if entry.name == "web-1"))
 
 
-async def draw_picture(home: Home, name: str, keys: Sequence[str], folder: Path) -> None:
+async def draw_picture(home: Home, connect: Connect, name: str, keys: Sequence[str], folder: Path) -> None:
     """Opens the console, presses the keys, and writes the picture."""
     from tui.client.mesh_clients import MeshClients
     from tui.console.app import QuarterdeckApp
     from tui.console.options import ConsoleOptions
-
-    async def connect() -> Any:
-        return await attach(home)
 
     async def send(*words: Any) -> Any:
         raise RuntimeError("a picture sends nothing")
@@ -155,7 +155,7 @@ async def draw(folder: Path) -> None:
             await start_fleet(Path(root))
             await cause_trouble(home)
             for name, keys in PICTURES.items():
-                await draw_picture(home, name, keys, folder)
+                await draw_picture(home, partial(attach, home), name, keys, folder)
                 print(folder / f"{name}.svg")
         finally:
             for entry in home.running():
@@ -163,6 +163,16 @@ async def draw(folder: Path) -> None:
                 os.kill(entry.pid, signal.SIGTERM)
             while home.running():  # noqa: ASYNC110 (processes tell nobody that they ended)
                 await asyncio.sleep(0.1)
+
+
+async def draw_own_mesh(folder: Path, host: str) -> None:
+    """Draws the fleet of this machine's mesh, and the page of one of its hosts."""
+    from agent.process.home.home import Home
+    from tui.client.attach import attach as attach_mesh
+
+    home = Home.open(None)
+    for name, keys in {"fleet": (), "host": (":", f"={host}", "enter")}.items():
+        await draw_picture(home, partial(attach_mesh, home, None, None, None), name, keys, folder)
 
 
 _TEXT = re.compile(
@@ -207,7 +217,7 @@ def main() -> None:
         "QD_CPU_BUDGET": "100",
         "QD_NO_MDNS": "1",
     }  # a busy host is not what the pictures are about
-    asyncio.run(draw(folder))
+    asyncio.run(draw_own_mesh(folder, sys.argv[2]) if len(sys.argv) > 2 else draw(folder))
 
 
 if __name__ == "__main__":

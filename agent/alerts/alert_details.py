@@ -242,11 +242,7 @@ def sharing_lines(disks: Sequence[Row], alert: Alert) -> list[str]:
 def owned_lines(rows: list[Row], node_id: str) -> list[str]:
     """Returns the line about the checks that belong to a dead host."""
     found = sorted((CheckRow(row, 0.0) for row in rows), key=lambda row: (row.state != DOWN, row.name))
-    names = [
-        row.name + " (down)" * (row.state == DOWN)
-        for row in found
-        if any(h.node_id == node_id for h in row.hosts)
-    ]
+    names = [row.name + " (down)" * (row.state == DOWN) for row in found if row.belongs_to(node_id)]
     return [f"Its checks: {some_names(names)}"] if names else []
 
 

@@ -16,14 +16,15 @@ from agent.alerts.alert_record import Alert
 from agent.alerts.blame import Seat
 from agent.alerts.delivery import Delivery, Message
 from agent.alerts.dispatch import dispatch
-from agent.alerts.evaluation import Now
+from agent.alerts.evaluation import FIRING, Now
 from agent.alerts.evaluator import FIGURES_EVERY_S, GREET_BEFORE_S, Evaluator
 from agent.alerts.gossip_peers import GossipPeers
 from agent.alerts.local_rows import LocalRows
 from agent.alerts.matchers import with_daemons
-from agent.alerts.messages import make_digest
+from agent.alerts.messages import as_reminder, make_digest
+from agent.alerts.notices import name_of
 from agent.alerts.poll_schedule import PollSchedule
-from agent.alerts.receivers import ReceiverProblem
+from agent.alerts.receivers import Receiver, ReceiverProblem
 from agent.alerts.remote_rows import RemoteRows
 from agent.chain.admin.admin_state import AdminState
 from agent.core.lists.trouble import DEAD
@@ -204,10 +205,15 @@ class AlertLoop:
         )
         return with_daemons(alert, sorted({*names, *self.evaluator.daemons_behind(alert)}))
 
+    def _worded(self, alert: Alert, word: str, receiver: Receiver) -> Alert:
+        is_reminder = word == FIRING and alert.is_firing and name_of(receiver) in (alert.notified or ())
+        return as_reminder(alert, self.evaluator.match_of(alert).text, wall_ms()) if is_reminder else alert
+
     async def _send(self, message: Message) -> None:
         alerts, news = self._alerts, [notice.news for notice in message.notices]
         try:
-            notification = make_digest(news, self._mesh, wall_ms())
+            worded = [(self._worded(alert, word, message.receiver), word) for alert, word in news]
+            notification = make_digest(worded, self._mesh, wall_ms())
             if not await dispatch(alerts.contacts, message, notification, self._peers):
                 self.delivery.withdrawn(message, _now())
                 return

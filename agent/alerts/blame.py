@@ -196,4 +196,4 @@ def _outlasts(match: Trouble, absent: NodeRow, now: Now) -> bool:
 
 def is_silent(row: NodeRow) -> bool:
     """Returns True for a node that is dead by the sole evidence that it doesn't answer."""
-    return row.state == "dead" and row.evidence[0] == "silent"
+    return row.state == "dead" and row.evidence.kind == "silent"

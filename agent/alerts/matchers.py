@@ -18,7 +18,7 @@ from agent.alerts.alert_record import FUTURE_MS, Alert, AlertKey
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
-from agent.alerts.row_matches import end_text, lasted_text, make_match, troubles_of
+from agent.alerts.row_matches import end_text, lasted_text, make_match, return_text, troubles_of
 from agent.chain.admin.admin_state import Silence
 from agent.core import formatting
 from agent.core.lists.disks import DISKS, FULL
@@ -219,8 +219,10 @@ class RuleMatcher:
     def end_text(self, alert: Alert, row: Any, now: float) -> str:
         """Returns the sentence about the end of an alert. `row` is its row now, or that of its node; None if it has
         gone."""
+        if alert.cause == DEAD:
+            return return_text(alert, row)
         if (
-            alert.cause not in (DEAD, CUT_OFF)
+            alert.cause != CUT_OFF
             and not alert.removed
             and row is not None
             and (figures := self._figures_text(row, now))

@@ -55,6 +55,12 @@ def _sentence(alert: Alert, word: str) -> str:
     return f"{how} by now, after {lasted_text(alert)}; this message comes late: {strip_colours(alert.text)}"
 
 
+def as_reminder(alert: Alert, text_now: str, now_ms: int) -> Alert:
+    """Returns an alert as its reminder tells it: as it is now, and without the details, which were about its beginning."""
+    lasting = "a while" if alert.is_untimed else span_text(max(0, now_ms - alert.began_ms))
+    return replace(alert, text=f"Still, after {lasting}: {text_now or alert.text}", details=[])
+
+
 def _fits(text: str) -> bool:
     return len(text) <= TEXT_CHARS and len(text.encode()) <= TEXT_BYTES
 

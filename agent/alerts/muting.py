@@ -39,7 +39,9 @@ class Muting:
         for node in planned | passing:
             self._planned_until[node] = now.s + PLANNED_GRACE_S
         for row in changed:
-            if row.state == "dead" and row.evidence[0] == "left":  # it was shut down, and nobody planned that
+            if (
+                row.state == "dead" and row.evidence.kind == "left"
+            ):  # it was shut down, and nobody planned that
                 self._planned_until.pop(row.id, None)
 
     def set_turns(self, hosts: Iterable[str], now: Now, overdue: Container[str] = ()) -> None:

@@ -126,7 +126,7 @@ class MeshSight:
     def update(self, rows: Collection[NodeRow], now: float) -> bool:
         """Judges all dead nodes among the rows of the fleet. Returns True if the verdict changed."""
         before = self.verdict
-        dead = [row for row in rows if row.state == "dead" and row.is_host and row.evidence[0] != "left"]
+        dead = [row for row in rows if row.state == "dead" and row.is_host and row.evidence.kind != "left"]
         self._present = present = [row for row in rows if row.present and row.is_host]
         if not dead and not self.is_cut_off:
             self.verdict, self._unsure_since = Verdict(), None

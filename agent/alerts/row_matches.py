@@ -9,12 +9,15 @@ from typing import Any
 
 from agent.alerts.alert_record import FUTURE_MS, Alert
 from agent.core.lists import LISTS
-from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD, Trouble, failing, place, with_reason
+from agent.core.lists.trouble import CUT_OFF, DAEMON, Trouble, failing, place, with_reason
 from agent.views.fleet import NodeRow
 from agent.views.meshes import MeshRow
-from agent.views.node_causes import DAEMON_CODES, ailments
+from agent.views.node_causes import DAEMON_CODES, ailments, plain_reason
 from discovery.lifecycle import CauseCode
 from discovery.wording import span_text
+
+NOTICED_MS = 30_000
+"""Time within which a death is noticed. A host may have started again by then."""
 
 
 def troubles_of(row: Any, now: float) -> list[Trouble]:
@@ -35,12 +38,12 @@ def _of_node(row: NodeRow) -> Trouble:
         row.name,
         row.name,
         row.id,
-        words=row.word,
-        reason=row.reason,
+        words=row.label,
+        reason=plain_reason(row.reason),
         since_ms=row.since_ms(row.received),
         more=f"qd node {row.name}",
         state=row.word,
-        end=(f"{row.name} is {row.word} again", ""),
+        end=(f"{row.name} is {row.label} again", ""),
         missing=(row.id,) if row.state == "dead" else (),
         is_current=row.present,
     )
@@ -60,14 +63,10 @@ def _of_mesh(row: MeshRow, now: float) -> Trouble:
 
 
 def end_text(alert: Alert, view: str, trouble: Trouble | None) -> str:
-    """Returns the sentence about the end of an alert. `trouble` is that of its row now, or of its node if that was dead;
-    None if the row has gone."""
+    """Returns the sentence about the end of an alert. `trouble` is that of its row now; None if the row has gone."""
     after, title = f"after {lasted_text(alert)}", alert.title or alert.subject
     if alert.cause == CUT_OFF:
         return f"{alert.subject} sees its mesh again {after}"
-    if alert.cause == DEAD:
-        here = trouble is not None and trouble.is_current
-        return f"{alert.subject} is back {after}" if here else f"{alert.subject} is no longer missed, {after}"
     if alert.removed:
         return removal_text(alert)
     watch = LISTS[view].watch if view in LISTS else None
@@ -79,6 +78,17 @@ def end_text(alert: Alert, view: str, trouble: Trouble | None) -> str:
     if trouble is not None and trouble.end is not None and not is_same_state:
         return f"{trouble.end[0]} {after}{trouble.end[1]}"
     return f"{title} no longer fails, {after}" if alert.cause == DAEMON else f"{title}: over {after}"
+
+
+def return_text(alert: Alert, host: NodeRow | None) -> str:
+    """Returns the sentence about the end of a host's death."""
+    after = f"after {lasted_text(alert)}"
+    if host is None or not host.present:
+        return f"{alert.subject} is no longer watched, {after}: it was forgotten, or has left the mesh"
+    up_ms, lasted_ms = host.fields.uptime_ms, (alert.over_ms or 0) - alert.began_ms
+    has_booted = up_ms is not None and up_ms < lasted_ms + NOTICED_MS
+    boot = f"; the host has started again, {span_text(up_ms or 0)} ago" * has_booted
+    return f"{alert.subject} is back {after}{boot}"
 
 
 def removal_text(alert: Alert, why: str = "it was removed, or is ignored now") -> str:

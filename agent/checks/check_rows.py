@@ -74,6 +74,7 @@ def check_rows(
                 took_ms=standing.took_ms,
                 cert_left_ms=None if certificate is None else certificate.expires_at_ms - now.ms,
                 expiring=is_expiring,
+                cert_name=(certificate and certificate.name) or None,
                 recent="" if query.brief else history.recent(now.ms),
                 hosts=_hosts(keeper, standing, is_absent),
                 every_ms=None if standing.target is None else round(standing.target.every_s * 1000),

@@ -254,7 +254,8 @@ def _certificate(duty: _Duty, result: ProbeResult) -> Certificate | None:
     known = duty.last.certificate if duty.last is not None else None
     if result.cert_expires_at_ms is None:
         return None if result.ok else known
-    seen = Certificate(result.cert_expires_at_ms, result.cert_expiring_at_ms or result.cert_expires_at_ms)
+    ends_at_ms = result.cert_expires_at_ms
+    seen = Certificate(ends_at_ms, result.cert_expiring_at_ms or ends_at_ms, result.cert_name)
     duty.certificate_missed = duty.certificate_missed + 1 if known is not None and known < seen else 0
     if 0 < duty.certificate_missed < CERTIFICATE_PROBES:
         return known

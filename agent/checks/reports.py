@@ -36,6 +36,8 @@ class Certificate(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     expires_at_ms: int
     expiring_at_ms: int
+    name: str = ""
+    """As `ProbeResult.cert_name`."""
 
 
 class Probed(msgspec.Struct, frozen=True, array_like=True):

@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.core import formatting
-from agent.core.lists.alerts import ALERTS
-from agent.core.safe_text import clean, elide, shorten, shorten_reason, width
+from agent.core.lists.alerts import ALERTS, ListedAlert
+from agent.core.safe_text import elide, shorten, shorten_reason, width
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, States, list_view
 from agent.views.spans import Line
 from agent.views.table import CellContext, text_column
+from agent.views.typed_row import typed_row
 
 STATES = States(
     {"firing": "dead", "acked": "degraded", "silenced": "leaving", "pending": "joining", "over": "alive"},
@@ -23,71 +24,69 @@ RANKS = {state: rank for rank, state in enumerate(ALERTS.fields["state"].words)}
 class AlertRow(ReportedRow):
     """Shows one alert."""
 
-    __slots__ = ("name", "rank", "state", "subject", "to")
+    __slots__ = ("fields", "name", "rank", "state", "subject", "to")
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         super().__init__(data, now)
-        self.name = clean(data.get("name"))
-        self.subject = clean(data.get("subject"))
-        self.state = clean(data.get("state"))
-        self.reason = clean(data.get("text"))
-        self.to = self.text("to")
-        self.id = clean(data.get("id")) or f"{self.mesh}/{self.name}/{self.subject}"
+        self.fields = alert = typed_row(ListedAlert, data)
+        self.name, self.subject, self.state = alert.name, alert.subject or "", alert.state
+        self.reason, self.to = alert.text or "", ", ".join(alert.to)
+        self.id = alert.id or f"{self.mesh}/{self.name}/{self.subject}"
         self.rank = RANKS.get(self.state, len(RANKS))
 
     def age_ms(self, now: float) -> float | None:
         """Milliseconds for which the alert has fired, or has been over."""
-        since = self.figure("since_ms")
+        since = self.fields.since_ms
         return None if since is None else since + (now - self.received) * 1000
 
     @property
     def note(self) -> str:
         """Reason why a notification failed, or the person who acked the alert."""
-        return clean(self.data.get("reason"))
+        return self.fields.reason or ""
 
     @property
     def by(self) -> str:
         """Name of the node that sent the last notification."""
-        return clean(self.data.get("by"))
+        return self.fields.by or ""
 
     @property
     def operator(self) -> str:
         """Name of the operator who has acked or silenced the alert; empty if nobody has."""
-        return clean(self.data.get("operator"))
+        return self.fields.operator or ""
 
     @property
     def silence(self) -> str:
         """Locator of the silence that mutes the alert."""
-        value = self.data.get("silence")
+        value = self.data.get("silence")  # unchanged, since it is sent back to end the silence
         return value if isinstance(value, str) else ""
 
     def operator_text(self) -> str:
         """Returns `ops: new disk is coming`, or `ops until 12-24 15:20: …` for a silence."""
-        until_ms = self.figure("until_ms") if self.state == "silenced" else None
+        until_ms = self.fields.until_ms if self.state == "silenced" else None
         until = "" if until_ms is None else f" until {formatting.minute(until_ms)}"
         text = self.operator + until
-        return ": ".join(filter(None, (text, clean(self.data.get("note"))))) if self.operator else ""
+        return ": ".join(filter(None, (text, self.fields.note))) if self.operator else ""
 
     def notified_text(self, context: CellContext | None = None) -> str:
         """Returns `oncall 12:03:11`: the receivers and the time of the last notification; empty before the first."""
-        if (at_ms := self.figure("told_at_ms")) is None:
+        if (at_ms := self.fields.told_at_ms) is None:
             return ""
-        names = self.to if self.data.get("notified") is None else self.text("notified")
+        names = self.to if self.fields.notified is None else ", ".join(self.fields.notified)
         return " ".join(filter(None, (names, (context or CellContext()).time_text(at_ms))))
 
     def detail(self, now: float) -> str:
         """Returns the line below an alert whose message is held back; empty for others. An operator has a column."""
-        why, until = clean(self.data.get("not_sent")), clean(self.data.get("held_until"))
+        why, until = self.fields.not_sent, self.fields.held_until
         if why:
             return f"not sent to {why}" + f"; it is tried until {until}" * bool(until)
-        what = "not sent" if self.figure("told_at_ms") is None else "further messages wait"
+        what = "not sent" if self.fields.told_at_ms is None else "further messages wait"
         return f"{what}: {self.note}; until {until}" if until and not self.operator else ""
 
     def paragraph(self, now: float) -> str:
         """Returns the whole alert as one paragraph."""
         notified, taken = self.notified_text(), ""
         if self.operator:
-            since_ms = (self.figure("operator_ms") or 0.0) + (now - self.received) * 1000
+            since_ms = (self.fields.operator_ms or 0.0) + (now - self.received) * 1000
             taken = f"{self.state} {formatting.age(since_ms)} ago by {self.operator_text()}"
         lasting = "firing" if self.state in ("acked", "silenced") else self.state
         parts = [
@@ -99,7 +98,7 @@ class AlertRow(ReportedRow):
             if notified
             else "no notification sent",
             "" if taken and self.note == f"acked by {self.operator}" else self.note,
-            f"held back until {until}" if (until := clean(self.data.get("held_until"))) else "",
+            f"held back until {until}" if (until := self.fields.held_until) else "",
             f"alert {self.id}",
         ]
         return "; ".join(part for part in parts if part)

@@ -7,7 +7,6 @@ from itertools import groupby
 from typing import Any
 
 from agent.core import formatting
-from agent.core.formatting import mappings
 from agent.core.lists.checks import (
     CHECKS,
     DOWN,
@@ -15,8 +14,8 @@ from agent.core.lists.checks import (
     PENDING,
     UNKNOWN,
     UP,
-    CheckHost,
-    validity,
+    ListedCheck,
+    expiry_text,
 )
 from agent.core.lists.checks import STATES as STATE_WORDS
 from agent.core.safe_text import clean, shorten
@@ -25,6 +24,7 @@ from agent.views.glyphs import Glyphs
 from agent.views.list_view import Fields, States, list_view
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden
+from agent.views.typed_row import typed_row
 
 STATES = States(
     {DOWN: "dead", PARTIAL: "degraded", UNKNOWN: "unseen", PENDING: "joining", UP: "alive"},
@@ -37,63 +37,43 @@ _LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
 class CheckRow(ReportedRow):
     """Shows one check. Its node is the first host that it belongs to, if there is any."""
 
-    __slots__ = ("hosts", "name", "state")
+    __slots__ = ("fields", "name", "state")
     spec = CHECKS
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         super().__init__(data, now)
-        self.name, self.state = self.text("name"), self.text("state")
+        self.fields = check = typed_row(ListedCheck, data)
+        self.name, self.state = check.name, check.state
         self.id = f"{self.mesh}/{clean(data.get('id')) or self.name}"
-        self.hosts = [
-            CheckHost(clean(host.get("node")), clean(host.get("node_id")), host.get("absent") is True)
-            for host in mappings(data.get("hosts"))
-        ]
-        if first := next(
-            (host for host in self.hosts if not host.absent), self.hosts[0] if self.hosts else None
-        ):
+        if first := min(check.hosts, key=lambda host: host.absent, default=None):
             self.node, self.node_id = first.node, first.node_id
 
-    @property
-    def is_expiring(self) -> bool:
-        return self.data.get("expiring") is True
-
-    @property
-    def has_expired(self) -> bool:
-        left_ms = self.figure("cert_left_ms")
-        return left_ms is not None and left_ms <= 0
+    def belongs_to(self, node_id: str) -> bool:
+        return any(host.node_id == node_id for host in self.fields.hosts)
 
     def age_ms(self, now: float) -> float | None:
-        since_ms = self.figure("since_ms")
+        since_ms = self.fields.since_ms
         return None if since_ms is None else since_ms + (now - self.received) * 1000
-
-    @property
-    def validity(self) -> str:
-        """Says when the first certificate of its chain ends."""
-        return validity(self.figure("cert_left_ms") or 0.0, self.figure("cert_expires_at_ms"))
 
     def detail(self, now: float) -> str:
         """Returns the line that explains its trouble; empty without any."""
-        if self.has_expired and self.state in (DOWN, PARTIAL):
+        check = self.fields
+        has_expired = check.cert_left_ms is not None and check.cert_left_ms <= 0
+        if has_expired and self.state in (DOWN, PARTIAL):
             return self.reason  # mostly that is the reason, and the column `CERT` has it, too
-        return "; ".join(filter(None, (self.reason, f"the certificate {self.validity}" * self.is_expiring)))
+        return "; ".join(filter(None, (self.reason, expiry_text(check) * check.expiring)))
 
     def paragraph(self, now: float) -> str:
+        check, why = self.fields, self.detail(now)
         seen = ", ".join(
-            f"{clean(each.get('node'))} {took_text(formatting.number(each.get('took_ms'))) if each.get('ok') else 'fails'}"
-            for each in mappings(self.data.get("results"))
+            f"{each.node} {took_text(each.took_ms) if each.ok else 'fails'}" for each in check.results
         )
-        why = self.detail(now)
         verdict = why if why.startswith(self.state) else "; ".join(filter(None, (self.state, why)))
-        return "; ".join(filter(None, (f"{self.name} ({self.text('target')}) is {verdict}", seen)))
+        return "; ".join(filter(None, (f"{self.name} ({check.target}) is {verdict}", seen)))
 
     def search_words(self) -> list[str]:
-        return [
-            self.name,
-            self.state,
-            self.text("kind"),
-            self.text("target"),
-            *(host.node for host in self.hosts),
-        ]
+        check = self.fields
+        return [self.name, self.state, check.kind, check.target, *(host.node for host in check.hosts)]
 
 
 def took_text(ms: float | None) -> str:
@@ -119,13 +99,13 @@ def state_bar(letters: str, glyphs: Glyphs, cells_each: int = 1) -> Line:
 
 
 def _recent(row: CheckRow, context: CellContext, cells: int) -> Line:
-    return state_bar(row.text("recent")[-cells:], context.glyphs)
+    return state_bar(row.fields.recent[-cells:], context.glyphs)
 
 
 def _certificate(row: CheckRow, context: CellContext, cells: int) -> Line:
-    if (left_ms := row.figure("cert_left_ms")) is None:
+    if (left_ms := row.fields.cert_left_ms) is None:
         return []
-    return [(formatting.age(left_ms) if left_ms > 0 else "over", "hot" if row.is_expiring else "text")]
+    return [(formatting.age(left_ms) if left_ms > 0 else "over", "hot" if row.fields.expiring else "text")]
 
 
 def _rank(row: CheckRow) -> int:
@@ -134,7 +114,7 @@ def _rank(row: CheckRow) -> int:
 
 def _facts(rows: list[CheckRow], me: str) -> frozenset[str]:
     found = {
-        "certificates": any(row.figure("cert_left_ms") is not None for row in rows),
+        "certificates": any(row.fields.cert_left_ms is not None for row in rows),
         "meshes": len({row.mesh for row in rows}) > 1,
     }
     return frozenset(fact for fact, holds in found.items() if holds)
@@ -147,14 +127,14 @@ VIEW = list_view(
     field.mesh(),
     field("state", "", (7,), 0, cell=STATES.cell, weight=_rank),
     field("since_ms", "FOR", (4,), 1),
-    field("took_ms", "TOOK", (5,), 2, kind="number", cell=lambda row, c, n: [(took_text(row.figure("took_ms")), "text")]),
+    field("took_ms", "TOOK", (5,), 2, kind="number", cell=lambda row, c, n: [(took_text(row.fields.took_ms), "text")]),
     field("recent", "LAST HOURS", (12, 24), 1, cell=_recent, ideal=None, grows=(5,)),
-    field("uptime", "", (6,), 3, cell=lambda row, c, n: [(uptime_text(row.figure("uptime")), "text")]),
+    field("uptime", "", (6,), 3, cell=lambda row, c, n: [(uptime_text(row.fields.uptime), "text")]),
     field("cert_left_ms", "CERT", (4,), 4, cell=_certificate, needs="certificates"),
     field("target", "", (14, 80), 2, cut=shorten, grows=(3,)),
     hidden=(hidden("node", "text", "the host that it belongs to", lambda row, now: row.node or None),),
     model=lambda: FleetAnswers(CheckRow),
-    order=lambda row: (_rank(row), not row.is_expiring, row.mesh, row.name),
+    order=lambda row: (_rank(row), not row.fields.expiring, row.mesh, row.name),
     detail=CheckRow.detail,
     facts=_facts,
     lead=STATES.lead,

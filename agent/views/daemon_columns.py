@@ -44,12 +44,12 @@ def _next(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
 
 
 def _restarts(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    value = daemon.figure("restarts")
+    value = daemon.fields.restarts
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "hot" if value else "text")]
 
 
 def _errors(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    value = daemon.figure("errors_per_min")
+    value = daemon.fields.errors_per_min
     role = "soft" if value is None else "hot" if daemon.last_error else "text"
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", role)]
 
@@ -60,12 +60,12 @@ def _full(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
 
 
 def _cpu(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    value = daemon.figure("cpu")
+    value = daemon.fields.cpu
     return [(formatting.share(value), load_role(value))]
 
 
 def _memory(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    value = daemon.figure("mem_bytes")
+    value = daemon.fields.mem_bytes
     return [(formatting.UNKNOWN if value is None else size_text(int(value)), "text")]
 
 
@@ -81,8 +81,8 @@ def _facts(rows: list[DaemonRow], me: str) -> frozenset[str]:
         "saturation": lambda daemon: saturation(daemon) is not None,
         "health": lambda daemon: daemon.health,
         "status": _note,
-        "errors": lambda daemon: daemon.figure("errors_per_min"),
-        "usage": lambda daemon: daemon.figure("cpu") is not None,
+        "errors": lambda daemon: daemon.fields.errors_per_min,
+        "usage": lambda daemon: daemon.fields.cpu is not None,
     }
     return frozenset(facts | {fact for fact, test in tests.items() if any(map(test, rows))})
 

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from agent.core import formatting
 from agent.core.formatting import number
-from agent.core.lists.daemons import DAEMONS, WAITING_STATES
+from agent.core.lists.daemons import DAEMONS, WAITING_STATES, AnyService
 from agent.core.quantities import cores_text, size_text
-from agent.core.safe_text import clean
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.typed_row import typed_row
 
 STATES = (
     "crash_looping",
@@ -54,18 +53,16 @@ FORECAST_FRESH_S = 15.0
 class DaemonRow(ReportedRow):
     """Shows one daemon, unit or container on one node."""
 
-    __slots__ = ("health", "held_back", "kind", "last_state", "name", "rank", "state", "wanted")
+    __slots__ = ("fields", "health", "held_back", "kind", "last_state", "name", "rank", "state", "wanted")
     spec = DAEMONS
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         super().__init__(data, now)
-        self.name = clean(data.get("name"))
-        self.kind = clean(data.get("kind")) or "daemon"
-        self.state = clean(data.get("state"))
-        self.health = clean(data.get("health"))
-        self.held_back = clean(data.get("held_back"))
-        self.last_state = clean(data.get("last_state"))
-        self.wanted = number(data.get("wanted"))
+        self.fields = service = typed_row(AnyService, data)
+        self.name, self.kind = service.name, service.kind
+        self.state, self.last_state = service.state or "", service.last_state or ""
+        self.health, self.held_back = service.health or "", service.held_back or ""
+        self.wanted = service.wanted
         """Number of nodes that should run it, if fewer do and so no node lists it."""
         self.id = f"{self.node_id or self.node or self.mesh}/{self.op_name}"
         self.rank = self._rank()
@@ -97,8 +94,7 @@ class DaemonRow(ReportedRow):
     @property
     def barred_nodes(self) -> tuple[str, ...]:
         """Ids of the nodes that can't run it now, if it runs nowhere."""
-        given = self.data.get("barred_nodes")
-        return tuple(clean(node) for node in given) if isinstance(given, list) else ()
+        return tuple(self.fields.barred_nodes or ())
 
     @property
     def has_trouble(self) -> bool:
@@ -112,22 +108,22 @@ class DaemonRow(ReportedRow):
     @property
     def last_error(self) -> str:
         """The newest error in its log if it logs more errors than anything else; else empty."""
-        return clean(self.data.get("last_error")) if self.state == "running" else ""
+        return self.fields.last_error or "" if self.state == "running" else ""
 
     @property
     def is_waiting(self) -> bool:
         """True if it should run, doesn't, and nothing is being done about it."""
-        return self.state == "stopped" and (bool(self.held_back) or self.intent == "run")
+        return self.fields.is_waiting
 
     @property
     def intent(self) -> str:
         """`run`, `stop`, or empty."""
-        return clean(self.data.get("intent"))
+        return self.fields.intent or ""
 
     @property
     def word(self) -> str:
         if self.wanted is not None:
-            return f"{self.figure('placed') or 0:.0f} of {self.wanted:.0f}"
+            return f"{self.fields.placed or 0} of {self.wanted}"
         if self.is_lost:
             return f"was {self.last_state.replace('_', ' ')}"
         return self.state.replace("_", " ") or "unknown"
@@ -150,19 +146,18 @@ class DaemonRow(ReportedRow):
     @property
     def status(self) -> str:
         """Last status line that the daemon itself has reported."""
-        return clean(self.data.get("status"))
+        return self.fields.status or ""
 
     @property
     def resources(self) -> str:
         """Resources reserved for it, in words; empty if none are."""
-        return resources_text(self.data.get("resources"))
+        return resources_text(self.fields.resources)
 
     def left_ms(self, now: float) -> float | None:
         """Milliseconds until it is started again after a crash, at least 0; None if it isn't waiting."""
         if self.state not in WAITING_STATES:
             return None
-        left = self.figure("until_in_ms")
-        left = self.figure("until_ms") if left is None else left
+        left = self.fields.until_ms
         return None if left is None else max(0.0, left - (now - self.received) * 1000)
 
     def restart_text(self, now: float) -> str:
@@ -192,13 +187,13 @@ class DaemonRow(ReportedRow):
 
     def errors_text(self) -> str:
         """Returns `12 errors a minute`; empty if nobody has counted them."""
-        count = self.figure("errors_per_min")
+        count = self.fields.errors_per_min
         return "" if count is None else f"{count:.0f} error{'s' * (count != 1)} a minute"
 
     def paragraph(self, now: float) -> str:
         """Returns everything about the daemon as one paragraph."""
         age = self.age_ms(now)
-        pid = self.figure("pid")
+        pid = self.fields.pid
         health = "" if not self.health else f"{self.health}: {self.reason}" if self.reason else self.health
         parts = [
             f"{self.name} on {self.node}" if self.node else self.name,
@@ -208,7 +203,7 @@ class DaemonRow(ReportedRow):
             f"held back: {self.held_back}" if self.held_back else "",
             f"status: {self.status}" if self.status else "",
             f"{self.errors_text()} in its log" + (f": {self.last_error}" if self.last_error else "")
-            if self.figure("errors_per_min")
+            if self.fields.errors_per_min
             else "",
             f"needs {self.resources}" if self.resources and not self.held_back else "",
             f"should {self.intent}" if self.intent else NO_INTENT_TEXTS.get(self.kind, ""),
@@ -219,7 +214,7 @@ class DaemonRow(ReportedRow):
 
     def _snapshot_text(self) -> str:
         """Returns the snapshot of another host from which it was started; empty if there was none."""
-        host, age_ms = clean(self.data.get("snapshot_from")), self.figure("snapshot_age_ms")
+        host, age_ms = self.fields.snapshot_from, self.fields.snapshot_age_ms
         return f"started from the snapshot of {host}, {formatting.age(age_ms)} old" if host else ""
 
     def search_words(self) -> list[str]:
@@ -242,7 +237,8 @@ def resources_text(given: object) -> str:
 
 def read_daemon(data: Mapping[str, Any], now: float) -> DaemonRow | None:
     """Returns a row from a document; None if it has no name."""
-    return DaemonRow(data, now) if isinstance(data.get("name"), str) and clean(data["name"]) else None
+    row = DaemonRow(data, now)
+    return row if row.name else None
 
 
 def daemon_key(daemon: DaemonRow) -> tuple[int, str, str, str]:
@@ -300,5 +296,5 @@ def _running(rows: Iterable[DaemonRow]) -> list[str]:
 
 def saturation(daemon: DaemonRow) -> float | None:
     """Returns how full the daemon says it is, 0 to 1; None if it doesn't say or the figure is invalid."""
-    value = daemon.figure("saturation")
-    return None if value is None or math.isnan(value) else max(0.0, min(1.0, value))
+    value = daemon.fields.saturation
+    return None if value is None else max(0.0, min(1.0, value))

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from agent.core import formatting
-from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, MISSING, OK, READ_ONLY, STATES
+from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, MISSING, OK, READ_ONLY, STATES, ListedDisk
 from agent.core.safe_text import shorten_reason
 from agent.views.du import folder_locator
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
@@ -11,6 +14,7 @@ from agent.views.fleet_columns import load_role
 from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
 from agent.views.locator import Locator
 from agent.views.table import Column
+from agent.views.typed_row import typed_row
 
 SIGNS = States(
     {MISSING: "dead", HANGING: "dead", READ_ONLY: "dead", FULL: "dead", FILLING: "degraded", OK: "alive"},
@@ -21,27 +25,28 @@ SIGNS = States(
 class DiskRow(ListRow):
     """Shows one file system."""
 
-    __slots__ = ()
+    __slots__ = ("fields", "state")
 
-    @property
-    def state(self) -> str:
-        return self.text("state")
+    def __init__(self, data: Mapping[str, Any], now: float) -> None:
+        super().__init__(DISKS, data, now)
+        self.fields = typed_row(ListedDisk, data)
+        self.state = self.fields.state
 
     @property
     def is_mounted(self) -> bool:
         """False for a pool without a folder, and for what is missing."""
-        return self.text("mount").startswith("/") and self.state != MISSING
+        return self.fields.mount.startswith("/") and self.state != MISSING
 
     @property
     def level(self) -> float:
         """The used share of what runs out first."""
-        return max(self.figure("used") or 0.0, self.figure("inodes_used") or 0.0)
+        return max(self.fields.used or 0.0, self.fields.inodes_used or 0.0)
 
     def paragraph(self, now: float) -> str:
         return self.troubles[0].text
 
     def opens(self) -> Locator | None:
-        return folder_locator(self.node, self.text("mount")) if self.is_mounted else None
+        return folder_locator(self.node, self.fields.mount) if self.is_mounted else None
 
 
 def disk_key(row: DiskRow) -> tuple[int, float, str, str]:
@@ -71,7 +76,7 @@ VIEW = list_view(
     field("fstype", "TYPE", (5, 16), 5),
     field("device", "", (8, 40), 6),
     or_blank(field("reason", "", (16, 400), 4, cut=shorten_reason, needs="reason")),
-    model=lambda: FleetAnswers(lambda data, now: DiskRow(DISKS, data, now)),
+    model=lambda: FleetAnswers(DiskRow),
     order=disk_key,
     lead=SIGNS.lead,
     summary=SIGNS.summary,

@@ -28,7 +28,8 @@ def _event_mesh(event: EventRow, context: CellContext, cells: int) -> Line:
 
 
 def _event_cell(event: EventRow, context: CellContext, cells: int) -> Line:
-    return [(shorten_reason(event.sentence, cells, context.glyphs.ellipsis), event.role)]
+    text = event.sentence if context.for_scripts else event.story
+    return [(shorten_reason(text, cells, context.glyphs.ellipsis), event.role)]
 
 
 def _kind(event: EventRow, context: CellContext, cells: int) -> Line:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from agent.core.formatting import number
@@ -12,6 +12,7 @@ from agent.views.command_outcome import failure_text
 from agent.views.event_dedup import SeenEvents
 from agent.views.event_text import event_sentence
 from agent.views.glyphs import RANK
+from agent.views.node_causes import causes_of, only_busy, plain_reason
 from discovery.lifecycle import THERE_BEFORE
 
 EVENTS_MAX = 4096
@@ -96,10 +97,20 @@ class EventRow:
         return event_sentence(self)
 
     @property
+    def story(self) -> str:
+        """`sentence` on a terminal."""
+        text = plain_reason(self.sentence)
+        return text.replace("degraded", "busy", 1) if self._is_busy else text
+
+    @property
+    def _is_busy(self) -> bool:
+        return self.to_state == "degraded" and only_busy(causes_of(self.data))
+
+    @property
     def role(self) -> str:
         """Colour role: the new state, else by gravity: `dead`, `hot` or `text`."""
         if self.to_state:
-            return self.to_state
+            return "alive" if self._is_busy else self.to_state
         if self.kind == "node.evicted":
             return "leaving" if self.text("source") == "left" else "dead"
         word = self.kind.rpartition(".")[2]
@@ -113,7 +124,7 @@ class EventRow:
         if self.kind.startswith("node.") and ".console." in self.node:
             return True
         if self.text("reason") == THERE_BEFORE:
-            return self.to_state == "alive"
+            return self.to_state != "dead"
         if self.kind in (
             "node.changed",
             "node.state_changed",
@@ -137,6 +148,7 @@ class EventRow:
                 self.mesh,
                 *self.state_change,
                 self.sentence,
+                self.story,
                 self.details,
                 self.text("op_id"),
             ]
@@ -196,7 +208,7 @@ class RecentEvents:
                 self.next_key += 1
         return self.next_key - before
 
-    def replace(self, events: list[Mapping[str, Any]]) -> int:
+    def replace(self, events: Iterable[Mapping[str, Any]]) -> int:
         """Adds the first events of a new stream, which may repeat events of an earlier one. Returns the
         number of new ones."""
         self._seen.next_stream()
@@ -217,7 +229,7 @@ class RecentEvents:
             at -= 1
         items.insert(at, event)
 
-    def backfill(self, events: list[Mapping[str, Any]]) -> int:
+    def backfill(self, events: Sequence[Mapping[str, Any]]) -> int:
         """Adds older events, as far as there is room. Returns the number of new ones.
 
         Adds none if there is a gap between them and those held.

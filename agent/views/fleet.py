@@ -12,14 +12,16 @@ from typing import Any
 
 import msgspec
 
-from agent.core.formatting import age, countdown, list_of, mappings, minute, number
+from agent.core.formatting import age, countdown, list_of, minute, number
 from agent.core.lists.contacts import GAP, AlertGap
 from agent.core.safe_text import clean
 from agent.views.events import EventRow, RecentEvents
 from agent.views.glyphs import RANK, UNICODE, UNSEEN
 from agent.views.meshes import Meshes, MeshRow
 from agent.views.node_causes import causes_of, only_busy
+from agent.views.node_fields import Evidence, NodeFields
 from agent.views.node_kinds import is_host as is_host
+from agent.views.typed_row import typed_row
 from discovery.lifecycle import CauseCode
 
 Doc = Mapping[str, Any]
@@ -46,9 +48,11 @@ _SELDOM_NEW = (
 
 
 class NodeRow:
-    """Shows one node. `data` is the row as received; fields that screens read often are copied from it."""
+    """Shows one node. `data` is the row as received. What orders and counts the rows is read at once, `fields` at first use:
+    most rows of a large fleet are never drawn."""
 
     __slots__ = (
+        "_fields",
         "_search",
         "_seldom_changed",
         "away",
@@ -58,6 +62,7 @@ class NodeRow:
         "expired",
         "history",
         "id",
+        "is_busy",
         "is_host",
         "kind",
         "maintenance",
@@ -88,6 +93,7 @@ class NodeRow:
     def _read(self, data: Doc, now: float) -> None:
         self.data = data
         self.received = now
+        self._fields: NodeFields | None = None
         self._search: str | None = None
         self.version += 1
         fixed_values = tuple(map(data.get, _SELDOM_NEW))
@@ -117,12 +123,13 @@ class NodeRow:
         state = UNSEEN if self.expired else clean(data.get("state")) or UNSEEN
         if state != self.state:
             self.state, self.began = state, None
+        self.is_busy = self.state == "degraded" and only_busy(self.causes)
         self.rank: float = RANK.get(self.state, 0)
         if not self.is_host:  # it stands last, and is no trouble
             self.rank = len(RANK)
         elif (self.maintenance == "drain_failed" or data.get("overdue") is True) and self.state != UNSEEN:
             self.rank = min(self.rank, RANK["degraded"])
-        elif self.state == "degraded" and only_busy(self.causes):
+        elif self.is_busy:
             self.rank += 0.5
         elif self.away:
             self.rank = RANK["alive"] - 0.5 if self.state == "leaving" else RANK["dead"] + 0.5
@@ -134,7 +141,7 @@ class NodeRow:
             self._sample(now)
 
     def _sample(self, now: float) -> None:
-        cpu = self.figure("cpu")
+        cpu = number(self.data.get("cpu"))
         permille = None if cpu is None else round(cpu * 1000)
         if self.history and now - self.sampled < self.period_ms / 1000 * 0.8:
             self.history[-1] = permille
@@ -143,12 +150,18 @@ class NodeRow:
         del self.history[:-HISTORY_SAMPLES]
         self.sampled = now
 
+    @property
+    def fields(self) -> NodeFields:
+        if self._fields is None:
+            self._fields = typed_row(NodeFields, self.data)
+        return self._fields
+
     def figure(self, key: str) -> float | None:
-        """Returns a number of the row; None if it is unknown or invalid."""
+        """Returns the number that a column or filter names; None if it is unknown or invalid."""
         return number(self.data.get(key))
 
     def text(self, key: str) -> str:
-        """Returns a field as clean text; empty if it is unknown."""
+        """Returns such a field as clean text; empty if it is unknown."""
         return clean(self.data.get(key))
 
     def flag(self, key: str) -> bool:
@@ -156,12 +169,12 @@ class NodeRow:
 
     def age_ms(self, now: float) -> float | None:
         """Milliseconds since the answering node last had news of this one."""
-        seen = self.figure("last_seen_ms")
+        seen = self.fields.last_seen_ms
         return None if seen is None else seen + (now - self.received) * 1000
 
     def since_ms(self, now: float) -> float | None:
         """Milliseconds for which the node has been in this state, as far as any node has seen it."""
-        since = self.figure("since_ms")
+        since = self.fields.since_ms
         seen = None if since is None else since + (now - self.received) * 1000
         return seen if self.began is None else max(seen or 0.0, (now - self.began) * 1000)
 
@@ -175,11 +188,9 @@ class NodeRow:
 
     def left_ms(self, now: float) -> float | None:
         """Milliseconds until the deadline of its drain or maintenance; None without one, negative once it is past."""
-        for key in ("deadline_ms", "maintenance_until_ms"):
-            until = self.figure(key)
-            if until is not None:
-                return until - (now - self.received) * 1000
-        return None
+        fields = self.fields
+        until = fields.maintenance_until_ms if fields.deadline_ms is None else fields.deadline_ms
+        return None if until is None else until - (now - self.received) * 1000
 
     @property
     def word(self) -> str:
@@ -194,53 +205,59 @@ class NodeRow:
             else self.state
         )
 
+    @property
+    def label(self) -> str:
+        """`word` on a terminal, where a host that only has much to do is `busy`."""
+        return "busy" if self.is_busy else self.word or "unknown"
+
+    @property
+    def role(self) -> str:
+        """The state whose sign and colour it has, and with which it is counted."""
+        return "alive" if self.is_busy else self.state
+
     def has_cause(self, code: CauseCode) -> bool:
         return any(cause.code == code for cause in self.causes)
 
     @property
     def is_remote(self) -> bool:
         """True if only the publisher of its mesh reports it. No round trip to it is measured then."""
-        return self.data.get("source") == "directory"
+        return self.fields.source == "directory"
 
     @property
     def host(self) -> str:
         """Hostname of its machine; empty if its build doesn't report it."""
-        return self.text("host") if "away" in self.data else ""
+        return self.fields.host or "" if "away" in self.data else ""
 
     def planned_text(self, now: float) -> str:
         """Returns who has put the node out of service, when, why and until when: `by ops, 2h ago: new disk`; empty if
         unknown."""
-        planned = self.data.get("planned")
-        if not isinstance(planned, Mapping):
+        if (planned := self.fields.planned) is None:
             return ""
-        then_ms = (number(planned.get("age_ms")) or 0.0) + (now - self.received) * 1000
-        reason = clean(planned.get("reason"))
-        ends_ms = number(planned.get("ends_in_ms"))
-        end = ""
-        if ends_ms is not None:
-            left_ms = ends_ms - (now - self.received) * 1000
+        passed_ms, end = (now - self.received) * 1000, ""
+        if planned.ends_in_ms is not None:
+            left_ms = planned.ends_in_ms - passed_ms
             left = countdown(left_ms) if left_ms < COUNTED_DOWN_MS else age(left_ms)
             end = f", {left} left" if left_ms > 0 else f", {age(-left_ms)} past its planned end"
-        return f"by {clean(planned.get('by'))}, {age(then_ms)} ago{end}" + (f": {reason}" if reason else "")
+        return f"by {planned.by}, {age(planned.age_ms + passed_ms)} ago{end}" + f": {planned.reason}" * bool(
+            planned.reason
+        )
 
     @property
     def orders_text(self) -> str:
         """Returns the commands that wait until the node is back: `when it is back: drain by ops, until 12-31 15:20`; empty
         without one."""
-        orders = mappings(self.data.get("orders"))
         phrases = [
-            f"{clean(order.get('op')).replace('_', ' ')} by {clean(order.get('by'))}, until "
-            f"{minute(number(order.get('until_ms')))}"
-            for order in orders
+            f"{order.op.replace('_', ' ')} by {order.by}, until {minute(order.until_ms)}"
+            for order in self.fields.orders
         ]
         return f"when it is back: {'; '.join(phrases)}" if phrases else ""
 
     def cordon_text(self, now: float) -> str:
         """Returns that the node is cordoned, and by whom; empty if it isn't."""
-        if not self.flag("cordoned"):
+        if not self.fields.cordoned:
             return ""
         return " ".join(filter(None, ("cordoned", self.planned_text(now)))) + (
-            "" if self.data.get("planned") else ": takes no new work"
+            "" if self.fields.planned else ": takes no new work"
         )
 
     @property
@@ -253,7 +270,7 @@ class NodeRow:
     @property
     def runs_old_code(self) -> bool:
         """True if the node says that the code on its disk is newer than the code it runs."""
-        return self.data.get("fresh") is False and self.present
+        return self.fields.fresh is False and self.present
 
     @property
     def present(self) -> bool:
@@ -262,40 +279,35 @@ class NodeRow:
     @property
     def daemons(self) -> tuple[int, int] | None:
         """Number of running daemons and of all; None if unknown."""
-        given = self.data.get("daemons")
-        if not isinstance(given, Mapping):
-            return None
-        running, total = number(given.get("running")), number(given.get("total"))
-        return None if running is None or total is None else (int(running), int(total))
+        counts = self.fields.daemons
+        return (
+            None
+            if counts is None or counts.running is None or counts.total is None
+            else (counts.running, counts.total)
+        )
 
     @property
     def tags(self) -> dict[str, str]:
-        given = self.data.get("tags")
-        return {clean(k): clean(v) for k, v in given.items()} if isinstance(given, Mapping) else {}
+        return self.fields.tags
 
     @property
-    def evidence(self) -> tuple[str, tuple[str, ...], str]:
-        """Evidence of a dead node's end as (kind, witnesses, sentence); empty if there is none."""
-        given = self.data.get("evidence")
-        if not isinstance(given, Mapping):
-            return "", (), ""
-        by = given.get("by")
-        names = tuple(clean(name) for name in by) if isinstance(by, (list, tuple)) else ()
-        return clean(given.get("kind")), names, clean(given.get("text"))
+    def evidence(self) -> Evidence:
+        """Evidence of a dead node's end; empty if there is none."""
+        return self.fields.evidence or Evidence()
 
     @property
     def reason(self) -> str:
         """Reason of its state: the evidence for a dead node, else the node's own words."""
         if self.state == "dead":
-            kind, by, text = self.evidence
+            kind, by, text = self.evidence.kind, self.evidence.by, self.evidence.text
             names = ", ".join(name.removeprefix(f"{self.mesh}.") for name in by)
             if names and kind == "exited":
-                return f"process has exited: connection refused to {names} (or blocked by a firewall)"
+                return f"process has exited, or a firewall closed its port; seen by {names}"
             if names and kind == "silent":
                 return f"no answer to {names}: host down, frozen or disconnected"
             description = text or kind
             return f"{description}: by {names}" if description and names else description or names
-        return self.evidence[2] if self.away else self.text("reason")
+        return self.evidence.text if self.away else self.fields.reason or ""
 
     @property
     def search(self) -> str:
@@ -307,13 +319,13 @@ class NodeRow:
                 self.kind,
                 self.mesh,
                 self.state,
-                self.text("build"),
-                self.text("addr"),
+                self.fields.build,
+                self.fields.addr,
                 self.host,
                 "away" if self.away else "",
             ]
             parts += [f"{key}={value}" for key, value in self.tags.items()]
-            parts += [self.reason, self.text("maintenance")]
+            parts += [self.reason, self.fields.maintenance]
             parts += [mark for mark, _, _ in node_marks(self)]
             self._search = " ".join(part for part in parts if part).lower()
         return self._search
@@ -340,8 +352,8 @@ def node_marks(
     holds = row.id in holders
     if row.id != me and not holds and data.get("fresh") is not False and not (_MARKING & data.keys()):
         return found
-    if row.flag("incompatible"):
-        theirs = row.figure("wire")
+    if row.fields.incompatible:
+        theirs = row.fields.wire
         found.append(("INCOMPATIBLE", "hot", f"uses protocol {theirs or '?'}: update the older one"))
     if row.clock_trouble:
         found.append(("CLOCK", "hot", "check time synchronisation there"))
@@ -349,22 +361,22 @@ def node_marks(
         found.append(
             ("STALE", "hot", "runs an older version than the one installed on its host: update restarts it")
         )
-    if row.flag("suspect"):
+    if row.fields.suspect:
         found.append(("no answer", "hot", "other nodes are checking it; dead if it still doesn't answer"))
-    if row.flag("cordoned") and row.state != "draining":
+    if row.fields.cordoned and row.state != "draining":
         found.append(("cordoned", "text", "takes no new work"))
-    if row.flag("workstation"):
+    if row.fields.workstation:
         found.append(("workstation", "text", "an operator's own machine: only its name selects it"))
-    if (max_role := row.text("max_role")) not in ("", "admin"):
+    if (max_role := row.fields.max_role) not in (None, "admin"):
         found.append(
             (f"max_role {max_role}", "text", "refuses what needs a higher role; the spec leaves it out")
         )
-    if row.flag("behind_nat"):
+    if row.fields.behind_nat:
         found.append(("behind NAT", "text", "reached from outside through a node that has a link to it"))
     if holds:
         found.append((f"{lease} publisher", "text", f"publishes {row.mesh} to other meshes"))
     if me and row.id == me:
-        word = row.text("connection") or "you"
+        word = row.fields.connection or "you"
         found.append((word, "accent", "the node that this console is connected to"))
     return found
 
@@ -562,7 +574,7 @@ class Fleet:
     def remove_spawned(self, node: str) -> FleetChange:
         """Removes a node that this console started and that ended before its mesh reported it."""
         row = self.rows.get(node)
-        if row is None or row.data.get("source") != "spawned":
+        if row is None or row.fields.source != "spawned":
             return FleetChange()
         self._count(self.rows.pop(node), -1)
         return FleetChange(gone={node}, has_news=True)
@@ -585,21 +597,22 @@ class Fleet:
         self.counts[_counted_as(row)] += by
         self._counted += 1
 
+    def _all_counts(self) -> Counter[tuple[str, str]]:
+        return self.counts + Counter(map(_counted_as, self.away.values()))
+
     def by_state(self, mesh: str | None = None) -> Counter[str]:
-        """Number of hosts by state, of one mesh or of all."""
+        """Number of hosts by state, of one mesh or of all. Those that are away count too, as they have a row."""
         found: Counter[str] = Counter()
-        for (of, state), count in self.counts.items():
-            if count > 0 and state and mesh in (None, of):
+        for (of, state), count in self._all_counts().items():
+            if state and mesh in (None, of):
                 found[state] += count
         return found
 
     def meshes(self) -> dict[str, int]:
-        """Number of hosts by mesh, the dead included because they are shown. A mesh that lists no nodes has
-        its own count."""
+        """Number of hosts by mesh. A mesh that lists no nodes has its own count."""
         found: Counter[str] = Counter()
-        for (mesh, state), count in self.counts.items():
-            if count > 0:
-                found[mesh] += count if state else 0
+        for (mesh, state), count in self._all_counts().items():
+            found[mesh] += count if state else 0
         for mesh, row in self.directory.rows.items():
             if mesh not in found:
                 found[mesh] = int(row.total or 0)
@@ -611,7 +624,7 @@ class Fleet:
 
 
 def _counted_as(row: NodeRow) -> tuple[str, str]:
-    return row.mesh, row.state if row.is_host else ""
+    return row.mesh, row.role if row.is_host else ""
 
 
 def node_rows(documents: Iterable[Doc], now: float = 0.0) -> list[NodeRow]:

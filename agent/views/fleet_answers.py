@@ -108,8 +108,6 @@ class FleetAnswers(Generic[T]):
         """Missing nodes and cut rows of the last answer."""
         self._most: int | None = ROWS_MAX
         self._left_out = 0
-        self.answered_by = ""
-        """Name of the node that gathered the answer."""
         self.answered_at: float | None = None
         """Time of the last answer; None before the first."""
         self.error = ""
@@ -137,7 +135,6 @@ class FleetAnswers(Generic[T]):
                 found[old.id] = old
         self.rows = found
         self.version += 1
-        self.answered_by = clean(given.answered_by)
         self.answered_at, self.error = now, ""
 
     @classmethod
@@ -181,8 +178,7 @@ class FleetAnswers(Generic[T]):
             return _first([[(f"no answer: {self.error}", "hot"), (f", {age}", "soft")],
                            [("no answer", "hot"), (f", {age}", "soft")], [("no answer", "hot")]], cells)  # fmt: skip
         if not self.silent:
-            by = f"from {self.answered_by}, " if self.answered_by else ""
-            return _first([[(f"{by}{age}", "soft")], [(age, "soft")]], cells)
+            return _first([[(age, "soft")]], cells)
         count = len(self.silent)
         word = "missing" if self._gaps.missing.old or self._gaps.missing.refused else "silent"
         wordings = []

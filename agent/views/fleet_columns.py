@@ -12,6 +12,7 @@ from agent.views.fleet import NodeRow, node_marks
 from agent.views.glyphs import GLYPH_SETS, UNSEEN, Glyphs, bar, spark
 from agent.views.locator import Kind, Value
 from agent.views.meshes import MeshRow
+from agent.views.node_causes import plain_reason
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden
 from discovery.wording import counted
@@ -70,10 +71,10 @@ def _name(row: NodeRow, context: CellContext, cells: int) -> Line:
 
 def _state(row: NodeRow, context: CellContext, cells: int) -> Line:
     age = formatting.age(row.since_ms(context.now))
-    word = row.word or "unknown"
+    word = (row.word or "unknown") if context.for_scripts else row.label
     if cells < 14:
-        return [(elide(word, cells), row.state)]
-    return [(pad(word, 9), row.state), (age.rjust(5), "text")]
+        return [(elide(word, cells), row.role)]
+    return [(pad(word, 9), row.role), (age.rjust(5), "text")]
 
 
 def _host(row: NodeRow, context: CellContext, cells: int) -> Line:
@@ -81,7 +82,7 @@ def _host(row: NodeRow, context: CellContext, cells: int) -> Line:
 
 
 def _cpu(row: NodeRow, context: CellContext, cells: int) -> Line:
-    cpu = row.figure("cpu") if row.state != "dead" else None
+    cpu = row.fields.cpu if row.state != "dead" else None
     figure: Line = [(formatting.share(cpu).rjust(4), load_role(cpu))]
     if cells < 13:
         return figure
@@ -89,7 +90,7 @@ def _cpu(row: NodeRow, context: CellContext, cells: int) -> Line:
     out: Line = []
     if cells >= 24:
         filled, rest = bar(cpu, 9, context.glyphs)
-        out = [(filled, load_role(cpu, row.state)), (rest, "track"), (" ", "text")]
+        out = [(filled, load_role(cpu, row.role)), (rest, "track"), (" ", "text")]
         trend_cells -= 10
     if cpu is None and row.state == "dead":
         return [(" " * (cells - 4), "text"), *figure]
@@ -105,7 +106,7 @@ def _share(key: str) -> tuple[RowCell, RowValue]:
 
 
 def _rtt(row: NodeRow, context: CellContext, cells: int) -> Line:
-    value = row.figure("rtt_ms") if row.state != "dead" else None
+    value = row.fields.rtt_ms if row.state != "dead" else None
     return [(formatting.rtt(value), "soft" if value is None else "text")]
 
 
@@ -117,12 +118,12 @@ def _daemons(row: NodeRow, context: CellContext, cells: int) -> Line:
 
 
 def _failures(row: NodeRow, context: CellContext, cells: int) -> Line:
-    value = row.figure("failures")
+    value = row.fields.failures
     return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "hot" if value else "text")]
 
 
 def _uptime(row: NodeRow, context: CellContext, cells: int) -> Line:
-    up_ms = row.figure("uptime_ms") if row.present else None
+    up_ms = row.fields.uptime_ms if row.present else None
     return [(formatting.age(up_ms and up_ms + (context.now - row.received) * 1000), "text")]
 
 
@@ -213,14 +214,14 @@ FLEET: tuple[Column[NodeRow], ...] = (
         weight=lambda r: r.rank,
     ),
     Column(
-        "cpu", "CPU", "share", (4, 13, 24, 36), 1, _cpu, lambda r, now: r.figure("cpu"),
+        "cpu", "CPU", "share", (4, 13, 24, 36), 1, _cpu, lambda r, now: r.fields.cpu,
         "CPU load of its host, with the last 60 samples", right=True, grows=(3, 8, 11),
     ),
     _load("mem", "MEM", 3, "memory in use on its host"),
     _load("disk", "DISK", 3, "use of the fullest local file system of its host", urgent="full"),
     *figure_columns.SHOWN,
     Column(
-        "rtt", "RTT", "number", (5,), 7, _rtt, lambda r, now: r.figure("rtt_ms"),
+        "rtt", "RTT", "number", (5,), 7, _rtt, lambda r, now: r.fields.rtt_ms,
         "round-trip time from the node that the console is connected to, in milliseconds", right=True, needs="far",
     ),
     Column(
@@ -228,16 +229,16 @@ FLEET: tuple[Column[NodeRow], ...] = (
         "daemons: running / total", right=True, needs="daemons",
     ),
     Column(
-        "failures", "FAIL", "number", (4,), 2, _failures, lambda r, now: r.figure("failures"),
+        "failures", "FAIL", "number", (4,), 2, _failures, lambda r, now: r.fields.failures,
         "recent failures", right=True,
     ),
     *patch_columns.SHOWN,
     Column(
-        "maintenance", "MAINTENANCE", "word", (13, 26), 5, _maintenance, lambda r, now: r.text("maintenance"),
+        "maintenance", "MAINTENANCE", "word", (13, 26), 5, _maintenance, lambda r, now: r.fields.maintenance or "",
         "maintenance state, with the time left", needs="maintenance",
     ),
     Column(
-        "uptime", "UP", "duration", (4,), 5, _uptime, lambda r, now: r.figure("uptime_ms"),
+        "uptime", "UP", "duration", (4,), 5, _uptime, lambda r, now: r.fields.uptime_ms,
         "how long its host has been up", right=True, needs="uptimes",
     ),
     _plain("build", "BUILD", "word", (12,), 9, "the build number of the agent that runs there", "builds"),
@@ -265,7 +266,7 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     hidden("id", "word", "its id", lambda r, now: r.id),
     hidden("node", "text", "the node's name", lambda r, now: r.name),
     hidden("since", "duration", "how long it has been in its state", NodeRow.since_ms),
-    hidden("fresh", "flag", "whether it runs the version installed on its host", lambda r, now: r.data.get("fresh")),
+    hidden("fresh", "flag", "whether it runs the version installed on its host", lambda r, now: r.fields.fresh),
     hidden(
         "stale", "flag", "whether it runs an older version than the one installed on its host",
         lambda r, now: r.runs_old_code,
@@ -282,7 +283,7 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     _hidden("os", "text", "the operating system of its host"),
     _hidden("source", "word", "how the answering node knows it"),
     hidden("expired", "flag", "whether its mesh has expired", lambda r, now: r.expired),
-    hidden("evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence[0] or None),
+    hidden("evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence.kind or None),
     hidden("reason", "text", "why it is in its state", lambda r, now: r.reason or None),
     _hidden("wire", "number", "its protocol version"),
     _hidden("incarnation", "number", "how often it was started"),
@@ -294,13 +295,13 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
     facts = {"meshes"} if len({row.mesh for row in rows}) > 1 else set()
     tests: dict[str, Callable[[NodeRow], object]] = {
         "daemons": lambda row: row.daemons and row.daemons[1],
-        "uptimes": lambda row: row.figure("uptime_ms"),
-        "far": lambda row: row.is_host and (row.figure("rtt_ms") or 0.0) >= FAR_MS,
-        "maintenance": lambda row: row.data.get("maintenance") not in (None, "", "active"),
+        "uptimes": lambda row: row.fields.uptime_ms,
+        "far": lambda row: row.is_host and (row.fields.rtt_ms or 0.0) >= FAR_MS,
+        "maintenance": lambda row: row.maintenance,
         "notes": lambda row: node_marks(row, me, holders),
-        "marks": lambda row: node_marks(row, "" if row.text("connection") else me, holders),
+        "marks": lambda row: node_marks(row, "" if row.fields.connection else me, holders),
         "hosts": lambda row: row.is_host and row.host and row.host.partition(".")[0] not in row.name,
-        "full": lambda row: row.state != "dead" and (row.figure("disk") or 0.0) >= HOT_LOAD,
+        "full": lambda row: row.state != "dead" and (row.fields.disk or 0.0) >= HOT_LOAD,
     }
     if len({row.name for row in rows}) < len(
         rows
@@ -338,7 +339,7 @@ def text_columns(rows: list[NodeRow], me: str) -> list[Column[NodeRow]]:
     """Returns the columns of `qd view`: those of 0.3.0 in their places, because scripts count them, then the newer ones."""
     facts = fleet_facts(rows, me) | {"kinds", "far", "builds"}
     shown = {column.key: column for column in FLEET if not column.needs or column.needs in facts}
-    if not any(row.figure("failures") for row in rows):
+    if not any(row.fields.failures for row in rows):
         del shown["failures"]
     return [shown.pop(key) for key in RELEASED_COLUMNS if key in shown] + list(shown.values())
 
@@ -346,6 +347,11 @@ def text_columns(rows: list[NodeRow], me: str) -> list[Column[NodeRow]]:
 def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
     """Returns the line below a node that needs an explanation; empty for others. `mesh`: the node's mesh, if
     known."""
+    return plain_reason(detail_for_scripts(row, now, mesh))
+
+
+def detail_for_scripts(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
+    """Returns that line with the node's own words."""
     if row.state == UNSEEN:
         since = (mesh.age_ms(now) if mesh is not None and mesh.expired else None) or row.since_ms(now)
         heard = "" if since is None else f" for {formatting.age(since)}"
@@ -373,7 +379,7 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
                 else f"past its deadline by {formatting.age(-left)}"
             )
         summary = ", ".join(filter(None, (count, text)))
-        parts = (row.planned_text(now), summary) if row.flag("overdue") else (summary, row.planned_text(now))
+        parts = (row.planned_text(now), summary) if row.fields.overdue else (summary, row.planned_text(now))
         return "; ".join(filter(None, parts))
     cordoned = row.cordon_text(now)
     return "; ".join(part for part in (row.reason if row.state == "alive" else "", cordoned) if part)
@@ -384,10 +390,10 @@ def node_height(row: NodeRow) -> int:
     if (
         row.rank >= 4
         and row.is_host
-        and not (row.expired or row.maintenance or row.reason or row.flag("cordoned"))
+        and not (row.expired or row.maintenance or row.reason or row.fields.cordoned)
     ):
         return 1
-    return 2 if node_detail(row, row.received) else 1
+    return 2 if detail_for_scripts(row, row.received) else 1
 
 
 def node_key(row: NodeRow) -> tuple[float, str, str]:

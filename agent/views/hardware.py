@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from typing import Any
 
-from agent.core.lists.hardware import HARDWARE, KINDS, STATES
+from agent.core.lists.hardware import HARDWARE, KINDS, STATES, ListedHardware
 from agent.core.safe_text import shorten_reason
 from agent.views.fleet_answers import FleetAnswers
 from agent.views.glyphs import UNSEEN
 from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
 from agent.views.table import text_cell
+from agent.views.typed_row import typed_row
 
 VERDICTS = States(
     {"failing": "dead", "warning": "degraded", "unknown": UNSEEN, "ok": "alive"}, ("failing", "warning")
@@ -19,11 +22,15 @@ VERDICTS = States(
 class HardwareRow(ListRow):
     """Shows one drive, array, pool or sensor."""
 
-    __slots__ = ()
+    __slots__ = ("fields",)
+
+    def __init__(self, data: Mapping[str, Any], now: float) -> None:
+        super().__init__(HARDWARE, data, now)
+        self.fields = typed_row(ListedHardware, data)
 
     @property
     def degrees(self) -> str:
-        celsius = self.figure("temperature")
+        celsius = self.fields.temperature
         return "" if celsius is None else f"{celsius:.0f} °C"
 
     def paragraph(self, now: float) -> str:
@@ -32,7 +39,7 @@ class HardwareRow(ListRow):
 
 def hardware_key(row: HardwareRow) -> tuple[object, ...]:
     """Sort key: by state, then node, kind and name; `md2` stands before `md10`."""
-    state, kind = row.text("state"), row.text("kind")
+    state, kind = row.fields.state, row.fields.kind
     name = re.sub(r"\d+", lambda number: number[0].zfill(8), row.name)
     return STATES.index(state) if state in STATES else 0, row.node, (*KINDS, kind).index(kind), name
 
@@ -49,7 +56,7 @@ VIEW = list_view(
     field("age_ms", priority=3),
     or_blank(field("model", "", (8, 32), 5, needs="model")),
     or_blank(field("reason", "", (20, 60, 400), 0, cut=shorten_reason, grows=(1, 6))),
-    model=lambda: FleetAnswers(lambda data, now: HardwareRow(HARDWARE, data, now)),
+    model=lambda: FleetAnswers(HardwareRow),
     order=hardware_key,
     lead=VERDICTS.lead,
     summary=VERDICTS.summary,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 
 from agent.core.safe_text import clean
@@ -11,6 +12,12 @@ DAEMON_CODES = frozenset({CauseCode.DAEMON_DOWN, CauseCode.DAEMON_UNHEALTHY})
 MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE})
 """Causes that leave the state of a node as it is."""
 CAUSES_MAX = 16
+_PLAIN_WORDS = (
+    (re.compile(r"\bloop late by \d+ ms or more for [\d.]+ s"), "slow to answer"),
+    (re.compile(r"\bloop on time for [\d.]+ s"), "answers in time"),
+    (re.compile(r"(?:[\w-]+\.)?\bconsole\.[0-9a-f]{6}\b"), "a console"),
+    (re.compile(r"(?<= %) for [\d.]+ s\b"), ""),
+)
 
 
 def causes_of(row: Mapping[str, object]) -> tuple[Cause, ...]:
@@ -41,6 +48,14 @@ def _released_cause(phrase: str) -> Cause:
         case [_, "failed"] | ["container", _, "failed"] | [*_, "more", "failed"]:
             return Cause(CauseCode.SERVICE)
     return Cause(CauseCode.OTHER)
+
+
+def plain_reason(reason: str) -> str:
+    """Returns a node's reason for people: without the agent's loop, the names of consoles, and the time after which a
+    load counts, which reads like its duration. Scripts and filters get the reason as the node words it."""
+    for pattern, words in _PLAIN_WORDS:
+        reason = pattern.sub(words, reason)
+    return reason
 
 
 def ailments(causes: Collection[Cause]) -> list[Cause]:

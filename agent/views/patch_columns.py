@@ -20,8 +20,9 @@ SHOWN: tuple[Column[NodeRow], ...] = (
     _count("patches", "PATCHES", 5, "text", "pending upgrades of its host"),
     _count("security_patches", "SEC", 6, "degraded", "pending upgrades that fix security faults"),
     Column(
-        "reboot_needed", "REBOOT", "flag", (6,), 5, lambda row, context, cells: reboot_line(row.data.get("reboot_needed")),
-        lambda row, now: row.flag("reboot_needed"), "whether its host needs a reboot", right=True, needs="reboot_needed",
+        "reboot_needed", "REBOOT", "flag", (6,), 5, lambda row, context, cells: reboot_line(row.fields.reboot_needed),
+        lambda row, now: bool(row.fields.reboot_needed), "whether its host needs a reboot", right=True,
+        needs="reboot_needed",
     ),
 )  # fmt: skip
 

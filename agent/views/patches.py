@@ -6,27 +6,16 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from agent.core import formatting
-from agent.core.formatting import mappings
-from agent.core.lists.patches import PATCHES, kept_texts
-from agent.core.safe_text import clean, shorten
+from agent.core.lists.patches import PATCHES, ListedPatches, kept_texts
+from agent.core.safe_text import shorten
 from agent.views.fleet_answers import FleetAnswers
 from agent.views.list_view import Fields, ListRow, list_view
 from agent.views.spans import Line
 from agent.views.table import CellContext, hidden, text_column
+from agent.views.typed_row import typed_row
 from discovery.wording import counted, some_names
 
 NAMES_MAX = 6
-LISTS = (
-    ("would_remove", "a full upgrade fails, because it would remove"),
-    ("restart_needed", "to restart"),
-)
-"""The fields with names that a row's remarks show, each with its words."""
-
-
-def package_text(package: Mapping[str, Any]) -> str:
-    """Returns `libssl3 3.0.15 → 3.0.17` for an item of `packages`."""
-    name, before, after = (clean(package.get(key)) for key in ("name", "from", "to"))
-    return f"{name} {before} → {after}" if before else f"{name} {after} (new)"
 
 
 def count_line(count: float | None, role: str = "text") -> Line:
@@ -34,9 +23,9 @@ def count_line(count: float | None, role: str = "text") -> Line:
     return [(formatting.UNKNOWN, "soft")] if count is None else [(f"{count:.0f}", role if count else "text")]
 
 
-def reboot_line(is_needed: object) -> Line:
+def reboot_line(is_needed: bool | None) -> Line:
     """Returns the cell that says if a host needs a reboot."""
-    if not isinstance(is_needed, bool):
+    if is_needed is None:
         return [(formatting.UNKNOWN, "soft")]
     return [("needed", "degraded") if is_needed else ("no", "text")]
 
@@ -44,31 +33,33 @@ def reboot_line(is_needed: object) -> Line:
 class PatchRow(ListRow):
     """Shows the upgrades of one host."""
 
-    __slots__ = ("packages",)
+    __slots__ = ("fields", "packages")
 
     def __init__(self, data: Mapping[str, Any], now: float) -> None:
         super().__init__(PATCHES, data, now)
         self.name = self.node
-        self.packages = mappings(data.get("packages"))
+        self.fields = typed_row(ListedPatches, data)
+        self.packages = self.fields.packages
 
     @property
     def names(self) -> list[str]:
-        return [clean(package.get("name")) for package in self.packages]
+        return [package.name for package in self.packages]
 
     @property
     def remarks(self) -> list[str]:
         """Returns why figures are unknown, why a reboot is needed, and what an upgrade leaves or can't do."""
-        why = self.text("reboot_reason")
-        texts = (
-            f"{what}: {some_names(names, NAMES_MAX)}" for key, what in LISTS if (names := self.listed(key))
-        )
-        kept = kept_texts(self.listed("kept_back"), self.listed("kept_fixes"))
-        return [*filter(None, [self.reason, why and f"reboot: {why}"]), *texts, *kept]
-
-    def listed(self, key: str) -> list[str]:
-        """Returns the names in a field that is an array."""
-        names = self.data.get(key)
-        return [clean(name) for name in names] if isinstance(names, list | tuple) else []
+        host = self.fields
+        lists = {
+            "a full upgrade fails, because it would remove": host.would_remove,
+            "to restart": host.restart_needed,
+        }
+        texts = (f"{what}: {some_names(names, NAMES_MAX)}" for what, names in lists.items() if names)
+        reboot = host.reboot_reason and f"reboot: {host.reboot_reason}"
+        return [
+            *filter(None, [self.reason, reboot]),
+            *texts,
+            *kept_texts(host.kept_back, host.kept_fixes or ()),
+        ]
 
     @property
     def note(self) -> str:
@@ -77,14 +68,14 @@ class PatchRow(ListRow):
 
     @property
     def headline(self) -> str:
-        pending, security = self.figure("pending"), self.figure("security")
+        pending, security = self.fields.pending, self.fields.security
         if not pending:
             return "pending upgrades are not known" if pending is None else "no upgrade is pending"
-        fixes = "security fixes are not known" if security is None else f"{security:.0f} for security"
-        return f"{counted(round(pending), 'upgrade')} pending, {fixes}"
+        fixes = "security fixes are not known" if security is None else f"{security} for security"
+        return f"{counted(pending, 'upgrade')} pending, {fixes}"
 
     def paragraph(self, now: float) -> str:
-        listed = some_names(map(package_text, self.packages[:12]), 12, len(self.packages))
+        listed = some_names(map(str, self.packages[:12]), 12, len(self.packages))
         return "; ".join(filter(None, (f"{self.node}: {self.headline}", *self.remarks, listed)))
 
     def search_words(self) -> list[str]:
@@ -93,10 +84,10 @@ class PatchRow(ListRow):
 
 def _summary(rows: Sequence[PatchRow]) -> Line:
     counts = (
-        (sum(bool(row.figure("security")) for row in rows), "with security fixes", "degraded"),
-        (sum(row.data.get("reboot_needed") is True for row in rows), "to reboot", "degraded"),
-        (sum(bool(row.listed("restart_needed")) for row in rows), "with units to restart", "degraded"),
-        (sum(row.figure("pending") is None for row in rows), "not known", "soft"),
+        (sum(bool(row.fields.security) for row in rows), "with security fixes", "degraded"),
+        (sum(row.fields.reboot_needed is True for row in rows), "to reboot", "degraded"),
+        (sum(bool(row.fields.restart_needed) for row in rows), "with units to restart", "degraded"),
+        (sum(row.fields.pending is None for row in rows), "not known", "soft"),
     )
     return [
         span for count, what, role in counts if count for span in ((f"{count} {what}", role), ("  ", "text"))
@@ -104,7 +95,7 @@ def _summary(rows: Sequence[PatchRow]) -> Line:
 
 
 def _reboot(row: PatchRow, context: CellContext, cells: int) -> Line:
-    return reboot_line(row.data.get("reboot_needed"))
+    return reboot_line(row.fields.reboot_needed)
 
 
 field = Fields(PATCHES)
@@ -114,7 +105,7 @@ VIEW = list_view(
     field.mesh(),
     field("manager", "", (7, 12), 6),
     field("pending", priority=0),
-    field("security", priority=0, cell=lambda row, context, cells: count_line(row.figure("security"), "degraded")),
+    field("security", priority=0, cell=lambda row, context, cells: count_line(row.fields.security, "degraded")),
     field("reboot_needed", "REBOOT", (6,), 0, cell=_reboot),
     field("lists_age_ms", "LISTS", (5,), 2),
     text_column(
@@ -125,11 +116,11 @@ VIEW = list_view(
         hidden("packages", "text", "names of the packages", lambda row, now: " ".join(row.names) or None),
         hidden(
             "restart_needed", "text", "units that still run a replaced program or library",
-            lambda row, now: " ".join(row.listed("restart_needed")) or None,
+            lambda row, now: " ".join(row.fields.restart_needed or ()) or None,
         ),
     ),
     model=lambda: FleetAnswers(PatchRow),
-    order=lambda row: (not row.figure("security"), row.data.get("reboot_needed") is not True, row.node),
+    order=lambda row: (not row.fields.security, row.fields.reboot_needed is not True, row.node),
     summary=_summary,
     noun=("host", "hosts"),
     every_s=5,

@@ -92,7 +92,7 @@ def is_plumbing(service: DaemonRow) -> bool:
     """Returns True for a unit without trouble that belongs to the system, or that neither runs nor starts with its host."""
     if service.kind != "unit" or service.state not in WELL or service.is_unhealthy:
         return False
-    return _is_system_unit(service.name) or (service.state == "stopped" and not service.data.get("enabled"))
+    return _is_system_unit(service.name) or (service.state == "stopped" and not service.fields.enabled)
 
 
 @lru_cache(4096)

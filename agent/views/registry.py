@@ -47,7 +47,7 @@ _FLEET = ViewSpec(
     name="fleet", about="all nodes, trouble first",
     columns=fleet_columns.FLEET, hidden=fleet_columns.FLEET_HIDDEN, values={"state": glyphs.STATES},
     items=node_rows, order=fleet_columns.node_key, facts=fleet_columns.fleet_facts, tags=lambda row: row.tags,
-    detail=fleet_columns.node_detail, height=fleet_columns.node_height, text_columns=fleet_columns.text_columns,
+    detail=fleet_columns.detail_for_scripts, height=fleet_columns.node_height, text_columns=fleet_columns.text_columns,
 )  # fmt: skip
 _OTHERS = (
     _FLEET,

@@ -45,6 +45,8 @@ class CellContext(msgspec.Struct, frozen=True):
     """Time by the wall clock. None writes every time with its date, for texts that are read later."""
     zoned: bool = False
     """Write times with their zone."""
+    for_scripts: bool = False
+    """Keep the words that filters and earlier versions have."""
 
     def time_text(self, at_ms: float | None) -> str:
         """Returns a Unix time as local `HH:MM:SS`, with its date unless that is clear."""

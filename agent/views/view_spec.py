@@ -90,7 +90,8 @@ class ViewSpec:
         """Returns the titles, and a list of texts for each row; nothing is cut. `columns`: by default those that have
         content. `explained`: the last column is the line that the console shows below a row. `zoned`: times have
         their zone. `wall_ms`: the time now, without which every time has its date."""
-        context = CellContext(now, me, None, facts=self.facts(list(items), me), zoned=zoned, wall_ms=wall_ms)
+        facts = self.facts(list(items), me)
+        context = CellContext(now, me, None, facts=facts, zoned=zoned, wall_ms=wall_ms, for_scripts=True)
         shown = columns or self.shown_columns(items, me)
         titles = [column.title or column.key.upper() for column in shown]
         rows = [[_cell(column, item, context) for column in shown] for item in items]

@@ -262,6 +262,15 @@ def site(directives: str, certificate: str = "") -> Action:
     return settings, on("laptop", "systemctl restart nginx")
 
 
+def redirecting_site(certificate: str) -> Action:
+    """Has the shop, whose certificate is good, redirect to another port with this one."""
+    files = f"ssl_certificate /srv/{certificate}/cert.pem; ssl_certificate_key /srv/{certificate}/key.pem;"
+    target = write(
+        "/etc/nginx/conf.d/target.conf", f"server {{ listen 8443 ssl; {files} {WELL} }}\n", "laptop"
+    )
+    return target, site("return 301 https://blog.example.test:8443/;", "good")
+
+
 def public_sites(lab: Lab) -> None:
     """Gives shop.example.test and blog.example.test public addresses, and the certificates `good` and `ending`."""
     names, trusted = [f"{name}.example.test" for name in NAMES[:2]], ""

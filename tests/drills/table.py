@@ -25,7 +25,7 @@ from tests.hosts.patch_lab import shop
 
 CHECK_S = check_notice_s(s.EVERY_S)
 # The issues that make the other drills pass.
-CAUSE_ISSUE, CHECKS_ISSUE = "Every message names the real cause", "Moving in takes five minutes"
+CHECKS_ISSUE = "Moving in takes five minutes"
 
 SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
 NGINX = check("shop", "http://web-3/")
@@ -153,7 +153,10 @@ CHECKS = [
     Drill("certificate-ends", prepare=(s.public_sites, site(s.WELL, "good")),
           spec=check("shop", "https://shop.example.test:8080/"), do=site(s.WELL, "ending"), cure=site(s.WELL, "good"),
           rings=Rings("certificate expires", "certificate expires, shop", "expires in", CHECK_S)),
-    Drill("certificate-behind-redirect", not_yet=f"its message blames the wrong certificate ({CAUSE_ISSUE})"),
+    Drill("certificate-behind-redirect", prepare=(s.public_sites, s.redirecting_site("good")),
+          spec=check("shop", "https://shop.example.test:8080/"), do=s.redirecting_site("ending"),
+          cure=s.redirecting_site("good"),
+          rings=Rings("certificate expires", "certificate expires, shop", "behind its redirect, expires in", CHECK_S)),
     Drill("resolver-stops", prepare=(site(s.WELL), s.START_RESOLVER, s.USE_RESOLVER),
           spec="".join(check(name, f"http://{name}.lab.test:8080/") for name in s.NAMES),
           do=on("laptop", "systemctl stop resolver"), cure=s.START_RESOLVER,

@@ -202,7 +202,7 @@ def test_demo_has_a_life_to_look_at_and_leaves_nothing_when_it_is_killed(tmp_pat
         "QD_IGNORE_DISKS": "*",
     }
     with Terminal([sys.executable, str(ROOT / "demo_fleet.py")], env) as screen:
-        screen.shows("fleet  9 nodes")
+        screen.shows("fleet  9 hosts")
         screen.shows("✕ beta.broker", "process has exited")
         screen.keys("K")
         screen.shows("503 Service Unavailable", "cannot stat")

@@ -181,7 +181,7 @@ INCIDENTS = [
         change_code,
         ("1 node runs an older version than installed",),
         lambda site: site.node("job-1")["fresh"] is True,
-        cure=((":", ""), ("fleet stale", ""), ("Enter", "1 of 7 nodes"), ("u", "Enter"), ("Enter", "")),
+        cure=((":", ""), ("fleet stale", ""), ("Enter", "1 of 7 hosts"), ("u", "Enter"), ("Enter", "")),
         plain_cure=confirmed("update job-1"),
         mesh="",
     ),
@@ -205,7 +205,7 @@ INCIDENTS = [
         forget_a_cordon,
         ("report runs on 0 of 1 nodes", "job-1 is cordoned"),
         lambda site: site.runs("report"),
-        cure=(("4", "no node can run it"), ("p", "node job-1"), ("C", "Enter"), ("Enter", "")),
+        cure=(("4", "no node can run it"), ("p", "host job-1"), ("C", "Enter"), ("Enter", "")),
         plain_cure=confirmed("uncordon job-1"),
     ),
     Incident(
@@ -271,7 +271,7 @@ INCIDENTS = [
         lambda site: site.node("web-1")["state"] == "draining",
         know=(("/", ""), ("web-1", "web-1  1 of 7"), ("Enter", ""), ("d", "")),
         by_hand=lambda site: site.qd("operators", "grant", f"{site.base}/night.pub", "--role", "operate"),
-        cure=(("", "operate ▪ rw"), ("d", "Enter to confirm"), ("Enter", "")),
+        cure=(("", "role operate"), ("d", "Enter to confirm"), ("Enter", "")),
         plain_know="drain web-1 --yes",
         plain_cause=("needs role operate", "ask an admin"),
         plain_cure=confirmed("drain web-1"),
@@ -367,7 +367,7 @@ def test_cause_is_on_the_screen_and_cured_from_the_console(
     incident.begin(site)
     only = ["--mesh", incident.mesh] if incident.mesh else []
     with site.console(*only, *key_option(incident, site), columns=columns, rows=rows) as screen:
-        screen.shows("nodes", "rw", timeout_s=30)
+        screen.shows("hosts", timeout_s=30)
         press(screen, incident.know)
         screen.shows(
             *incident.cause, timeout_s=90

@@ -60,3 +60,14 @@ def test_host_obeys_its_orders_before_it_starts_a_daemon(fleet: Fleet, tmp_path:
     assert "drain" in [row["subject"] for row in fleet.qd_json("changes", "b", "--via", "a")]
     assert fleet.qd("resume", "b", "--via", "a").returncode == 0
     b.wait("daemon.started")
+
+
+def test_orders_end_when_their_host_is_forgotten(fleet: Fleet) -> None:
+    _, b = fleet.boot("a", "b")
+    b.signal(signal.SIGTERM)
+    b.wait_exit()
+    wait_for(lambda: "b" not in fleet.rows("a"), "b has left")
+    fleet.qd_json("drain", "b", "--when-back", "--via", "a")
+    assert fleet.qd("forget", "b", "--via", "a").returncode == 0
+    order = orders(fleet)["drain"]
+    assert order["state"] == "withdrawn" and "forgotten or replaced its host" in order["reason"]

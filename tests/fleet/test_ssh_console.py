@@ -141,7 +141,7 @@ def test_forwarded_ssh_agent_signs_ops(
     status, _, errors = run_over_ssh(gateway, "jobs pause 01K5", args=("-A",))
     assert status == 2 and "01K5: no such job" in errors
     with Terminal(ssh_command(gateway, "-t", "-A"), gateway.env) as terminal:
-        terminal.shows("rw", "gw", "cordoned", timeout_s=40)
+        terminal.shows("gw", "cordoned", timeout_s=40)
         terminal.keys("C")
         terminal.shows("Uncordon", "Enter")
         terminal.keys("Enter")

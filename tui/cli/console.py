@@ -23,6 +23,7 @@ from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.process.home import Home
+    from tui.client.client import Client
 
 
 @click.command()
@@ -95,7 +96,6 @@ async def _attached(scope: Scope, locator: str) -> int:
 
 async def _on_another(scope: Scope, locator: str, tell: Callable[[str], None]) -> int:
     from tui.client.attach import attach
-    from tui.client.client import Client
 
     first: Client | None = await attach(
         scope.home, scope.via, scope.mesh, scope.operator_key, host=scope.more["attach"], tell=tell
@@ -184,14 +184,19 @@ class LateSigner:
             return "a key of your ssh-agent" if os.environ.get("SSH_AUTH_SOCK") else ""
 
     async def send(
-        self, client: Any, verb: str, target: str, args: Mapping[str, object], on_stage: Callable[[str], None]
+        self,
+        client: Client,
+        verb: str,
+        target: str,
+        args: Mapping[str, object],
+        on_stage: Callable[[str], None],
     ) -> OpResult:
         """Runs one op to its end."""
         from tui.ops.sender import OpSender
 
         return await OpSender(client, await self.find()).act(verb, target, args, on_stage=on_stage)
 
-    async def rights(self, client: Any, target: str) -> tuple[str, str] | None:
+    async def rights(self, client: Client, target: str) -> tuple[str, str] | None:
         """Returns the key's roles at that node and in its mesh."""
         from tui.keys.signers import allowed_roles
 

@@ -84,7 +84,7 @@ async def watch_nodes(scope: Scope) -> None:
         if not news or (not frame.get("full") and began - drawn < rest_s):
             continue
         shown = [row for row in rows.values() if scope.more["all"] or not is_left(row)]
-        table = nodes_table(shown, me)
+        table = nodes_table(shown, me, scope.more["all"])
         if redraw:
             click.clear()
             out(first_lines(table, shutil.get_terminal_size().lines - 1))
@@ -111,7 +111,7 @@ async def follow_events(scope: Scope, limit: int | None) -> None:
     async def events(client: Client) -> AsyncIterator[Event]:
         printed.next_stream()
         kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
-        new = [event for event in kept if printed.add(event) and _meant(scope, event)]
+        new = [event for event in kept if printed.add(event) and is_meant(scope, event)]
         if last_ms is None:
             new = new[len(new) - limit :] if limit is not None and limit < len(new) else new
         for event in new:
@@ -120,7 +120,7 @@ async def follow_events(scope: Scope, limit: int | None) -> None:
         printed.next_stream()
         async with contextlib.aclosing(_live(client, fleet=scope.via is None)) as live:
             async for event in live:
-                if printed.add(event) and _meant(scope, event):
+                if printed.add(event) and is_meant(scope, event):
                     yield event
 
     async for event in reconnecting(lambda: attached(scope), events):
@@ -169,5 +169,10 @@ def _at_ms(event: Event) -> int:
     return at_ms if isinstance(at_ms, int) else 0
 
 
-def _meant(scope: Scope, event: Event) -> bool:
+def is_meant(scope: Scope, event: Event) -> bool:
+    """Returns True if `qd events` prints this event."""
+    from agent.views.events import EventRow
+
+    if not (scope.json or scope.more["all"]) and is_terminal(sys.stdout) and EventRow(event, 0).is_routine:
+        return False
     return scope.mesh is None or event.get("mesh") in (scope.mesh, None)

@@ -41,7 +41,7 @@ async def inspect_hosts(
     async def log_in(task: HostTask) -> MetHost:
         detour = () if removes else _detour(scope, task.row["host"])  # it would end with the agent
         ssh = await stack.enter_async_context(
-            login(task.to, scope.more["ssh_option"], task.tell, turn, detour)
+            login(task.to, (*scope.more["ssh_option"], *task.ssh_options), task.tell, turn, detour)
         )
         return await meet(task, ssh, request)
 

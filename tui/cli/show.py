@@ -17,7 +17,7 @@ from agent.core.lists.patches import PATCHES
 from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import document, is_terminal, node_names, out, run, scoped
-from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, watch_nodes
+from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, is_meant, watch_nodes
 from tui.cli.mesh_client import known_meshes, tell_hidden
 from tui.client.all_nodes import all_nodes, is_left
 from tui.client.reconnect import optional_answer, retry_on_lost_link
@@ -47,7 +47,7 @@ NODE_PAGE: dict[str, Any] = {
     "watch",
     "all",
     watch="Keep running and update the table. With --json: one object per line for each change.",
-    all="Include nodes that are away.",
+    all="Include nodes that are away, and on a terminal consoles and workstations.",
 )
 def nodes(scope: Scope) -> None:
     """List the hosts of all meshes with their state and load, trouble first.
@@ -79,7 +79,7 @@ async def _nodes(scope: Scope) -> None:
         if scope.json:
             document(rows)
         else:
-            out(nodes_table(rows, client.own_id))
+            out(nodes_table(rows, client.own_id, scope.more["all"]))
     if not scope.more["all"]:
         tell_away(away)
 
@@ -213,6 +213,8 @@ async def _meshes(scope: Scope) -> None:
 @scoped(
     "follow",
     "limit",
+    "all",
+    all="On a terminal, include the routine of the mesh, as a pipe gets it.",
     follow="Keep running and print new events as they happen. With --json: one object per line.",
     limit="Print only the last N events.",
 )
@@ -234,7 +236,7 @@ async def _events(scope: Scope, limit: int | None) -> None:
     async with await scope.attach() as client:
         await known_meshes(client, scope.mesh)
         kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
-    kept = _of_mesh(kept, scope.mesh)
+    kept = [event for event in kept if is_meant(scope, event)]
     kept = kept[len(kept) - limit :] if limit is not None and limit < len(kept) else kept
     if scope.json:
         document(kept)

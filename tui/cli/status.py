@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -24,7 +25,7 @@ from agent.views.registry import LIST_VIEWS
 from agent.views.spans import line_text
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from discovery.wording import counted
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.lists import daemons_and_trouble
 from tui.cli.mesh_client import connect_to_mesh, known_meshes
 from tui.client.all_nodes import all_nodes, watch
@@ -124,6 +125,7 @@ async def read_status(scope: Scope) -> Status:
         lists={name: rows(name) for name in WATCHED},
         alerts=rows(ALERTS.name),
         notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *found],
+        for_scripts=scope.json or not is_terminal(sys.stdout),
     )
     unwatched = (row for mesh in meshes for row in mesh.lists.get(UNWATCHED.name, Listing()).rows)
     return Status(fleet, troubles, list(map(UNWATCHED.complete, unwatched)))

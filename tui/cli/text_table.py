@@ -14,6 +14,7 @@ import click
 from agent.core.formatting import UNKNOWN, age, countdown, date, fill, moment, number, rtt, share
 from agent.core.safe_text import clean, pad, width
 from agent.views.glyphs import UNICODE
+from agent.views.node_causes import plain_reason
 from agent.views.plain_text import table_sentence
 from discovery.lifecycle import CauseCode
 from tui.cli.common import is_terminal
@@ -65,18 +66,22 @@ def _line(cells: Sequence[str], widths: Sequence[int], rights: Sequence[bool], c
     return "  ".join(padded).rstrip()
 
 
-def nodes_table(rows: Sequence[Row], me: str | None = None) -> str:
-    """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below."""
+def nodes_table(rows: Sequence[Row], me: str | None = None, every: bool = True) -> str:
+    """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below. Without `every`, a
+    terminal gets consoles and workstations only where their mesh has no host."""
     from agent.views.fleet import NodeRow as Whole
 
     wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (not w.is_host, w.mesh, w.rank, w.name))
     if not wholes:
         return "no nodes"
+    if not every and is_terminal(sys.stdout):
+        with_hosts = {whole.mesh for whole in wholes if whole.is_host}
+        wholes = [whole for whole in wholes if whole.is_host or whole.mesh not in with_hosts]
     ordered, columns = [whole.data for whole in wholes], _node_columns(wholes)
     text = table(
         list(columns),
         zip(*columns.values(), strict=True),
-        [STATE_COLOURS.get(whole.state) for whole in wholes],
+        [STATE_COLOURS.get(whole.role) for whole in wholes],
     )
     head, *body = text.split("\n")
     lines = [head]
@@ -111,18 +116,19 @@ def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
         "BUILD": [build_words(row) for row in data],
         "SEEN>": [age(number(row.get("last_seen_ms"))) for row in data],
     }
-    up = {"UP>": [age(row.figure("uptime_ms") if row.present else None) for row in rows]}
+    up = {"UP>": [age(row.fields.uptime_ms if row.present else None) for row in rows]}
     if not is_terminal(sys.stdout):
         return (
             found
             | {f"{one.title}>": cells(one) for one in (*figure_columns.SHOWN, *patch_columns.SHOWN)}
             | up
         )
+    found["STATE"] = [state_words(row.role, row.label) for row in rows]
     hosts = [row for row in rows if row.is_host]
     says = {
         "KIND": any(row.kind != "compute" for row in hosts),
-        "RTT>": any((row.figure("rtt_ms") or 0.0) >= FAR_MS for row in hosts),
-        "BUILD": len({row.text("build") for row in hosts}) > 1 or any(row.runs_old_code for row in rows),
+        "RTT>": any((row.fields.rtt_ms or 0.0) >= FAR_MS for row in hosts),
+        "BUILD": len({row.fields.build for row in hosts}) > 1 or any(row.runs_old_code for row in rows),
     }
     found = {head: column for head, column in (found | up).items() if says.get(head, True)}
     facts = {*figure_columns.figure_facts(rows), *patch_columns.patch_facts(rows)}
@@ -145,16 +151,18 @@ def first_lines(text: str, lines: int) -> str:
 
 def row_note(row: Row) -> str:
     """Returns what the columns don't show: the evidence of a death, a reason, a deadline, a suspicion."""
-    evidence = row.get("evidence")
+    evidence, for_people = row.get("evidence"), is_terminal(sys.stdout)
     notes = []
-    if isinstance(evidence, Mapping):
+    if isinstance(evidence, Mapping) and for_people:
+        notes.append(plain_reason(_whole(row).reason))
+    elif isinstance(evidence, Mapping):
         notes.append(clean(evidence.get("text")) or clean(evidence.get("kind")))
     elif row.get("suspect"):
         notes.append("does not answer; other nodes are checking")
     if row.get("source") == "spawned":
         notes.append("started here; no answer yet")
     if (reason := clean(row.get("reason"))) and not _whole(row).has_cause(CauseCode.DRAINED):
-        notes.append(reason)
+        notes.append(plain_reason(reason) if for_people else reason)
     if row.get("cordoned") and row.get("state") != "draining":
         notes.append(f"cordoned {_planned(row)}".rstrip())
     if row.get("workstation"):
@@ -226,13 +234,14 @@ def events_lines(events: Iterable[Row]) -> str:
 
 
 def event_line(event: Row) -> str:
-    """Formats one event: its sign, time, node, what happened, and the kind that scripts use."""
+    """Formats one event: its sign, time, node, what happened, and in a pipe the kind that scripts use."""
     from agent.views.event_columns import event_sign
     from agent.views.events import EventRow
 
     kept = EventRow(event, 0)
     when = f"{event_sign(kept, UNICODE)} {printed_time(kept.at_ms)}"
-    return "  ".join(part for part in (when, kept.node, kept.sentence, f"[{kept.kind}]") if part)
+    what = (kept.story,) if is_terminal(sys.stdout) else (kept.sentence, f"[{kept.kind}]")
+    return "  ".join(part for part in (when, kept.node, *what) if part)
 
 
 def meshes_table(rows: Sequence[Row]) -> str:

@@ -12,7 +12,7 @@ import click
 from tui.cli.common import must_confirm, run, scoped
 from tui.cli.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.targets import require_names
-from tui.deploy.host_task import host_tasks
+from tui.deploy.host_task import HostTask, host_tasks
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say
 
@@ -36,6 +36,8 @@ DRAIN_MS = 300_000
 def undeploy(scope: Scope, hosts: tuple[str, ...]) -> int:
     """Remove Quarterdeck from HOSTs: drain their nodes, then delete the service, its code, state and keys.
 
+    HOST: as for ssh, or the name of a node that this machine has deployed.
+
     Anyone with root on a host could have copied the mesh's key. If you don't trust the host, run `qd rotate-key
     --retire 1s` afterwards.
 
@@ -50,7 +52,7 @@ def undeploy(scope: Scope, hosts: tuple[str, ...]) -> int:
 async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
     from tui.deploy.membership import MeshMembership
 
-    tasks = host_tasks(hosts)
+    tasks = [_by_node_name(scope, task) for task in host_tasks(hosts)]
     async with AsyncExitStack() as stack:
         there = await inspect_hosts(scope, tasks, stack, removes=True)
         of_mesh: dict[str, MeshMembership] = {}
@@ -97,6 +99,18 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
             elif mesh in scope.home.meshes():
                 say(f"mesh {mesh} has no host any more; its keys stay in {scope.home.mesh_dir(mesh)}")
     return print_results(scope, tasks)
+
+
+def _by_node_name(scope: Scope, task: HostTask) -> HostTask:
+    """Returns the task with the login that deployed a node, if the name of that node was typed."""
+    from tui.keys.known_hosts import KnownHosts
+
+    known = [host for host in KnownHosts(scope.home).all() if scope.mesh in (None, host.mesh)]
+    named = [host.login for host in known if host.login and host.name == task.to]
+    if len(named) != 1 or any(host.login and host.login.to == task.to for host in known):
+        return task
+    task.tell(f"was deployed as {named[0].to}")
+    return HostTask(named[0].to, ssh_options=named[0].options)
 
 
 async def _take_all_out(

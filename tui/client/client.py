@@ -313,7 +313,7 @@ class Client:
         params = {"target": target, "message": message, "signature": signature, **content}
         return as_map(await self.call("op", params, timeout_s))
 
-    async def follow(self, limit: int = 0, node: str | None = None) -> AsyncIterator[Row]:
+    async def follow(self, limit: int = 0, node: str | None = None) -> AsyncGenerator[Row, None]:
         """Yields the last `limit` events of the agent, or of the node with that id, then each new event, until the
         node is gone: Unreachable."""
         async for item in self.stream("follow", {"limit": limit, "node": node}):
@@ -351,7 +351,7 @@ class Client:
             raise RemoteError(f"the agent sent an empty answer to {method}; does it run another version?")
         return parts
 
-    async def stream(self, method: str, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    async def stream(self, method: str, params: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
         items: Any = self.link.stream(method, params)
         try:
             async with contextlib.aclosing(items):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -159,7 +159,7 @@ class HomeMeshes(Client):
         }
         return [{**first[-1], **joined}]
 
-    async def stream(self, method: str, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    async def stream(self, method: str, params: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
         streams: list[Any] = [self._for_params(params).stream(method, params)]
         if not any(params.get(key) for key in ("mesh", *NODE_KEYS)):
             if method == "watch":
@@ -171,7 +171,7 @@ class HomeMeshes(Client):
                 async for item in items:
                     yield item
 
-    async def _watch(self, params: dict[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    async def _watch(self, params: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
         """Yields the frames of the first mesh, each with the changes that the other meshes have sent since the last."""
         news, meshes = _News(), list[Row]()
         following = [asyncio.create_task(self._follow(mesh, params, news)) for mesh in self._meshes]

@@ -6,12 +6,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from agent.core.safe_text import clean
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.client.all_nodes import watch
 from tui.keys.known_hosts import is_up
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
 
 RETRY_FIRST_S = 1.0
 RETRY_MAX_S = 10.0
@@ -25,10 +29,10 @@ JOINING = "joining… looking for an agent"
 
 Phase = Literal["joining", "waiting", "live", "lost"]
 
-Connect = Callable[[], Awaitable[Any]]
+Connect = Callable[[], Awaitable["Client"]]
 
 
-def as_seen_here(frame: Mapping[str, Any], client: Any) -> Mapping[str, Any]:
+def as_seen_here(frame: Mapping[str, Any], client: Client) -> Mapping[str, Any]:
     """Returns a frame of a host that stands in for the console's own node: that host isn't marked as `you`, and the node
     that the console has given up isn't listed as dead."""
     if getattr(client, "own_id", "") is not None:
@@ -56,7 +60,7 @@ class Session:
         self._on_phase = on_phase
         self._hurry = asyncio.Event()
         self.phase: Phase = "joining"
-        self.client: Any = None
+        self.client: Client | None = None
         self.hello: dict[str, Any] = {}
         """Of the last agent, even while the connection is lost."""
         self.reason = ""
@@ -68,6 +72,13 @@ class Session:
     def agent(self) -> str:
         """Returns the name of the attached agent, or of the last one."""
         return clean(self.hello.get("name")) or "the agent"
+
+    @property
+    def connected(self) -> Client:
+        """The client, for work that needs one. Raises Unreachable while there is none."""
+        if self.client is None:
+            raise Unreachable("no agent is connected")
+        return self.client
 
     def hurry(self) -> None:
         """Tries to connect now."""

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from agent.process.home.spawn import NodeSlot
     from agent.views.fleet import NodeRow
     from discovery.identity import Identity
+    from tui.client.client import Client
 
 ANSWER_LIMIT_S = 60.0
 """A busy host takes long to start a node. One that can't start ends earlier."""
@@ -216,7 +217,7 @@ class Spawner:
         """Returns the meshes that this home has keys for."""
         return self.home.meshes()
 
-    def foreign(self, client: Any) -> bool:
+    def foreign(self, client: Client) -> bool:
         """Returns True if the attached agent belongs to another home: a node that is started here wouldn't be on its
         host."""
         if getattr(client, "entry", True) is not None:

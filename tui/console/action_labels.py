@@ -27,7 +27,7 @@ def of_service(action: Action, daemon: DaemonRow) -> str:
 def _idle_verbs(row: NodeRow) -> tuple[str, str]:
     return (
         "maintenance_enter" if row.maintenance else "maintenance_exit",
-        "cordon" if row.flag("cordoned") else "uncordon",
+        "cordon" if row.fields.cordoned else "uncordon",
     )
 
 

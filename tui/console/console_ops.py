@@ -46,9 +46,10 @@ from tui.ops.op_result import OpResult, blank_result, outcome_of
 from tui.ops.permissions import Permissions
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
-SendOp = Callable[[Any, str, str, Mapping[str, object], Callable[[str], None]], Awaitable[OpResult]]
+SendOp = Callable[["Client", str, str, Mapping[str, object], Callable[[str], None]], Awaitable[OpResult]]
 """Takes client, verb, target id, arguments, and a function that gets each stage."""
 SIDE_BY_SIDE = 8
 """Ops that run at the same time; others wait and are shown as not sent."""
@@ -170,7 +171,8 @@ class ConsoleOps:
             return
 
         async def ask() -> None:
-            await self.rights.learn(app.session.client, targets[:LEARNT])
+            if app.session.client is not None:
+                await self.rights.learn(app.session.client, targets[:LEARNT])
             if any(self.rights.may(verb, row) for row in targets[:LEARNT]):
                 if app.may_open(OP_VERBS[verb].id, f"your key may {verb.replace('_', ' ')} there"):
                     go_on()
@@ -379,7 +381,7 @@ class ConsoleOps:
         """Asks a mesh for the holders of each chain, so that the panel can name those that will lack copies."""
         app = self._app
         with contextlib.suppress(Exception):  # the panel says nothing of chains, then
-            client = await client_for(app, app.session.client, mesh)
+            client = await client_for(app, app.session.connected, mesh)
             self._held.setdefault(mesh, Chains()).fold(
                 await client.fetch(CHAINS, Query(mesh=mesh)), app.now()
             )
@@ -393,7 +395,7 @@ class ConsoleOps:
     async def _learn_one(self, row: NodeRow) -> None:
         app = self._app
         with contextlib.suppress(Exception):  # the panel counts them, then
-            doc = await app.session.client.node(row.id)
+            doc = await app.session.connected.node(row.id)
             if clean(doc.get("answered_by")) == row.name:
                 app.daemons.add_page(row.id, doc.get("daemons"), app.now())
                 app.changed()
@@ -410,7 +412,7 @@ class ConsoleOps:
         """Opens the list of chains that a node holds, or says why there is none."""
         app = self._app
         try:
-            doc = await app.session.client.node(row.id)
+            doc = await app.session.connected.node(row.id)
             held = held_chains(doc, row)
         except Exception as why:
             app.say(f"drop copies: {row.name}: {clean(str(why)) or 'no answer'}", "error")
@@ -476,7 +478,7 @@ class ConsoleOps:
         async def page(waiting: PendingNode) -> Mapping[str, Any]:
             if app.session.client is None:
                 raise Unreachable("no agent is connected")
-            return dict(await app.session.client.node(waiting.id))
+            return dict(await app.session.connected.node(waiting.id))
 
         async def act(waiting: PendingNode, _: float) -> OpResult:
             entry = entries[waiting.id]

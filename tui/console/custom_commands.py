@@ -108,7 +108,7 @@ class CustomCommands:
         values = {column.key: text_of(column.value(item, now)) for column in (*spec.columns, *spec.hidden)}
         if row is not None:
             with contextlib.suppress(ValueError):
-                ip, port = host_port(row.text("addr"))
+                ip, port = host_port(row.fields.addr or "")
                 values |= {"ip": ip, "port": str(port)}
             values = {"host": row.host, **values} | {
                 f"tag.{key}": clean(value) for key, value in row.tags.items()

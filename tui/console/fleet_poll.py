@@ -11,6 +11,7 @@ from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import too_old
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
     from tui.console.screens.base_view import ConsoleView
 
@@ -74,7 +75,7 @@ class FleetPoll(Poll):
         ):
             self.run(0.0 if now_please else EVERY_S * self.beats, lambda: self._once(client))
 
-    async def _once(self, client: Any) -> None:
+    async def _once(self, client: Client) -> None:
         app, model = self._app, self._model
         self._ignorant = None
         try:

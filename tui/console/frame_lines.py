@@ -44,14 +44,13 @@ class FrameLines:
         if app.session.phase == "live":
             known = app.ops.rights.role(app.fleet.rows.get(app.fleet.my_id))
             role = clean(app.session.hello.get("role")) if known is None else known or "observe"
-        read_only = app.ops.read_only
         alarm = alarms(app.fleet)
-        mode: Line = [("READ-ONLY" if read_only else "rw", "hot" if read_only else "text"), (" ", "text")]
+        mode: Line = [("READ-ONLY ", "hot")] if app.ops.read_only else []
         clock: Line = [(f"  {time.strftime('%H:%M:%S')} ", "text")]
         if file := app.options.recorded:
             mode = [(f"FILE {elide(clean(file), 24, app.glyphs.ellipsis)}", "hot"), (" ", "text")]
             clock = [(f"as of {formatting.clock(app.wall_ms())} ", "text")]
-        who: Line = [(f"{role} {app.glyphs.bullet} ", "soft")] if role else []
+        who: Line = [(f"role {role} ", "soft")] if role not in ("", "admin") else []
         room = cells - line_width(left) - 1
         # What is wrong stays longest; the clock and the role leave first.
         for right in ([*alarm, *who, *mode, *clock], [*alarm, *mode, *clock], [*alarm, *mode], alarm):

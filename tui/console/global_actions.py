@@ -26,6 +26,7 @@ from tui.model.op_list import OP_COLUMNS
 from tui.model.search_results import SearchResults
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
     from tui.console.screens.base_view import ConsoleView
 
@@ -79,7 +80,7 @@ class GlobalSearch:
         if self._task is not None:
             self._task.cancel()
 
-    async def _run(self, client: Any, text: str, results: SearchResults) -> None:
+    async def _run(self, client: Client, text: str, results: SearchResults) -> None:
         try:
             async with contextlib.aclosing(client.search(text, None, self._app.scope)) as parts:
                 async for part in parts:
@@ -133,7 +134,7 @@ class UnconfirmedPoll(Poll):
         if client is not None and client is not self._too_old:
             self.run(EVERY_S + A_NODE_S * len(app.fleet.rows), lambda: self._ask(client))
 
-    async def _ask(self, client: Any) -> None:
+    async def _ask(self, client: Client) -> None:
         app = self._app
         try:
             rows = (await client.fetch(UNCONFIRMED)).rows
@@ -158,9 +159,9 @@ class UnconfirmedPoll(Poll):
             app.say("nothing waits to be confirmed")
         else:
             self.stop()
-            self.run(0.0, lambda: self._confirm(app.session.client, app.fleet.unconfirmed))
+            self.run(0.0, lambda: self._confirm(app.session.connected, app.fleet.unconfirmed))
 
-    async def _confirm(self, client: Any, waiting: Sequence[dict[str, Any]]) -> None:
+    async def _confirm(self, client: Client, waiting: Sequence[dict[str, Any]]) -> None:
         from tui.ops.confirm import confirm_changes, signed_by
 
         app = self._app

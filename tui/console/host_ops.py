@@ -26,7 +26,7 @@ def why_no_job(action: str, hosts: Sequence[NodeRow], fleet: Fleet) -> str:
         "is no host": [row for row in hosts if not row.is_host],
         "doesn't run": [row for row in hosts if not row.present],
         "has a max_role that allows no jobs": [
-            row for row in hosts if row.text("max_role") not in ("", ADMIN)
+            row for row in hosts if row.fields.max_role not in (None, ADMIN)
         ],
         "is of another mesh; start the console with --mesh for that": [
             row for row in hosts if row.mesh != fleet.mesh
@@ -68,9 +68,9 @@ def forecast_job(
 def _effect(action: str, row: NodeRow) -> str:
     if action != "patch":
         return "is off until it has booted" if action == "reboot" else "runs it as the user of its agent"
-    if (pending := row.figure("patches")) is None:
+    if (pending := row.fields.patches) is None:
         return "what is pending is not known yet"
-    security = row.figure("security_patches")
+    security = row.fields.security_patches
     return f"{counted(round(pending), 'upgrade')} pending" + (
         f", {security:.0f} for security" if security else ""
     )

@@ -213,8 +213,8 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "everything", ("a",), "all",
-        "Show what is hidden: the system's own units and routine events",
-        "Look", PAGE | {"daemons", "events"}, None, 30,
+        "Show what is hidden: consoles, the system's own units, routine events",
+        "Look", PAGE | {"fleet", "daemons", "events"}, None, 30,
     ),
     Action(
         "engine", ("e",), "agent",

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -16,6 +16,10 @@ from agent.mesh.network.call_params import LIMIT_MAX
 from agent.views.logs import END_EVENTS, LogLine, LogSource, item_text, run_event
 from discovery.errors import RemoteError
 from discovery.levels import too_old
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
 
 WINDOW = 2_000
 """Lines that are held, of all logs together."""
@@ -27,7 +31,7 @@ HITS = 500
 """Lines with a text that are read at first, in case that a filter hides the last of them."""
 
 
-async def all_lines(client: Any, source: LogSource) -> AsyncGenerator[Mapping[str, Any], None]:
+async def all_lines(client: Client, source: LogSource) -> AsyncGenerator[Mapping[str, Any], None]:
     """Yields every line of a log, or every event that a node keeps."""
     if source.daemon:
         query = LogQuery(limit=None).params()
@@ -39,7 +43,7 @@ async def all_lines(client: Any, source: LogSource) -> AsyncGenerator[Mapping[st
             yield event
 
 
-async def read_lines(client: Any, source: LogSource, query: LogQuery) -> list[dict[str, Any]]:
+async def read_lines(client: Client, source: LogSource, query: LogQuery) -> list[dict[str, Any]]:
     """Returns the wanted lines of a log with their places, or the wanted events of a node."""
     if source.daemon:
         async with contextlib.aclosing(client.log(source.node_id, source.daemon, query.params())) as lines:
@@ -102,7 +106,7 @@ class LogHistory:
     """A part of several logs, merged by time, which moves over all that the hosts have. Each method that moves it returns
     the id of the line to select, None if there is none."""
 
-    def __init__(self, client: Any, sources: Sequence[LogSource]) -> None:
+    def __init__(self, client: Client, sources: Sequence[LogSource]) -> None:
         self._client = client
         self._sources = list(sources)
         self._parts: dict[str, _Part] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -17,6 +17,7 @@ from discovery.errors import QuarterdeckError
 from tui.console.log_history import read_lines
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 RUNS = 1_000
@@ -125,7 +126,7 @@ class LogPoll:
             each is None or each.came < (1 if each.expected is None else each.expected) for each in backlogs
         )
 
-    async def _follow(self, client: Any, source: LogSource) -> None:
+    async def _follow(self, client: Client, source: LogSource) -> None:
         """Reads one stream to its end. Stores any error instead of raising it."""
         why, backlog = "it has ended", self._backlogs[source.key]
         others = [asyncio.create_task(self._look_for_older(client, source, backlog))]
@@ -169,7 +170,7 @@ class LogPoll:
         self._ended[source.key] = self._app.now()
         self._fresh()
 
-    async def _look_for_older(self, client: Any, source: LogSource, backlog: _Backlog) -> None:
+    async def _look_for_older(self, client: Client, source: LogSource, backlog: _Backlog) -> None:
         """Notes whether the host has older lines than those that are followed, and how many of these to expect. One of
         0.2.0 can't say."""
         expected = 1
@@ -184,7 +185,7 @@ class LogPoll:
         backlog.expected = expected
         self._fresh()
 
-    async def _follow_runs(self, client: Any, source: LogSource) -> None:
+    async def _follow_runs(self, client: Client, source: LogSource) -> None:
         """Adds marks where the daemon started and ended. A log without them is shown all the same."""
         with contextlib.suppress(Exception):
             async with contextlib.aclosing(client.follow(RUNS, source.node_id)) as events:

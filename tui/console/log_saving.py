@@ -9,7 +9,7 @@ import shutil
 import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING
 
 from agent.core.formatting import number, zoned_date
 from agent.core.safe_text import clean
@@ -18,10 +18,11 @@ from discovery.errors import QuarterdeckError
 from tui.console.log_history import all_lines
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 
-async def save_logs(app: QuarterdeckApp, client: Any, sources: Sequence[LogSource]) -> None:
+async def save_logs(app: QuarterdeckApp, client: Client, sources: Sequence[LogSource]) -> None:
     """Saves all lines that the hosts have of these logs, and says where."""
     app.say("reading the whole log …")
     about = f"logs of {', '.join(source.name for source in sources)}"
@@ -36,7 +37,7 @@ async def save_logs(app: QuarterdeckApp, client: Any, sources: Sequence[LogSourc
             app.say("; ".join([f"{count} lines saved to {path}", *missing]))
 
 
-async def _write_all(client: Any, sources: Sequence[LogSource], file: IO[str]) -> tuple[int, list[str]]:
+async def _write_all(client: Client, sources: Sequence[LogSource], file: IO[str]) -> tuple[int, list[str]]:
     """Writes every line that the hosts have of these logs, sorted by time, with date and source. Returns their number, and
     why a log is missing. The lines are kept in files meanwhile, because a log can be larger than the memory."""
     missing: list[str] = []
@@ -52,7 +53,7 @@ async def _write_all(client: Any, sources: Sequence[LogSource], file: IO[str]) -
         return await asyncio.to_thread(_merge, parts, file), missing
 
 
-async def _write_log(client: Any, source: LogSource, file: IO[str], *, named: bool) -> None:
+async def _write_log(client: Client, source: LogSource, file: IO[str], *, named: bool) -> None:
     """Writes the lines of a log, each with the time by which it is sorted before it."""
     last_ms = 0.0
     async with contextlib.aclosing(all_lines(client, source)) as lines:

@@ -12,13 +12,14 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 T = TypeVar("T")
 MESHES = 8
 """Meshes that are asked at the same time."""
 
 
-async def client_for(app: QuarterdeckApp, client: Any, mesh: str) -> Any:
+async def client_for(app: QuarterdeckApp, client: Client, mesh: str) -> Any:
     """Returns a client of a node of `mesh`: the attached `client` if it belongs there, else a new one."""
     reach = app.options.elsewhere
     if mesh == client.mesh or reach is None:
@@ -28,7 +29,7 @@ async def client_for(app: QuarterdeckApp, client: Any, mesh: str) -> Any:
 
 
 async def ask_meshes(
-    app: QuarterdeckApp, client: Any, wanted: str | None, ask: Callable[[Any, str], Awaitable[T]]
+    app: QuarterdeckApp, client: Client, wanted: str | None, ask: Callable[[Any, str], Awaitable[T]]
 ) -> tuple[dict[str, T], list[str]]:
     """Returns the answers of `ask(client, mesh)` by mesh, for the wanted mesh or for all in view, and the names of
     meshes that didn't answer. Raises when none answers."""
@@ -48,7 +49,7 @@ async def ask_meshes(
     return merged, [mesh for mesh in meshes if mesh not in merged]
 
 
-async def ask_list(app: QuarterdeckApp, client: Any, spec: ListSpec[Any], query: Query) -> Listing:
+async def ask_list(app: QuarterdeckApp, client: Client, spec: ListSpec[Any], query: Query) -> Listing:
     """Returns a list for the mesh of the query, or for all in view. Where other meshes get less of it or nothing, each is
     asked itself; one that doesn't answer counts as silent."""
     from agent.views.chains import mesh_source

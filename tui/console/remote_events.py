@@ -38,7 +38,7 @@ class RemoteEvents:
 
     def __init__(self, log: RecentEvents) -> None:
         self._log = log
-        self._client: Any = None
+        self._client: Client | None = None
         self._after: int | None = None
         self.known = False
         """True if the attached agent collects them."""

@@ -299,7 +299,7 @@ class NodeStart:
         fleet, now = self._app.fleet, self._app.now()
         for node, (row, started, since) in list(self._bridged.items()):
             known = fleet.rows.get(node)
-            if known is not None and known.data.get("source") != "spawned":
+            if known is not None and known.fields.source != "spawned":
                 del self._bridged[node]
             elif not started.running or now - since > BRIDGE_S:
                 del self._bridged[node]

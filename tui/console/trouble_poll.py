@@ -33,6 +33,7 @@ from tui.console.mesh_queries import ask_list
 from tui.model.last_seen import short_text
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
     from tui.console.screens.base_view import ConsoleView
 
@@ -77,7 +78,7 @@ class ServicePoll(Poll):
         lost = (place(each.source, each.node) for each in self._gaps.unread if not each.is_absent)
         return [*lost, *sorted(self._gaps.missing.silent)]
 
-    async def ask(self, client: Any, mesh: str | None, every_s: float) -> Listing:
+    async def ask(self, client: Client, mesh: str | None, every_s: float) -> Listing:
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
         self.run(every_s, lambda: self._ask(client, mesh))
         daemons, now = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), self._app.now()
@@ -86,7 +87,7 @@ class ServicePoll(Poll):
         ]
         return Listing.join(with_services(daemons, services), self._gaps)
 
-    async def _ask(self, client: Any, mesh: str | None) -> None:
+    async def _ask(self, client: Client, mesh: str | None) -> None:
         first = self._rows is None
         rows, silent = list[Row](), None
         try:
@@ -132,7 +133,7 @@ class TroublePoll:
             if model is not self.daemons
         }
         self._elder: asyncio.Task[None] | None = None
-        self._client: Any = None
+        self._client: Client | None = None
 
     def beat(self) -> None:
         """Called every second, and when the fleet has changed."""
@@ -150,7 +151,7 @@ class TroublePoll:
             self._client = client
             self._elder = asyncio.create_task(self._learn(client))
 
-    async def _ask_watched(self, name: str, client: Any) -> Listing:
+    async def _ask_watched(self, name: str, client: Client) -> Listing:
         found = await ask_list(self._app, client, LISTS[name], Query())
         return Listing.join(found, Listing(LISTS[name].more_rows(found.more)))
 
@@ -179,7 +180,7 @@ class TroublePoll:
         if self._elder is not None:
             self._elder.cancel()
 
-    async def _ask(self, client: Any) -> Any:
+    async def _ask(self, client: Client) -> Any:
         return await self.services.ask(client, None, SERVICES_EVERY_S + A_NODE_S * len(self._app.fleet.rows))
 
     def _on_answer(self) -> None:
@@ -189,7 +190,7 @@ class TroublePoll:
             app.daemons.version += 1  # who goes to Daemons sees them at once
         self._fresh()
 
-    async def _learn(self, client: Any) -> None:
+    async def _learn(self, client: Client) -> None:
         """Asks the node that has run longest for its events: the console's own node has just joined and doesn't know
         since when nodes are in their state."""
         fleet = self._app.fleet
@@ -237,11 +238,12 @@ class PanePoll(Poll):
 
     async def _ask(self, of: DaemonRow | NodeRow, rest_s: float) -> None:
         await asyncio.sleep(rest_s)
-        client, lines = self._app.session.client, list[str]()
+        lines = list[str]()
         with contextlib.suppress(
             Exception
         ):  # nothing is known, or this key may not read it: the pane does without
             async with asyncio.timeout(LOG_EVERY_S):
+                client = self._app.session.connected
                 if isinstance(of, NodeRow):
                     page = await (client.last(of.name) if of.away else client.node(of.id))
                     lines = short_text(page, LOG_LINES)
@@ -251,7 +253,7 @@ class PanePoll(Poll):
             self.lines = lines
             self._fresh()
 
-    async def _last_lines(self, client: Any, of: DaemonRow) -> list[str]:
+    async def _last_lines(self, client: Client, of: DaemonRow) -> list[str]:
         lines = deque[str](maxlen=LOG_LINES)
         async with contextlib.aclosing(client.daemon_log(of.node_id, of.op_name, LOG_LINES, False)) as stream:
             async for item in stream:

@@ -23,6 +23,8 @@ class HostTask:
     to: str
     """The destination as it was typed."""
     row: dict[str, Any] = field(default_factory=lambda: dict.fromkeys(KEYS))
+    ssh_options: Sequence[str] = ()
+    """Values for `ssh -o`, after those of the command."""
     step: str = "connect"
     status: int = OK
     began: float = field(default_factory=time.monotonic)

@@ -60,6 +60,10 @@ class SignedOp(NamedTuple):
     skew_ms: int
 
 
+class Asked(Protocol):
+    async def ask(self, method: str, params: dict[str, Any]) -> dict[str, Any]: ...
+
+
 class Challenger(Protocol):
     async def challenge(self, target: str) -> Challenge: ...
 
@@ -147,7 +151,7 @@ class KeySigner:
         return bytes(await asyncio.to_thread(self._pair.sign, data))
 
 
-async def choose_signer(signer: Any, client: Any, target: str, verb: str) -> Any:
+async def choose_signer(signer: Any, client: Asked, target: str, verb: str) -> Any:
     """Returns the signer whose key may do `verb` at the node `target`. Prefers a key that the whole mesh knows, then
     one that only this host knows, then one that may at least observe. An agent of 0.1.0 can't be asked; there the
     mesh's list of operators decides."""
@@ -167,7 +171,7 @@ async def choose_signer(signer: Any, client: Any, target: str, verb: str) -> Any
     return signer
 
 
-async def allowed_roles(signer: Any, client: Any, target: str) -> tuple[str, str] | None:
+async def allowed_roles(signer: Any, client: Asked, target: str) -> tuple[str, str] | None:
     """Returns the roles of the best of an operator's keys: at the node `target`, and in its whole mesh; empty for
     none. None if the agent is too old to be asked."""
     lines = [choice.line for choice in (signer, *getattr(signer, "others", ()))]
@@ -182,7 +186,7 @@ async def allowed_roles(signer: Any, client: Any, target: str) -> tuple[str, str
     return here, mesh
 
 
-async def _by_roster(client: Any, choices: Sequence[KeySigner]) -> list[dict[str, str | None]]:
+async def _by_roster(client: Asked, choices: Sequence[KeySigner]) -> list[dict[str, str | None]]:
     try:
         rows = (await client.ask("operators", {})).get("operators") or []
         found = {row.get("fingerprint"): row.get("role") for row in rows if isinstance(row, dict)}

@@ -266,7 +266,7 @@ def _effect(row: NodeRow, verb: str, names: Sequence[str] | None, chains: Sequen
         return "is in an unreachable mesh: may not receive the command"
     if row.state == "leaving":
         return "is already leaving"
-    if (max_role := row.text("max_role")) and not role_suffices(max_role, max_role_for(verb)):
+    if (max_role := row.fields.max_role) and not role_suffices(max_role, max_role_for(verb)):
         return f'refuses it: has max_role = "{max_role}"'
     running = _running(row, names)
     named = f" ({_some(names)})" if names else ""
@@ -285,7 +285,7 @@ def _effect(row: NodeRow, verb: str, names: Sequence[str] | None, chains: Sequen
             if row.runs_old_code
             else "restarts with the installed version"
         )
-        if row.data.get("fresh") is True:
+        if row.fields.fresh is True:
             new = "restarts; already runs the installed version"
         one = running == 1
         restart = "restarts" if one else "restart"
@@ -295,7 +295,7 @@ def _effect(row: NodeRow, verb: str, names: Sequence[str] | None, chains: Sequen
             else new
         )
     if verb == "resume":
-        if row.text("maintenance") in MAINTENANCE_STATES:
+        if (row.fields.maintenance or "") in MAINTENANCE_STATES:
             return "is in maintenance: exit maintenance instead"
         return {"draining": "takes work again", "alive": "nothing to do: is alive"}.get(
             row.state, "takes work again"
@@ -307,7 +307,7 @@ def _effect(row: NodeRow, verb: str, names: Sequence[str] | None, chains: Sequen
 
 def _maintenance(row: NodeRow, verb: str, daemons: str) -> str:
     """Returns the effect of entering or leaving maintenance, which depends on the node's present stage."""
-    stands = row.text("maintenance")
+    stands = row.fields.maintenance or ""
     if verb == "maintenance_enter":
         if stands == "maintenance":
             return "is already in maintenance"
@@ -331,7 +331,7 @@ def _taken_out(row: NodeRow, verb: str, now: float) -> str:
 
 def _quiet_effect(row: NodeRow, verb: str, running: int, named: str, chains: Sequence[str]) -> str:
     """Returns the effect of an op that doesn't change the node's state."""
-    cordoned = row.flag("cordoned")
+    cordoned = row.fields.cordoned
     if verb == "cordon":
         if cordoned:
             return "is already cordoned"

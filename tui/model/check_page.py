@@ -3,13 +3,13 @@ page."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from agent.core import formatting
 from agent.core.formatting import mappings
-from agent.core.lists.checks import CHECKS, HostResult, ListedCheck, Period
-from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.core.lists.checks import HostResult, ListedCheck, Period, expiry_text, validity
+from agent.core.safe_text import elide, pad, shorten, width, wrap
 from agent.views.checks import STATES, CheckRow, state_bar, took_text, uptime_text
 from agent.views.glyphs import UNICODE, Glyphs, spark
 from agent.views.spans import Line, Span, line_width
@@ -23,31 +23,29 @@ ON_NODE_PAGE = 12
 
 def check_page(data: Mapping[str, Any], passed_ms: float, cells: int, glyphs: Glyphs = UNICODE) -> list[Line]:
     """Returns the page of a check. `passed_ms`: the age of its row."""
-    row, check = CheckRow(data, 0.0), CHECKS.parse_one(data)
-    if check is None:
+    row = CheckRow(data, 0.0)
+    check = row.fields
+    if not check.state:
         return [[(" this version can't read what the agent says about this check", "error")]]
     role = STATES.roles.get(row.state, "text")
     state = f"{row.state} {formatting.age(row.age_ms(passed_ms / 1000))}"
     lines: list[Line] = [[(f" {row.name}  ", "title"), (f"{glyphs.state(role)} {state}", role)]]
     lines += [[(f"   {part}", "text")] for part in wrap(row.reason, cells - 4)] if row.reason else []
-    lines += [[], *fact("schedule" if check.kind == "heartbeat" else "url", row.text("target"), cells)]
+    lines += [[], *fact("schedule" if check.kind == "heartbeat" else "url", check.target, cells)]
     lines += fact(
         "uptime", f"{uptime_text(check.uptime)} in 30 days" if check.uptime is not None else "", cells
     )
     if check.cert_expires_at_ms is not None:
-        lines += fact("certificate", row.validity, cells, "hot" if check.expiring else "text")
-    if row.hosts:
-        lines += fact("belongs to", ", ".join(host.node for host in row.hosts), cells)
+        ends = expiry_text(check) if check.cert_name else validity(check)
+        lines += fact("certificate", ends, cells, "hot" if check.expiring else "text")
+    if check.hosts:
+        lines += fact("belongs to", ", ".join(host.node for host in check.hosts), cells)
     past = check.history
     sections = (
         ("what each host sees", _results(check.results, passed_ms, cells, glyphs)),
         (
             "last lines",
-            [
-                [(f" {part}", "text")]
-                for text in check.last_lines or ()
-                for part in wrap(clean(text), cells - 2)
-            ],
+            [[(f" {part}", "text")] for text in check.last_lines or () for part in wrap(text, cells - 2)],
         ),
         ("the last day", _periods(past.half_hours, "24 h ago", cells, glyphs) if past else []),
         ("the last 30 days", _periods(past.days, "30 days ago", cells, glyphs) if past else []),
@@ -69,19 +67,19 @@ def _with_text(head: Line, text: str, cells: int) -> list[Line]:
 
 
 def _results(results: Sequence[HostResult], passed_ms: float, cells: int, glyphs: Glyphs) -> list[Line]:
-    name_cells = min(NAME_CELLS, max((width(clean(each.node)) for each in results), default=0))
+    name_cells = min(NAME_CELLS, max((width(each.node) for each in results), default=0))
     lines = []
     for each in results:
         role = "alive" if each.ok else "dead"
         age = formatting.age(None if each.age_ms is None else each.age_ms + passed_ms)
         head: Line = [
             (f" {glyphs.state(role)} ", role),
-            (pad(elide(clean(each.node), name_cells, glyphs.ellipsis), name_cells), "name"),
+            (pad(elide(each.node, name_cells, glyphs.ellipsis), name_cells), "name"),
             (f"  {took_text(each.took_ms):>5}", "text"),
             (f"  {age:>3} ago  ", "soft"),
         ]
-        detail = clean(each.detail) or ("ok" if each.ok else "failed")
-        lines += _with_text(head, detail + f" ({clean(each.address)})" * bool(each.address), cells)
+        detail = each.detail or ("ok" if each.ok else "failed")
+        lines += _with_text(head, detail + f" ({each.address})" * bool(each.address), cells)
     return lines
 
 
@@ -117,9 +115,9 @@ def _changes(check: ListedCheck, cells: int, glyphs: Glyphs) -> list[Line]:
         lasted = "" if until_ms is None else formatting.age(until_ms - change.at_ms)
         head: Line = [
             (f" {formatting.date(change.at_ms, year=False)} ", "soft"),
-            (f"{glyphs.state(role)} {clean(change.state):<7} {lasted:>4}  ", role),
+            (f"{glyphs.state(role)} {change.state:<7} {lasted:>4}  ", role),
         ]
-        lines += _with_text(head, clean(change.reason), cells)
+        lines += _with_text(head, change.reason, cells)
         until_ms = change.at_ms
     return lines
 
@@ -132,16 +130,14 @@ def checks_of_node(
         (CheckRow(data, 0.0) for data in mappings(document.get("checks"))),
         key=lambda row: (row.state == "up", row.name),
     )
-    shown = [
-        row for row in rows if any(host.node_id == node_id for host in row.hosts) or _fails_from(row, node_id)
-    ]
+    shown = [row for row in rows if row.belongs_to(node_id) or _fails_from(row, node_id)]
     name_cells = min(NAME_CELLS, max((width(row.name) for row in shown), default=0))
     lines: list[Line] = []
     for row in shown[:ON_NODE_PAGE]:
         head: Line = [(" ", "text"), *STATES.lead(row, CellContext(glyphs=glyphs))]
         head += [(f" {pad(elide(row.name, name_cells, glyphs.ellipsis), name_cells)}", "name")]
         head += [(f"  {row.state} {formatting.age(row.age_ms(0.0))}  ", STATES.roles.get(row.state, "text"))]
-        text = row.detail(0.0) or row.text("target")
+        text = row.detail(0.0) or row.fields.target
         lines.append([*head, (shorten(text, max(1, cells - line_width(head) - 1), glyphs.ellipsis), "text")])
     if rest := len(rows) - len(lines):
         what = f"and {rest} more" if lines else f"it probes {rest}"
@@ -150,5 +146,4 @@ def checks_of_node(
 
 
 def _fails_from(row: CheckRow, node_id: str) -> bool:
-    results: Iterable[Mapping[str, Any]] = mappings(row.data.get("results"))
-    return any(each.get("node_id") == node_id and not each.get("ok") for each in results)
+    return any(each.node_id == node_id and not each.ok for each in row.fields.results)

@@ -101,7 +101,7 @@ def dependency_pane(
     row: NodeRow, cells: int, now: float, glyphs: Glyphs, mesh: MeshRow | None, hangs: Sequence[str], cut: Sequence[str]
 ) -> list[Line]:  # fmt: skip
     """Returns the lines of the pane beside the map."""
-    why = row.text("reason") if row.data.get("udp") is False else ""
+    why = row.reason if row.fields.udp is False else ""
     lines: list[Line] = [
         [(" ", "text"), (row.name, "title")],
         [(f" {glyphs.state(row.state)} {row.word}", row.state), (f"   {row.kind} of {row.mesh}", "text")],

@@ -31,16 +31,14 @@ def agent_facts(
         )
         lines += fact("known from", by or "no publisher now", cells)
     else:
-        lines += fact(
-            "round trip", formatting.rtt(None if row.state == "dead" else row.figure("rtt_ms")), cells
-        )
-        seen = "its mesh" if row.text("source") == "gossip" else row.text("source")
+        lines += fact("round trip", formatting.rtt(None if row.state == "dead" else row.fields.rtt_ms), cells)
+        seen = "its mesh" if row.fields.source == "gossip" else row.fields.source
         lines += fact("known from", seen, cells)
     lines += fact("id", row.id, cells)
-    judged = row.data.get("fresh")
+    judged = row.fields.fresh
     fresh = "fresh" if judged is True else "stale" if judged is False else "installed version not known"
     me = fleet.rows.get(fleet.my_id)
-    if me is not None and row.text("build") not in ("", me.text("build")):
+    if me is not None and row.fields.build not in (None, me.fields.build):
         fresh += f"; another build than {me.name}"
     lines += fact(
         "build",
@@ -48,13 +46,13 @@ def agent_facts(
         cells,
         "hot" if row.runs_old_code else "text",
     )
-    numbers = [("start", row.figure("incarnation")), ("protocol", row.figure("wire"))]
+    numbers = [("start", row.fields.incarnation), ("protocol", row.fields.wire)]
     version = ", ".join(f"{word} {figure:.0f}" for word, figure in numbers if figure is not None)
     lines += fact("version", version, cells)
     if row.daemons is not None:
         running, total = row.daemons
         lines += fact("daemons", f"{running} of {total} running" if total else "none", cells)
-    failures = row.figure("failures")
+    failures = row.fields.failures
     lines += fact("failures", formatting.UNKNOWN if failures is None else f"{failures:.0f}", cells)
     return lines + _code_facts(document, cells) + _empty_parts(row, document, passed_ms, cells)
 

@@ -18,10 +18,10 @@ from agent.views.fleet import NodeRow
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs, bar
 from agent.views.graph import each_graph
-from agent.views.patches import PatchRow
+from agent.views.hardware import HardwareRow
 from agent.views.spans import Line, fit, line_width
 from discovery.wording import counted
-from tui.model.host_sections import disks_of
+from tui.model.host_sections import disks_of, patches_of
 from tui.model.page_rows import RowLine, row_lines
 from tui.model.plot_point import PlotPoint, with_pointer
 from tui.model.service_sections import TROUBLE_KEY, host_services
@@ -40,13 +40,13 @@ _SIGNS = {Rank.WELL: "alive", Rank.NOTE: "degraded", Rank.WARNING: "degraded", R
 
 def identity(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> Line:
     """Returns system, size, uptime and address."""
-    up_ms = row.figure("uptime_ms") if row.present else None
+    up_ms = row.fields.uptime_ms if row.present else None
     up = "" if up_ms is None else f"up {formatting.age(up_ms + (now - row.received) * 1000)}"
     facts = (
-        row.text("os"),
-        resources_text(row.data.get("capacity")),
+        row.fields.os,
+        resources_text(row.fields.capacity),
         up,
-        row.text("addr").rpartition(":")[0],
+        (row.fields.addr or "").rpartition(":")[0],
     )
     return [
         (" " + shorten(f" {glyphs.separator} ".join(filter(None, facts)), cells - 2, glyphs.ellipsis), "soft")
@@ -107,7 +107,7 @@ def _services(doc: Doc) -> list[DaemonRow]:
 
 def _own_checks(row: NodeRow, doc: Doc) -> list[CheckRow]:
     every = (CheckRow(data, 0.0) for data in mappings(doc.get("checks")))
-    return [check for check in every if any(host.node_id == row.id for host in check.hosts)]
+    return [check for check in every if check.belongs_to(row.id)]
 
 
 def _marked(trouble: Trouble, glyphs: Glyphs) -> Line:
@@ -142,8 +142,10 @@ def _beside(graphs: Sequence[list[Line]], cells: int) -> list[Line]:
 
 def part_lines(row: NodeRow, doc: Doc, cells: int, height: int, glyphs: Glyphs) -> list[Line]:
     """Returns the lines about disks, services, checks, patches and drives. A part without rows has none."""
-    devices = [each for each in mappings(doc.get("hardware")) if each.get("kind") != "sensor"]
-    of_devices = [(worst(LISTS["hardware"].troubles(each)), each.get("state")) for each in devices]
+    devices = (HardwareRow(data, 0.0) for data in mappings(doc.get("hardware")))
+    of_devices = [
+        (worst(each.troubles), each.fields.state) for each in devices if each.fields.kind != "sensor"
+    ]
     of_checks = [(worst(each.troubles), each.state) for each in _own_checks(row, doc)]
     parts = {
         ("services", "daemons"): _services_line(_services(doc), glyphs),
@@ -162,7 +164,7 @@ def _label(text: str) -> tuple[str, str]:
     return f" {pad(text, LABEL_CELLS)}", "title"
 
 
-def _names(things: Sequence[tuple[Trouble, object]], glyphs: Glyphs) -> Line:
+def _names(things: Sequence[tuple[Trouble, str]], glyphs: Glyphs) -> Line:
     """Returns the names, the worst first. Each comes with its state, since one without a verdict must not look well."""
     line: Line = []
     for trouble, state in sorted(things, key=lambda each: -each[0].rank):
@@ -174,17 +176,15 @@ def _names(things: Sequence[tuple[Trouble, object]], glyphs: Glyphs) -> Line:
 
 def _services_line(services: Sequence[DaemonRow], glyphs: Glyphs) -> Line:
     running = [each for each in services if each.state == "running"]
-    containers = sum(each.text("kind") == "container" for each in running)
+    containers = sum(each.kind == "container" for each in running)
     counts = f"{len(running)} running" + f", {counted(containers, 'container')} among them" * bool(containers)
     ailing = [(found, each.state) for each in services if (found := worst(each.troubles)).rank > Rank.WELL]
     return [*_names(ailing[:3], glyphs), (counts, "text")] if services else []
 
 
 def _patches_line(doc: Doc) -> Line:
-    rows = [
-        PatchRow(data, 0.0) for data in mappings(doc.get("patches")) if data.get("reboot_needed") is not None
-    ]
-    return [("; ".join([row.headline, *row.remarks]), "text") for row in rows[:1]]
+    row = patches_of(doc)
+    return [] if row is None else [("; ".join([row.headline, *row.remarks]), "text")]
 
 
 def _disk_lines(doc: Doc, cells: int, most: int, glyphs: Glyphs) -> list[Line]:
@@ -194,9 +194,9 @@ def _disk_lines(doc: Doc, cells: int, most: int, glyphs: Glyphs) -> list[Line]:
     name_cells = min(max((width(disk.name) for disk in shown), default=0), max(8, cells // 4))
     lines: list[Line] = []
     for disk in shown:
-        used, trouble = disk.figure("used"), worst(disk.troubles)
+        used, trouble = disk.fields.used, worst(disk.troubles)
         filled, rest = bar(used, min(BAR_CELLS, cells // 5), glyphs)
-        free = "" if used is None else f"{formatting.size(disk.figure('free_bytes'))} free"
+        free = "" if used is None else f"{formatting.size(disk.fields.free_bytes)} free"
         line: Line = [
             _label("" if lines else "disks"),
             (pad(elide(disk.name, name_cells), name_cells + 2), "name"),

@@ -8,8 +8,7 @@ from typing import Any
 from agent.core import formatting
 from agent.core.formatting import figure_text, mappings, number
 from agent.core.host_figures import FIGURES
-from agent.core.lists.disks import DISKS, OK
-from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.disks import OK
 from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
 from agent.host.changes.hint import hint_text, is_bookkeeping
 from agent.views.disks import SIGNS, DiskRow, disk_key
@@ -17,7 +16,7 @@ from agent.views.fleet import NodeRow
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs, bar
 from agent.views.hardware import VERDICTS, HardwareRow, hardware_key
-from agent.views.patches import PatchRow, package_text
+from agent.views.patches import PatchRow
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext
 from discovery.wording import counted
@@ -39,7 +38,7 @@ CHANGES_MAX = 8
 
 def disks_of(doc: Mapping[str, Any]) -> list[DiskRow]:
     """Returns the file systems in a node's page, trouble first."""
-    return sorted((DiskRow(DISKS, row, 0.0) for row in mappings(doc.get("disks"))), key=disk_key)
+    return sorted((DiskRow(row, 0.0) for row in mappings(doc.get("disks"))), key=disk_key)
 
 
 def disks(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
@@ -50,7 +49,7 @@ def disks(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
     bar_cells = BAR_CELLS if cells >= name_cells + FIGURES_CELLS + BAR_CELLS + 2 else 0
     lines: list[Line] = []
     for disk in shown:
-        used = disk.figure("used")
+        used = disk.fields.used
         line: Line = [(" ", "text"), *SIGNS.lead(disk, CellContext(glyphs=glyphs)), (" ", "text")]
         line.append((pad(elide(disk.name, name_cells, glyphs.ellipsis), name_cells), "name"))
         if bar_cells:
@@ -58,7 +57,7 @@ def disks(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
             line += [("  ", "text"), (filled, load_role(used, "spark")), (rest, "track")]
         line.append((f" {formatting.fill(used):>4}", load_role(used)))
         if used is not None:
-            free, size = (formatting.size(disk.figure(key)) for key in ("free_bytes", "size_bytes"))
+            free, size = formatting.size(disk.fields.free_bytes), formatting.size(disk.fields.size_bytes)
             line += [(f"  {free:>9} free", "text"), (f" of {size}", "soft")]
         why = disk.reason if disk.state == OK else f"{disk.state.replace('_', '-')}: {disk.reason}"
         more: list[Line] = [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7) if part]
@@ -82,10 +81,8 @@ def figure_facts(row: NodeRow) -> list[tuple[str, str]]:
 
 def hardware(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a row for each device, trouble first and with its reason below. Sensors without trouble share a line."""
-    every = sorted(
-        (HardwareRow(HARDWARE, row, 0.0) for row in mappings(doc.get("hardware"))), key=hardware_key
-    )
-    calm = [row for row in every if (row.text("kind"), row.text("state")) == ("sensor", "ok")]
+    every = sorted((HardwareRow(row, 0.0) for row in mappings(doc.get("hardware"))), key=hardware_key)
+    calm = [row for row in every if (row.fields.kind, row.fields.state) == ("sensor", "ok")]
     rows = [row for row in every if row not in calm]
     name_cells = min(max((width(row.name) for row in rows[:ROWS_MAX]), default=0), max(10, cells // 2))
     context, lines = CellContext(glyphs=glyphs), list[Line]()
@@ -95,7 +92,7 @@ def hardware(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
         line += [(pad(text, 7), role) for text, role in VERDICTS.cell(row, context, 7)]
         line.append((f" {row.degrees:>6}  ", "text"))
         line.append(
-            (shorten(row.text("model"), max(0, cells - line_width(line) - 1), glyphs.ellipsis), "soft")
+            (shorten(row.fields.model or "", max(0, cells - line_width(line) - 1), glyphs.ellipsis), "soft")
         )
         lines += [
             line,
@@ -104,7 +101,7 @@ def hardware(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
     if len(rows) > ROWS_MAX:
         lines.append([(f"   and {len(rows) - ROWS_MAX} more; `qd hardware` lists them", "soft")])
     if calm:
-        hottest = max(calm, key=lambda row: row.figure("temperature") or 0.0)
+        hottest = max(calm, key=lambda row: row.fields.temperature or 0.0)
         text = (
             f"{counted(len(calm), 'sensor')} without trouble; the hottest: {hottest.name}, {hottest.degrees}"
         )
@@ -112,20 +109,24 @@ def hardware(doc: Mapping[str, Any], cells: int, glyphs: Glyphs) -> list[Line]:
     return lines
 
 
+def patches_of(document: Mapping[str, Any]) -> PatchRow | None:
+    """Returns the upgrades in a node's page; None before the host has read its packages."""
+    rows = (PatchRow(data, 0.0) for data in mappings(document.get("patches")))
+    return next((row for row in rows if row.fields.reboot_needed is not None), None)
+
+
 def patch_lines(document: Mapping[str, Any], cells: int) -> list[Line]:
-    """Returns the counts and the first packages; nothing before the host has read its packages."""
-    found = [data for data in mappings(document.get("patches")) if data.get("reboot_needed") is not None]
-    if not found:
+    """Returns the counts and the first packages."""
+    if (row := patches_of(document)) is None:
         return []
-    row = PatchRow(found[0], 0.0)
-    age_ms = row.figure("lists_age_ms")
+    age_ms = row.fields.lists_age_ms
     lines = wrapped(
         row.headline + ("" if age_ms is None else f", by lists of {formatting.age(age_ms)} ago"), cells
     )
     lines += [line for remark in row.remarks for line in wrapped(remark, cells)]
     for package in row.packages[:SHOWN_MAX]:
-        mark: Line = [("  security", "degraded")] if package.get("security") else []
-        lines.append([(f"   {shorten(package_text(package), cells - 14)}", "text"), *mark])
+        mark: Line = [("  security", "degraded")] if package.security else []
+        lines.append([(f"   {shorten(str(package), cells - 14)}", "text"), *mark])
     if (more := len(row.packages) - SHOWN_MAX) > 0:
         lines.append([(f"   and {more} more; `qd patches {row.node}` lists them", "soft")])
     return lines

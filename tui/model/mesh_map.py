@@ -186,14 +186,12 @@ class _Lane:
         rows = self._chosen(rows, style.most)
         longest = max((width(self._name(row)) for row in rows), default=8)
         self._card = max(16, min(longest + 4, 28, self._inner - 10))
-        hub = next((row for row in rows if row.text("source") == "self"), None)
+        hub = next((row for row in rows if row.fields.source == "self"), None)
         """The node whose measurements these are: each mesh is answered for by one of its own where one is attached."""
-        measured = [
-            row for row in rows if row is not hub and row.present and row.figure("rtt_ms") is not None
-        ]
+        measured = [row for row in rows if row is not hub and row.present and row.fields.rtt_ms is not None]
         near = {row.id for row in measured}
         apart = [row for row in rows if row is not hub and row.id not in near]
-        measured.sort(key=lambda row: (row.figure("rtt_ms") or 0.0, row.name))
+        measured.sort(key=lambda row: (row.fields.rtt_ms or 0.0, row.name))
         apart.sort(key=lambda row: (row.rank, row.name))
         self._frame_top(every_row)
         if hub is not None:
@@ -233,8 +231,8 @@ class _Lane:
             return rows
 
         def weight(row: NodeRow) -> tuple[bool, bool, float, float]:
-            rtt = row.figure("rtt_ms")
-            special = row.text("source") == "self" or row.id in self._style.marked
+            rtt = row.fields.rtt_ms
+            special = row.fields.source == "self" or row.id in self._style.marked
             return not special, row.id not in self._style.cuts, row.rank, math.inf if rtt is None else rtt
 
         return heapq.nsmallest(most, rows, key=weight)
@@ -254,7 +252,7 @@ class _Lane:
         )
         counts: Line = []
         for state in reversed(STATES):
-            count = sum(row.state == state for row in rows)
+            count = sum(row.role == state for row in rows)
             if count:
                 counts += [(" ", "text"), (f"{self._style.glyphs.state(state)}{count}", state)]
         if not rows and self._mesh_row is not None:
@@ -315,7 +313,7 @@ class _Lane:
     def _path(self, row: NodeRow, last: bool) -> None:
         """Draws a measured path: a line as long as its time, labelled, with the card at its end."""
         branch, end, trunk, edge = tuple(self._style.glyphs.tree)
-        rtt = row.figure("rtt_ms") or 0.0
+        rtt = row.fields.rtt_ms or 0.0
         label = f" {formatting.rtt(rtt)} "
         room = 8 + scale_position(rtt, self._reach)
         rest = max(1, room - width(label))
@@ -344,7 +342,7 @@ class _Lane:
         room = cells - 2 - len(mark) - len(flag)
         old = row.expired or row.is_stale(self._style.now)
         card: Line = [
-            (f"{glyphs.state(row.state)} ", row.state),
+            (f"{glyphs.state(row.role)} ", row.role),
             (mark, "accent"),
             (elide(self._name(row), room), "name"),
             (flag, "text"),
@@ -354,12 +352,12 @@ class _Lane:
             extra.insert(0, ("CUT OFF", "hot"))
         if extra and self._inner - x - line_width(card) > len(extra[0][0]) + 1:
             card += [(" ", "text"), extra[0]]
-        cpu = None if row.state == "dead" else row.figure("cpu")
+        cpu = None if row.state == "dead" else row.fields.cpu
         if row.state == "alive" or row.state == "degraded":
             filled, rest = bar(cpu, max(4, min(10, self._card - 8)), glyphs)
             load: Line = [
                 ("  ", "text"),
-                (filled, row.state),
+                (filled, row.role),
                 (rest, "track"),
                 (f" {formatting.share(cpu):>4}", load_role(cpu)),
             ]

@@ -37,12 +37,14 @@ _ELSEWHERE = ("lease.", "mesh.")
 """Kinds of events that don't explain a node's state."""
 
 
-def node_head(row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns the state with its age, and the line that explains it."""
-    state = f"{row.word or 'unknown'} {formatting.age(row.since_ms(now))}"
+def node_head(
+    row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs, *, with_reason: bool = True
+) -> list[Line]:
+    """Returns the state with its age, the line that explains it, and the node's marks."""
+    state = f"{row.label} {formatting.age(row.since_ms(now))}"
     where = f"in mesh {row.mesh}" if row.kind == "compute" else f"{row.kind} of {row.mesh}"
-    lines: list[Line] = [[(f" {glyphs.state(row.state)} {state}", row.state), (f"   {where}", "soft")]]
-    why = node_detail(row, now, fleet.mesh_of(row))
+    lines: list[Line] = [[(f" {glyphs.state(row.role)} {state}", row.role), (f"   {where}", "soft")]]
+    why = node_detail(row, now, fleet.mesh_of(row)) if with_reason else ""
     lines += [[(f"   {part}", "text")] for part in wrap(why, cells - 4)] if why else []
     for word, role, advice in node_marks(row, fleet.my_id, fleet.publishers, glyphs.lease):
         rest = wrap(advice, cells - len(word) - 4)
@@ -94,13 +96,16 @@ def load_lines(
         return [*lines, *graphs[: 2 * GRAPH_LINES], *usage], graphs[2 * GRAPH_LINES :]
     if isinstance(point := document.get("point"), PlotPoint):
         lines += usage_lines(point, wall_ms, cells, glyphs)
+    return lines + _seen_load(row, cells, glyphs, wall_ms), []
+
+
+def _seen_load(row: NodeRow, cells: int, glyphs: Glyphs, wall_ms: float | None) -> list[Line]:
     seen = [None if value is None else value / 1000 for value in row.history]
     if wall_ms is None or not row.present or not any(value is not None for value in seen):
-        return lines, []
+        return []
     from_ms = wall_ms - len(seen) * row.period_ms
     drawn = load_graph(seen, from_ms, wall_ms, cells, GRAPH_LINES - 1, glyphs=glyphs, role="spark")
-    title: Line = [(" CPU", "title"), ("  as recorded by this console", "soft")]
-    return [*lines, title, *drawn] if drawn else lines, []
+    return [[(" CPU", "title"), ("  as recorded by this console", "soft")], *drawn] if drawn else []
 
 
 def host_facts(row: NodeRow, now: float, cells: int) -> list[Line]:
@@ -109,9 +114,9 @@ def host_facts(row: NodeRow, now: float, cells: int) -> list[Line]:
     is_late = row.is_stale(now) and not row.away
     late = f", older than 3 periods of {formatting.age(row.period_ms)}" if is_late else ""
     heard = f"{formatting.age(age)} ago{late}" if age is not None else ""
-    lines = [*_where(row, now, cells), *fact("capacity", resources_text(row.data.get("capacity")), cells)]
-    if row.text("maintenance") not in ("", "active"):
-        lines += fact("maintenance", row.text("maintenance").replace("_", " "), cells)
+    lines = [*_where(row, now, cells), *fact("capacity", resources_text(row.fields.capacity), cells)]
+    if row.maintenance:
+        lines += fact("maintenance", row.maintenance.replace("_", " "), cells)
     return lines + fact("last report", heard, cells, "hot" if is_late else "text")
 
 
@@ -128,7 +133,7 @@ def event_lines(events: Iterable[EventRow], cells: int, glyphs: Glyphs) -> list[
         line: Line = [(f" {formatting.moment(event.at_ms, now_ms)} ", "soft")]
         line.append((f"{event_sign(event, glyphs)} ", event.role))
         room = max(1, cells - line_width(line) - 1)
-        lines.append([*line, (shorten_reason(event.sentence, room, glyphs.ellipsis), "text")])
+        lines.append([*line, (shorten_reason(event.story, room, glyphs.ellipsis), "text")])
     return lines
 
 
@@ -177,10 +182,10 @@ PANE_SERVICES, PANE_EVENTS = 8, 6
 
 def _where(row: NodeRow, now: float, cells: int) -> list[Line]:
     """Returns host, address and tags, for somebody who goes there."""
-    up_ms = row.figure("uptime_ms") if row.present else None
+    up_ms = row.fields.uptime_ms if row.present else None
     up = "" if up_ms is None else f"up {formatting.age(up_ms + (now - row.received) * 1000)}"
-    lines = fact("host", ", ".join(filter(None, (row.host, row.text("os"), up))), cells)
-    lines += fact("address", row.text("addr"), cells)
+    lines = fact("host", ", ".join(filter(None, (row.host, row.fields.os, up))), cells)
+    lines += fact("address", row.fields.addr or "", cells)
     if row.tags:
         lines += fact("tags", " ".join(f"{k}={v}" for k, v in sorted(row.tags.items())), cells)
     return lines
@@ -203,18 +208,26 @@ def node_page(
             [(" Esc", "key"), (" goes back; Events shows what happened", "soft")],
         ]
     document = doc or {}
-    top = node_head(row, fleet, now, cells, glyphs) + node_sections.backpressure(document, cells)
+    notices = node_sections.backpressure(document, cells)
     if error:
-        top += [[], [(f" {shorten(error, cells - 2)}", "error")], [(" F5", "key"), (" tries again", "soft")]]
+        notices += [
+            [],
+            [(f" {shorten(error, cells - 2)}", "error")],
+            [(" F5", "key"), (" tries again", "soft")],
+        ]
     elif doc is None:
-        top += [[], [(" loading…", "soft")]]
+        notices += [[], [(" loading…", "soft")]]
+    elif unanswered := document.get("unanswered"):
+        notices += node_sections.wrapped(
+            f"! no answer about {', '.join(unanswered)}: old or missing below", cells, "hot"
+        )
     beside = cells >= TWO_COLUMN_CELLS
     left_cells = LEFT_COLUMN_CELLS if beside else cells
     right_cells = cells - left_cells - 2 if beside else cells
     passed_ms = doc_age_ms or 0.0
     first, vitals, rest, facts, engine = (list[Line]() for _ in range(5))
     if HOST in parts and height and row.present:
-        return _whole_host(row, document, top, passed_ms, fleet, now, cells, height, glyphs, wall_ms)
+        return _whole_host(row, document, notices, passed_ms, fleet, now, cells, height, glyphs, wall_ms)
     if HOST in parts:
         first, rest = _host_sections(row, document, passed_ms, fleet, right_cells, glyphs)
         over = f", the last {span}" if (span := clean(document.get("span"))) else ""
@@ -228,34 +241,34 @@ def node_page(
         facts += engine_sections.agent_facts(row, document, fleet, passed_ms, left_cells)
         found = engine_sections.sections(document, passed_ms, right_cells, glyphs)
         engine = _titled(found, document, passed_ms, right_cells, glyphs)
+    top = node_head(row, fleet, now, cells, glyphs) + notices
     if beside:
         return top + side_by_side(vitals + facts, first + rest + engine, left_cells)
     return top + first + vitals + rest + facts + engine
 
 
 def _whole_host(
-    row: NodeRow, document: Mapping[str, Any], head: list[Line], passed_ms: float, fleet: Fleet, now: float, cells: int,
-    height: int, glyphs: Glyphs, wall_ms: float | None,
+    row: NodeRow, document: Mapping[str, Any], notices: list[Line], passed_ms: float, fleet: Fleet, now: float,
+    cells: int, height: int, glyphs: Glyphs, wall_ms: float | None,
 ) -> list[Line]:  # fmt: skip
     """Returns the first screen of a host, and below it the sections that no other view has."""
     troubles = host_screen.trouble_lines(row, document, passed_ms, cells, height, glyphs)
-    if troubles and row.state == "alive":  # its reason only names them
-        head = [
-            line for line in head if not (line and line[0][0].strip() and line[0][0].strip() in row.reason)
-        ]
+    only_names_them = bool(troubles) and row.state == "alive" and not (row.maintenance or row.fields.cordoned)
+    head = node_head(row, fleet, now, cells, glyphs, with_reason=not only_names_them) + notices
     state = head[0][:1]
     top = [state + host_screen.identity(row, now, cells - line_width(state), glyphs), *head[1:]]
     top += node_sections.maintenance(document, passed_ms, cells) + troubles
     parts = host_screen.part_lines(row, document, cells, height, glyphs)
     room = height - len(top) - len(parts) - 1
     course, point = document.get("course"), document.get("point")
-    plots, more_plots = load_lines(row, document, now, cells, glyphs, wall_ms)
     if _is_drawn(course):
         plots = host_screen.plots(course, point, cells, room, glyphs)
-        plots += usage_lines(point, wall_ms, cells, glyphs) if isinstance(point, PlotPoint) else []
+        more_plots = load_graphs(course, cells, GRAPH_LINES, glyphs=glyphs, role="spark")[2 * GRAPH_LINES :]
     else:
-        plots = [line for line in plots if line not in gauges(row, now, cells, glyphs)[2:]]
-        plots = plots if len(plots) <= room or point else plots[:2]
+        plots, more_plots = gauges(row, now, cells, glyphs)[:2], []
+        seen = _seen_load(row, cells, glyphs, wall_ms)
+        plots += seen if len(plots) + len(seen) <= room else []
+    plots += usage_lines(point, wall_ms, cells, glyphs) if isinstance(point, PlotPoint) else []
     span = section(f"the last {clean(document.get('span'))}" if _is_drawn(course) else "load", cells, glyphs)
     below = (
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),

@@ -57,7 +57,7 @@ def daemons(doc: Doc, passed_ms: float, cells: int, glyphs: Glyphs) -> list[Line
     name_cells = min(max((width(d.name) for d in found), default=0), max(10, cells // 3))
     lines: list[Line] = []
     for daemon in found:
-        restarts, full = daemon.figure("restarts"), saturation(daemon)
+        restarts, full = daemon.fields.restarts, saturation(daemon)
         facts = [
             f"{restarts:.0f} restart{'s' * (restarts != 1)}" if restarts else "",
             f"load {formatting.share(full)}" if full is not None else "",

@@ -25,10 +25,10 @@ SHOWN_MS = 15_000
 what they were for is so."""
 
 FULFILLED: dict[str, Callable[[NodeRow], bool]] = {
-    "cordon": lambda row: row.flag("cordoned"),
-    "uncordon": lambda row: not row.flag("cordoned"),
+    "cordon": lambda row: bool(row.fields.cordoned),
+    "uncordon": lambda row: not row.fields.cordoned,
     "drain": lambda row: row.state == "draining",
-    "resume": lambda row: row.state == "alive" and not row.flag("cordoned"),
+    "resume": lambda row: row.state == "alive" and not row.fields.cordoned,
     "maintenance_enter": lambda row: row.maintenance in ("entering_maintenance", "maintenance"),
     "maintenance_exit": lambda row: row.maintenance in ("", "exiting_maintenance", "recovery"),
     "kill": lambda row: not row.present,

@@ -16,7 +16,7 @@ from agent.views.daemons import DaemonRow
 from agent.views.events import EventRow
 from agent.views.fleet import NodeRow
 from agent.views.fleet_answers import ReportedRow
-from agent.views.fleet_columns import node_detail
+from agent.views.fleet_columns import detail_for_scripts, node_detail
 from agent.views.glyphs import RANK, UNSEEN
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments, only_busy
@@ -107,11 +107,13 @@ def overview(
     lists: Mapping[str, Sequence[Any]] = {},
     alerts: Iterable[AlertRow] = (),
     notes: Iterable[TroubleLine] = (),
+    for_scripts: bool = False,
 ) -> list[TroubleLine]:
-    """Returns all troubles, the worst first. `lists`: rows of the watched lists. `notes`: troubles beyond rows."""
+    """Returns all troubles, the worst first. `lists`: rows of the watched lists. `notes`: troubles beyond rows.
+    `for_scripts` keeps the words of earlier versions."""
     nodes = list(rows)
     dead = {row.id for row in nodes if row.state == "dead"}
-    found = [*notes, *_nodes(nodes, now, meshes, lists.get("daemons", ()))]
+    found = [*notes, *_nodes(nodes, now, meshes, lists.get("daemons", ()), for_scripts)]
     found += [line for name, of in lists.items() for line in _of_list(name, of, now, dead)]
     listed: dict[str, set[str]] = {}
     for trouble in (each for each in found if each.rank < AWAY):
@@ -127,13 +129,18 @@ def overview(
     found = [
         replace(each, is_unsent=False) if sent & {c.subject for c in each.cases} else each for each in found
     ]
-    found += _alerts(alerts, listed, now)
+    found += _alerts(alerts, listed, now, for_scripts)
     return sorted(found, key=lambda trouble: trouble.rank)
 
 
 def _nodes(
-    rows: Sequence[NodeRow], now: float, meshes: Mapping[str, MeshRow], daemons: Sequence[DaemonRow]
+    rows: Sequence[NodeRow],
+    now: float,
+    meshes: Mapping[str, MeshRow],
+    daemons: Sequence[DaemonRow],
+    for_scripts: bool,
 ) -> list[TroubleLine]:
+    detail, noun = (detail_for_scripts, "nodes") if for_scripts else (node_detail, "hosts")
     kinds: dict[tuple[int, str, str], list[NodeRow]] = {}
     with_unwell_daemons = {daemon.node_id for daemon in daemons if daemon.troubles[0].rank > Rank.NOTE}
     for row in rows:
@@ -151,7 +158,7 @@ def _nodes(
     found = []
     for (rank, role, what), of in kinds.items():
         of.sort(key=lambda row: (row.since_ms(now) or 0.0, row.name))
-        why = node_detail(of[0], now, meshes.get(of[0].mesh)) if len(of) == 1 else ""
+        why = detail(of[0], now, meshes.get(of[0].mesh)) if len(of) == 1 else ""
         why = "" if why == what else why  # `left`
         if lost := sorted({name for row in of for name in ran.get(row.id, ())}):
             why = "; ".join(filter(None, (f"ran {name_list(lost, 3)}", why)))
@@ -159,9 +166,7 @@ def _nodes(
             Case(row.id, row.name, row.name, row.mesh, why or row.reason, _began(row, now, seen_ms))
             for row in of
         )
-        found.append(
-            TroubleLine(rank, role, tuple(row.name for row in of), what, "nodes", why, "fleet", cases)
-        )
+        found.append(TroubleLine(rank, role, tuple(row.name for row in of), what, noun, why, "fleet", cases))
     return found
 
 
@@ -182,14 +187,14 @@ def _ails(row: NodeRow, now: float, is_listed: bool) -> tuple[int, str, str] | N
         return DEAD, "dead", "dead"
     if row.maintenance == "drain_failed":
         return DEGRADED, "degraded", "drain failed"
-    if row.flag("overdue"):
+    if row.fields.overdue:
         return DEGRADED, "degraded", "still out of service"
     if row.state != "degraded":
         return None if row.state in RANK else (DEGRADED, "degraded", row.state or "unknown")
     causes = [cause for cause in ailments(row.causes) if not (is_listed and cause.code in DAEMON_CODES)]
     if row.causes and not causes:
         return None
-    return (BUSY, "degraded", "busy") if only_busy(causes) else (DEGRADED, "degraded", "degraded")
+    return (BUSY, "alive", "busy") if only_busy(causes) else (DEGRADED, "degraded", "degraded")
 
 
 def _began(row: NodeRow, now: float, seen_ms: float) -> float | None:
@@ -273,7 +278,9 @@ def _case(row: ReportedRow, subject: str, now: float) -> Case:
     return Case(row.id, subject, row.node, row.mesh, row.reason, row.age_ms(now))
 
 
-def _alerts(alerts: Iterable[AlertRow], listed: Mapping[str, set[str]], now: float) -> list[TroubleLine]:
+def _alerts(
+    alerts: Iterable[AlertRow], listed: Mapping[str, set[str]], now: float, for_scripts: bool
+) -> list[TroubleLine]:
     """Returns firing alerts, one line for each name. `listed`: the subjects of other troubles with their nodes (empty: any),
     which aren't repeated. Neither is the same text under the name of another alert."""
     names: dict[str, list[AlertRow]] = {}
@@ -285,11 +292,13 @@ def _alerts(alerts: Iterable[AlertRow], listed: Mapping[str, set[str]], now: flo
             names.setdefault(alert.name, []).append(alert)
     found = []
     for name, of in names.items():
-        word, why = "fires", of[0].reason
+        title, word = (f"alert {name}", "fires") if for_scripts else (name, "")
+        why = of[0].reason
         if len(of) > 1:
-            word, why = f"fires {len(of)} times", name_list([alert.subject for alert in of], NAMES_MAX)
-        cases = tuple(_case(alert, f"alert {name}", now) for alert in of)
-        found.append(TroubleLine(FIRING, "dead", (f"alert {name}",), word, "", why, "alerts", cases))
+            word = f"{word} {len(of)} times".lstrip()
+            why = name_list([alert.subject for alert in of], NAMES_MAX)
+        cases = tuple(_case(alert, title, now) for alert in of)
+        found.append(TroubleLine(FIRING, "dead", (title,), word, "", why, "alerts", cases))
     return found
 
 
@@ -302,7 +311,12 @@ def recovered(
         if event.at_ms is None or wall_ms - event.at_ms > looked_ms:
             continue
         row = rows.get(event.node_id)
-        if row is None or row.state != "alive" or event.to_state not in ("dead", "degraded"):
+        if (
+            row is None
+            or row.state != "alive"
+            or not event.to_state
+            or event.role not in ("dead", "degraded")
+        ):
             continue
         if found.get(row.name) != "dead":
             found[row.name] = event.to_state
@@ -311,7 +325,7 @@ def recovered(
     names = tuple(
         f"{name} (was {word})" for name, word in sorted(found.items(), key=lambda item: item[1] != "dead")
     )
-    return TroubleLine(RECOVERED, "alive", names, "healthy again", "nodes", view="events")
+    return TroubleLine(RECOVERED, "alive", names, "healthy again", "hosts", view="events")
 
 
 def name_list(names: Sequence[str], most: int, cells: int = 10**6) -> str:

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from agent.core import formatting
-from agent.core.formatting import mappings, number
+from agent.core.formatting import mappings
 from agent.core.lists.listing import Listing
+from agent.core.lists.processes import ListedProcess
 from agent.core.lists.services import with_services
 from agent.core.quantities import size_text
 from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
@@ -17,6 +18,7 @@ from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.plumbing import is_plumbing
 from agent.views.spans import Line
+from agent.views.typed_row import typed_row
 from tui.model import page_rows
 
 Doc = Mapping[str, Any]
@@ -44,11 +46,11 @@ def services(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
         line: Line = [(" ", "text"), *daemon_columns.daemon_lead(one, glyphs), (" ", "text")]
         line += [(pad(elide(one.name, name_cells, glyphs.ellipsis), name_cells), "name")]
         line += [(f"  {pad(one.word, 10)}", one.role), (f"{formatting.age(one.age_ms(0.0)):>4}", "text")]
-        cpu, memory = one.figure("cpu"), one.figure("mem_bytes")
+        cpu, memory = one.fields.cpu, one.fields.mem_bytes
         if memory and cells - sum(width(text) for text, _ in line) > 14:
             line += [
                 (f"  {formatting.share(cpu):>4}", load_role(cpu)),
-                (f" {size_text(int(memory)):>6}", "text"),
+                (f" {size_text(memory):>6}", "text"),
             ]
         why = one.detail(0.0)
         more: list[Line] = (
@@ -60,23 +62,21 @@ def services(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
 
 def processes(doc: Doc, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a row for each process, the busiest first: its usage, its service or user, and its command."""
-    facts = [
-        (row, clean(row.get("service")) or clean(row.get("user")))
-        for row in mappings(doc.get("processes"))[:ROWS_MAX]
-    ]
+    rows = [typed_row(ListedProcess, data) for data in mappings(doc.get("processes"))[:ROWS_MAX]]
+    facts = [(row, row.service or row.user or "") for row in rows]
     whose = min(max((width(of) for _, of in facts), default=0), 24, max(8, cells // 4))
     whose = max(whose, len("OWNER"))
     lines: list[Line] = []
     for row, of in facts:
-        cpu, memory, pid = (number(row.get(key)) for key in ("cpu", "mem_bytes", "pid"))
+        cpu, memory, pid = row.cpu, row.mem_bytes, row.pid
         line: Line = [(f" {formatting.share(cpu):>4}", load_role(cpu))]
-        line.append((f" {formatting.UNKNOWN if memory is None else size_text(int(memory)):>6}", "text"))
-        line.append((f" {formatting.UNKNOWN if pid is None else f'{pid:.0f}':>7}", "soft"))
-        line.append((f" {formatting.age(number(row.get('since_ms'))):>4}", "text"))
+        line.append((f" {formatting.UNKNOWN if memory is None else size_text(memory):>6}", "text"))
+        line.append((f" {formatting.UNKNOWN if pid is None else pid:>7}", "soft"))
+        line.append((f" {formatting.age(row.since_ms):>4}", "text"))
         line.append((f"  {pad(elide(of, whose, glyphs.ellipsis), whose)}  ", "name"))
         room = cells - sum(width(text) for text, _ in line) - 1
-        line.append((shorten(clean(row.get("command")), max(8, room), glyphs.ellipsis), "text"))
-        lines.append(page_rows.RowLine(line, f"{PROCESS_KEY}{row.get('pid')}"))
+        line.append((shorten(row.command or "", max(8, room), glyphs.ellipsis), "text"))
+        lines.append(page_rows.RowLine(line, f"{PROCESS_KEY}{pid}"))
     if not lines:
         return []
     return [

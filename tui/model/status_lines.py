@@ -45,16 +45,16 @@ NODES_MAX = 3
 
 
 def host_count(table: Table[NodeRow]) -> str:
-    """Returns `3 nodes`, or `1 of 3 nodes` under a filter. Consoles and workstations don't count."""
+    """Returns `3 hosts`, or `1 of 3 hosts` under a filter. Consoles and workstations don't count."""
     total = sum(row.is_host for row in table.items.values())
     shown = sum(table.items[key].is_host for key in table.order)
-    return f"{shown} of " * (shown != total) + counted(total, "node")
+    return f"{shown} of " * (shown != total) + counted(total, "host")
 
 
 def build_text(fleet: Fleet) -> str:
     """Returns `build 3c9a1f STALE` if the attached node runs an older version than the installed one; else nothing."""
     row = fleet.rows.get(fleet.my_id)
-    build = clean(fleet.me.get("build")) or (row.text("build") if row else "")
+    build = clean(fleet.me.get("build")) or (row and row.fields.build) or ""
     return f"build {build[:6]} STALE" if row is not None and row.runs_old_code else ""
 
 
@@ -167,7 +167,7 @@ def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[
     """Returns (trouble, advice) for troubles that several nodes share, and for the attached agent's counters."""
     found = []
     rows = fleet.rows.values()
-    marked = sum(row.data.get("incompatible") is True for row in rows)
+    marked = sum(row.fields.incompatible is True for row in rows)
     if marked and unnamed:
         found.append((counted(marked, "incompatible node"), "update the older ones"))
     off: dict[str, list[str]] = {}
@@ -177,7 +177,7 @@ def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[
     for skew, names in off.items():
         who = ", ".join(sorted(names)) if len(names) <= NODES_MAX else f"{len(names)} nodes"
         found.append((f"{who}: {skew}", "check time synchronisation"))
-    stale = sum(row.data.get("fresh") is False and row.present for row in rows)
+    stale = sum(row.runs_old_code for row in rows)
     if stale:
         nodes, which = ("1 node runs", "it") if stale == 1 else (f"{stale} nodes run", "them")
         found.append(

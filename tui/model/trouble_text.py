@@ -27,7 +27,7 @@ def trouble_sentence(trouble: TroubleLine, cells: int, ellipsis: str = "…") ->
     age = f" {formatting.age(min(known))}" if known and len(names) == 1 else ""
     if len(names) == 1:
         name = elide(names[0], max(12, cells // 2), ellipsis)
-        line: Line = [(name, "name"), (f" {trouble.what}{age}", trouble.role or "text")]
+        line: Line = [(name, "name"), (f" {trouble.what}".rstrip() + age, trouble.role or "text")]
     else:
         line = [(trouble_words(trouble), trouble.role or "text")]
         why = "; ".join(filter(None, (name_list(names, NAMES_MAX, cells - line_width(line) - 2), why)))
@@ -46,7 +46,7 @@ def trouble_words(trouble: TroubleLine) -> str:
     if not trouble.names:
         return trouble.brief or trouble.what
     if len(trouble.names) == 1:
-        return f"{trouble.names[0]} {trouble.what}"
+        return f"{trouble.names[0]} {trouble.what}".rstrip()
     what = "have left" if trouble.what == "left" else trouble.what  # `5 nodes left` would say that 5 remain
     return f"{len(trouble.names)} {trouble.noun} {what}"
 

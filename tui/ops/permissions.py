@@ -14,6 +14,7 @@ from agent.core.ops.message import ROLES, VERBS, role_suffices
 
 if TYPE_CHECKING:
     from agent.views.fleet import NodeRow
+    from tui.client.client import Client
 
 Ask = Callable[[Any, str], Awaitable[tuple[str, str] | None]]
 """Takes (client, node id) and returns the key's roles (on that host, in its whole mesh), empty for none; None if
@@ -30,9 +31,9 @@ class Permissions:
         self._meshes: dict[str, str | None] = {}
         self._hosts: dict[str, str | None] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._client: Any = None
+        self._client: Client | None = None
 
-    def look(self, client: Any, row: NodeRow | None) -> None:
+    def look(self, client: Client | None, row: NodeRow | None) -> None:
         """Asks about the mesh of this node, once for each connection, as roles may have changed."""
         if self._ask is None or client is None or row is None:
             return
@@ -47,12 +48,12 @@ class Permissions:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def learn(self, client: Any, rows: Iterable[NodeRow]) -> None:
+    async def learn(self, client: Client, rows: Iterable[NodeRow]) -> None:
         """Asks each of these hosts for the key's role there."""
         await asyncio.gather(*(self._learn(client, row) for row in rows))
         self._fresh()
 
-    async def _learn(self, client: Any, row: NodeRow) -> None:
+    async def _learn(self, client: Client, row: NodeRow) -> None:
         if self._ask is None:
             return
         found = None

@@ -27,7 +27,16 @@ from tui.client.attach import attach
 from tui.client.client import Client, Row, Tell
 from tui.client.connect import attach_entry
 from tui.keys.known_hosts import KnownHosts
-from tui.keys.signers import Challenger, Fields, OpFields, Signer, authorize_key, choose_signer, sign_op
+from tui.keys.signers import (
+    Asked,
+    Challenger,
+    Fields,
+    OpFields,
+    Signer,
+    authorize_key,
+    choose_signer,
+    sign_op,
+)
 from tui.ops.host_has import check_hosts, only_here
 from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
@@ -45,7 +54,7 @@ Stage = Callable[[str], None]
 """Called for each step of an op: `asking`, `signing`, `sent`, then the word of the result."""
 
 
-class OpClient(Challenger, Protocol):
+class OpClient(Asked, Challenger, Protocol):
     """The methods of a client that sending an op needs."""
 
     async def nodes(self) -> list[Row]: ...

@@ -28,7 +28,7 @@ from agent.chain.admin.admin_state import (
     Spec,
     parse_grant,
 )
-from agent.chain.admin.orders import Order, with_end, with_order
+from agent.chain.admin.orders import Order, waiting_for, with_end, with_order
 from agent.chain.admin.secrets import Contact, Secret, past_limit
 from agent.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.chain.hlc import FUTURE_MAX_MS, Position
@@ -175,6 +175,9 @@ class Rules:
             ended = Ended(at_ms, args.incarnation)
             state.nodes[args.node] = msgspec.structs.replace(was, stopped={}, ended=ended)
             state.jobs = {job_id: _without_node(job, args.node) for job_id, job in state.jobs.items()}
+            for op_id in waiting_for(state.orders, args.node, at_ms):
+                why = f"{by} has forgotten or replaced its host"
+                state.orders = with_end(state.orders, op_id, "withdrawn", why) or state.orders
         elif isinstance(args, Ack):
             acks = {**state.acks, **{alert: Acked(by, at_ms, args.reason) for alert in args.ids}}
             state.acks = dict(list(acks.items())[-ACKS_MAX:])

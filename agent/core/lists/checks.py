@@ -176,6 +176,9 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     lost: Annotated[
         bool | None, Doc("true if it had a verdict, is `unknown` now, and no planned work explains that")
     ] = None
+    cert_name: Annotated[
+        str | None, Doc("the certificate that ends first, if it is one of an authority, or behind a redirect")
+    ] = None
     last_lines: Annotated[list[str] | None, Doc("the last output of a heartbeat's job", "operate")] = None
     history: Annotated[
         CheckHistory | None,
@@ -186,9 +189,13 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     ] = None
 
 
-def validity(left_ms: float, expires_at_ms: float | None) -> str:
-    """Says when a certificate ends."""
-    at = formatting.date(expires_at_ms)[:16]
+def expiry_text(check: ListedCheck) -> str:
+    """Says which certificate of a check ends first, and when."""
+    return f"{check.cert_name or 'the certificate'} {validity(check)}"
+
+
+def validity(check: ListedCheck) -> str:
+    left_ms, at = check.cert_left_ms or 0, formatting.date(check.cert_expires_at_ms)[:16]
     for unit_ms in (DAY_MS, 3_600_000):  # rounded down, as in the column
         left_ms -= left_ms % unit_ms if left_ms >= 2 * unit_ms else 0
     return f"expires in {span_text(left_ms)}, on {at}" if left_ms > 0 else f"has expired on {at}"
@@ -231,7 +238,7 @@ def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
         lag_ms=lag_ms,
     )
     if left_ms is not None:
-        expiry = f"the certificate {validity(left_ms, check.cert_expires_at_ms)}"
+        expiry = expiry_text(check)
         yield found._replace(
             node=None,  # no host's absence explains it
             node_id=None,

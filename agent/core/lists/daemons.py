@@ -82,6 +82,9 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
     nowhere: bool = False
     """True if it is held back here, and no other node runs it."""
     ports: list[int] | None = None
+    cpu: float | None = None
+    mem_bytes: int | None = None
+    enabled: bool | None = None
 
     @property
     def is_waiting(self) -> bool:

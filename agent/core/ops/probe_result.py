@@ -45,6 +45,8 @@ class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     """True if the address took no connection, or gave no answer to a ping or a query."""
     cert_expires_at_ms: int | None = None
     """The earliest end of a certificate of the chain, also of one that is refused."""
+    cert_name: str = ""
+    """Names that certificate, unless it is the target's own."""
     cert_expiring_at_ms: int | None = None
     """From this time on, a certificate of the chain is about to expire."""
 

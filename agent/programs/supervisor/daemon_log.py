@@ -18,6 +18,7 @@ from urllib.parse import quote
 
 from agent.host.log_query import SentLine, escaped
 from agent.process.host_text import host_text
+from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.process.system.small_files import write_file
 from agent.process.system.textfiles import strip_colours
 from agent.programs.supervisor import safe_files
@@ -240,12 +241,12 @@ class DaemonLog:
         finally:
             self._followers.remove(follower)
 
-    def last_line(self, limit: int = 120) -> str:
-        """Returns the last line that isn't blank, without colours and secrets, and cut to `limit` characters."""
-        for line in reversed(self.tail(8)):
-            if text := masked(strip_colours(line.line), self.secrets).strip():
-                return text if len(text) <= limit else text[: limit - 1] + "…"
-        return ""
+    def cause(self, limit: int = 120) -> str:
+        """Returns the line that says why the program has failed, without secrets, and cut to `limit` characters."""
+        text = cause_line(
+            (each.at_ms, masked(strip_colours(each.line), self.secrets)) for each in self.tail(LINES_READ)
+        ).strip()
+        return text if len(text) <= limit else text[: limit - 1] + "…"
 
     async def flush(self) -> None:
         """Waits for a rotation under way, and writes the timestamps for the next agent."""

@@ -538,7 +538,7 @@ class DaemonProcess:
             killed_after_s=self._loop.time() - self._stopped_at if self._killed else None,
             background=background,
             error_number=self._error_number,
-            last_line=self.log.last_line() if end != CLEAN_END or self._exits_early else "",
+            last_line=self.log.cause() if end != CLEAN_END or self._exits_early else "",
             hint=hint,
         )
 

@@ -268,9 +268,9 @@ def test_history_goes_on_with_live_frames_a_sample_a_period() -> None:
 def test_full_frame_replaces_rows_and_delta_changes_them() -> None:
     view = Fleet()
     view.fold(first_frame(), 0.0)
-    assert view.by_state()["alive"] == 8
+    assert view.by_state()["alive"] == 9, "a busy host is no trouble"
     view.fold(delta([row("alpha.gateway.4f1a77", 0x4F1A77, state="dead")], gone=[f"{0x9E02F1:016x}"]), 1.0)
-    assert view.by_state("alpha") == {"alive": 3, "degraded": 1, "draining": 1, "updating": 1, "dead": 1}
+    assert view.by_state("alpha") == {"alive": 4, "draining": 1, "updating": 1, "dead": 1}
     change = view.fold(first_frame([row("beta.x.1", 5)]), 2.0)
     assert list(view.rows) == ["0000000000000005"]
     assert view.meshes() == {"beta": 1}
@@ -354,7 +354,7 @@ def test_evidence_of_a_death_reads_as_what_is_known() -> None:
         )
         for kind in ("exited", "silent")
     )
-    assert exited.reason == "process has exited: connection refused to x.1, y.2 (or blocked by a firewall)"
+    assert exited.reason == "process has exited, or a firewall closed its port; seen by x.1, y.2"
     assert silent.reason.startswith("no answer to x.1, y.2")
 
 

@@ -34,21 +34,20 @@ def rows_shown(text: str) -> list[str]:
 def test_fleet_first_frame_shows_every_node_trouble_first(size: tuple[int, int]) -> None:
     async def main() -> None:
         async with console(size=size) as here:
-            known = [r["name"] for r in fleet()]
-            await here.shows(*(known if size == WIDE else known[1:9]), "12 nodes", "operate")
+            known = [r["name"] for r in fleet() if r["kind"] != "console"]
+            await here.shows(*(known if size == WIDE else known[:8]), "12 hosts", "role operate")
             shown = rows_shown(here.text)
             assert shown[:3] == ["alpha.compute.9e02f1", "alpha.broker.77b1e9", "alpha.broker.0ad412"]
             for glyph, word in (
                 ("✕", "dead"),
-                ("◐", "degraded"),
+                ("●", "busy"),
                 ("▽", "draining"),
                 ("↻", "updating"),
-                *([("○", "joining")] if size == WIDE else []),  # a console, which stands last
                 ("●", "alive"),
             ):
                 assert any(glyph in line and word in line for line in here.text.splitlines()), word
-            assert "refused to broker.11c3a0, gateway.4f1a77" in here.text
-            assert "cpu over 95 % for 15 s" in here.text
+            assert "process has exited, or a firewall closed its port" in here.text
+            assert "cpu over 95 %" in here.text and "for 15 s" not in here.text
             assert "STALE" in here.line("alpha.compute.c80d15")
             assert "98%" in here.row("alpha.broker.77b1e9")
             await here.shows("1 node runs an older version")
@@ -98,7 +97,7 @@ def test_wide_terminal_has_a_live_pane_of_the_row_under_the_cursor() -> None:
         async with console(size=WIDE) as here:
             await here.shows("events, newest first")
             await here.press("down")
-            await here.shows("degraded 3m", "memory")
+            await here.shows("busy 3m", "memory")
             assert "000000000077b1e9" not in here.text, "ids help nobody there"
             here.client.put(
                 delta([row("alpha.broker.77b1e9", 0x77B1E9, state="alive", cpu=0.21, since_ms=0)])
@@ -185,7 +184,7 @@ def test_node_page_tells_why_and_comes_back_to_the_same_place() -> None:
             await here.press("e")
             await here.shows("other nodes", "alpha.gateway.4f1a77", "ticks   4210")
             await here.press("escape")
-            await here.shows("6 of 12 nodes")
+            await here.shows("6 of 12 hosts")
             assert here.app.view_shown().cursor_id() == f"{0x0AD412:016x}"
 
     asyncio.run(main())
@@ -216,10 +215,10 @@ def test_filter_narrows_while_typing_and_escape_takes_it_back() -> None:
     async def main() -> None:
         async with console() as here:
             await here.press("/", "=kind:gate")
-            await here.shows("2 of 12 nodes")
+            await here.shows("2 of 12 hosts")
             assert rows_shown(here.text) == ["alpha.gateway.4f1a77", "beta.gateway.b03c21"]
             await here.press("escape")
-            await here.shows("12 nodes", "alpha.broker.0ad412")
+            await here.shows("12 hosts", "alpha.broker.0ad412")
 
     asyncio.run(main())
 
@@ -234,7 +233,7 @@ def test_filter_error_is_shown_at_its_place_and_the_old_filter_stays() -> None:
             )
             lines = here.text.splitlines()
             assert lines[-2].index("^") == lines[-1].index("cpux")
-            assert "6 of 12 nodes" in here.text
+            assert "6 of 12 hosts" in here.text
             await here.press("enter")
             assert here.app.prompt is not None
 
@@ -274,7 +273,7 @@ def test_command_completes_with_tab_and_takes_a_node_by_name() -> None:
             await here.press(":", "=ev", "tab")
             await here.shows(":events")
             await here.press("ctrl+u", "=alpha.gateway.4f", "tab", "enter")
-            await here.shows("node alpha.gateway.4f1a77")
+            await here.shows("host alpha.gateway.4f1a77")
             await here.press("escape", ":", "=nonsense", "enter")
             await here.shows("no view, action or node has this name")
 
@@ -467,14 +466,14 @@ def test_mesh_option_is_shown_in_every_title_and_stays() -> None:
         async with console(mesh="alpha", size=WIDE) as here:
             assert "beta.broker" not in here.text
             for key, title in (
-                ("1", " fleet @alpha  8 of 12 nodes"),
+                ("1", " fleet @alpha  8 of 12 hosts"),
                 ("2", " map @alpha"),
                 ("7", " events @alpha"),
             ):
                 await here.press(key)
                 await here.shows(title)
             await here.press("1", "/", "=broker", "enter", "escape")
-            await here.shows(" fleet @alpha  8 of 12 nodes")
+            await here.shows(" fleet @alpha  8 of 12 hosts")
 
     asyncio.run(main())
 
@@ -486,12 +485,12 @@ def test_mouse_puts_the_cursor_opens_a_row_and_switches_views() -> None:
             await here.pilot.pause()
             grid = here.app.view_shown().grid  # type: ignore[attr-defined]
             line = next(
-                y for y, text in enumerate(here.text.splitlines()) if "alpha.broker.77b1e9  deg" in text
+                y for y, text in enumerate(here.text.splitlines()) if "alpha.broker.77b1e9  busy" in text
             )
             await here.pilot.click(grid, offset=(10, line - grid.region.y))
             await here.until(lambda: here.app.view_shown().cursor_id() == f"{0x77B1E9:016x}", "the cursor")
             await here.pilot.click(grid, offset=(10, line - grid.region.y), times=2)
-            await here.shows("node alpha.broker.77b1e9")
+            await here.shows("host alpha.broker.77b1e9")
             await here.press("escape")
             x = here.text.splitlines()[1].index("Event")
             await here.pilot.click("#viewbar", offset=(x + 1, 0))

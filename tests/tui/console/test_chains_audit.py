@@ -186,11 +186,11 @@ def test_enter_on_a_chain_shows_its_holders_in_the_fleet() -> None:
             await here.press("5")
             await here.shows("model-v7.bin")
             await here.press("down", "down", "enter")
-            await here.shows("fleet name=alpha.gateway.4f1a77,alpha.broker.11c3a0", "2 of 12 nodes")
+            await here.shows("fleet name=alpha.gateway.4f1a77,alpha.broker.11c3a0", "2 of 12 hosts")
             await here.press("-")
             await here.shows("chains  5 chains")
             await here.press("1")
-            await here.shows("fleet  12 nodes")
+            await here.shows("fleet  12 hosts")
 
     asyncio.run(main())
 
@@ -329,7 +329,7 @@ def test_chains_of_every_mesh_are_asked_of_one_of_its_nodes_and_the_silent_are_n
             await here.shows("chains  6 chains and files", "beta.img", "1 silent: mesh gamma")
             assert set(reach.asked) == {"beta", "gamma"}
             await here.press(":", "=chains @beta", "enter")
-            await here.shows("chains @beta", "from beta.gateway.b03c21")
+            await here.shows("chains @beta")
 
     asyncio.run(main())
 
@@ -340,9 +340,7 @@ def test_audit_is_of_every_mesh_or_of_the_one_that_is_named() -> None:
             await here.press("8")
             await here.shows("audit  6 commands", "1 silent: mesh gamma", "ops3", "beta.gateway.b03c21")
             await here.press(":", "=audit @beta", "enter")
-            await here.shows(
-                "audit @beta  1 command", "from beta.gateway.b03c21", "beta.gateway.b03c21", "update"
-            )
+            await here.shows("audit @beta  1 command", "beta.gateway.b03c21", "update")
             await here.press(":", "=audit @gamma", "enter")
             await here.shows("mesh gamma: nobody answers")
 

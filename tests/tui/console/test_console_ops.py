@@ -281,7 +281,7 @@ def test_op_without_connection_is_not_sent() -> None:
 def test_marks_of_nodes_that_left_are_forgotten() -> None:
     async def main() -> None:
         async with console() as here:
-            await here.press("*")
+            await here.press("a", "*")
             await here.shows("14 marked")
             here.client.put(delta(gone=[f"{0x9E02F1:016x}"]))
             await here.shows("13 marked")

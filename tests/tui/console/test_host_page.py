@@ -5,6 +5,7 @@ import math
 
 import pytest
 
+from discovery.errors import Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame, row
 
@@ -86,5 +87,17 @@ def test_longer_time_is_one_key_away():
     async def scenario(here):
         await here.press("[")
         await here.shows("the last 6 hours")
+
+    on_page(scenario)
+
+
+def test_list_without_an_answer_is_named_and_keeps_its_rows():
+    def silent(query):
+        raise Unreachable("no answer")
+
+    async def scenario(here):
+        here.app.session.client.lists["disks"] = silent
+        await here.shows("no answer about disks")
+        assert "84%" in here.line("/srv") and " old " in here.line("host web-1")
 
     on_page(scenario)

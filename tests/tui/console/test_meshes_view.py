@@ -69,7 +69,7 @@ def test_enter_on_a_mesh_narrows_the_fleet_and_minus_goes_back_to_it() -> None:
     async def main() -> None:
         async with console(wide_frame(), size=WIDE) as here:
             await here.press("3", "/", "=beta", "enter", "enter")
-            await here.shows("fleet @beta  4 of 15 nodes  ●3 ◐1", "⚑ gateway.b03c21")
+            await here.shows("fleet @beta  4 of 15 hosts  ●3 ◐1", "⚑ gateway.b03c21")
             assert "alpha.broker" not in here.text.split("NODE")[1]
             await here.press("-")
             await here.shows("meshes beta  1 of 5 meshes")
@@ -83,7 +83,7 @@ def test_mesh_that_tells_only_counts_leaves_an_empty_fleet_that_says_why() -> No
             await here.press(":", "=fleet @omega", "enter")
             await here.shows("omega: counts only: it must list this mesh's key", "Esc clears the filter")
             await here.press("escape")
-            await here.shows("fleet  15 nodes")
+            await here.shows("fleet  15 hosts")
 
     asyncio.run(main())
 
@@ -149,6 +149,7 @@ def test_holder_of_a_lease_is_marked_in_the_fleet_and_the_mark_moves_with_it() -
                     )
                 )
             )
+            await here.press("a")
             await here.until(lambda: "⚑" in here.line("alpha.console.31aa90  console"), "the mark")
             assert "you" in here.line("alpha.console.31aa90  console")
             assert "⚑" not in here.line("alpha.gateway.4f1a77  gateway")
@@ -265,7 +266,7 @@ def test_node_that_comes_while_newer_figures_wait_is_shown_with_them() -> None:
         async with console(wide_frame()) as here:
             here.client.put(delta([remote_row("beta.broker.d2c9f0", 0xD2C9F0, cpu=0.5)], meshes=meshes()))
             here.client.put(delta([remote_row("beta.broker.00beef", 0xBEEF)]))
-            await here.shows("fleet  16 nodes")
+            await here.shows("fleet  16 hosts")
 
     asyncio.run(main())
 

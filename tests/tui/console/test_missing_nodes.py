@@ -19,18 +19,18 @@ LEFT = row(
 )
 
 
-def test_node_that_is_away_is_shown_and_counted_apart_and_takes_no_op() -> None:
+def test_node_that_is_away_is_shown_and_counted_and_takes_no_op() -> None:
     async def main() -> None:
         async with console(first_frame(rows=[*fleet(), LEFT])) as here:
-            await here.shows("1 away")
-            assert here.app.fleet.by_state("alpha")["leaving"] == 0, "it is none of those in view"
+            await here.shows("←1")
+            assert "alpha 9" in here.text and "13 hosts" in here.text, "header and title count its row"
             await here.press("/", "=shelf-3", "enter")
             await here.until(lambda: "left" in here.line("0ff0ff") and "3d" in here.line("0ff0ff"))
             await here.press("X")
             await here.shows("0ff0ff is away; `qd forget")
             assert here.client.ops == []
             here.client.put(delta(gone=[LEFT["id"]]))
-            await here.hides("1 away")
+            await here.hides("←1")
             await here.until(lambda: not here.line("0ff0ff") or "qd forget" in here.line("0ff0ff"))
 
     asyncio.run(main())
@@ -39,9 +39,9 @@ def test_node_that_is_away_is_shown_and_counted_apart_and_takes_no_op() -> None:
 def test_missing_node_that_returns_is_listed_as_present() -> None:
     async def main() -> None:
         async with console(first_frame(rows=[*fleet(), LEFT])) as here:
-            await here.shows("1 away")
+            await here.shows("←1")
             here.client.put(delta(rows=[{**LEFT, "state": "alive", "away": False}]))
-            await here.hides("1 away")
+            await here.hides("←1")
             assert LEFT["id"] in here.app.fleet.rows
 
     asyncio.run(main())
@@ -53,7 +53,7 @@ def test_missing_node_is_no_longer_listed_as_present() -> None:
         async with console(first_frame(rows=[*fleet(), here_before])) as here:
             await here.until(lambda: LEFT["id"] in here.app.fleet.rows)
             here.client.put(delta(rows=[LEFT]))
-            await here.shows("1 away")
+            await here.shows("←1")
             assert LEFT["id"] not in here.app.fleet.rows
 
     asyncio.run(main())
@@ -78,7 +78,7 @@ def test_marked_node_that_a_filter_hides_may_go() -> None:
 def test_log_of_a_node_that_is_away_names_the_node_that_kept_it() -> None:
     async def main() -> None:
         async with console(first_frame(rows=[*fleet(), LEFT])) as here:
-            await here.shows("1 away")
+            await here.shows("←1")
             copied = here.client.logs.setdefault(f"{LEFT['id']}/web", asyncio.Queue())
             await copied.put({"at_ms": WALL_MS, "line": "disk sda1 is failing", "kept_by": "beta-7"})
             await here.press(":", f"=logs from:{LEFT['name']}/web", "enter")

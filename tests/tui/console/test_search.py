@@ -13,8 +13,8 @@ from tests.tui.console.console_fixture import WIDE, Console, console
 @pytest.mark.parametrize(
     ("typed", "there"),
     [
-        ("nodes", "fleet  12 nodes"),
-        ("nodes state:dead", "fleet state:dead  1 of 12 nodes"),
+        ("nodes", "fleet  12 hosts"),
+        ("nodes state:dead", "fleet state:dead  1 of 12 hosts"),
         ("pods", "services  11 services"),
         ("ns", " meshes"),
         ("ev", " 12 events"),
@@ -168,7 +168,7 @@ def test_mesh_that_the_console_was_started_with_stays_until_it_is_cleared() -> N
             await here.press("escape")
             await here.shows("fleet @beta")
             await here.press("escape")
-            await here.shows("fleet  12 nodes")
+            await here.shows("fleet  12 hosts")
             await here.press("4")
             await here.until(lambda: "services @beta" not in here.text, "services of all meshes")
 
@@ -178,6 +178,6 @@ def test_console_with_mesh_option_shows_that_mesh_first_and_all_on_demand() -> N
         async with console(mesh="beta", size=WIDE) as here:
             await here.shows("fleet @beta  4 of 12")
             await here.press(":", "=widen", "enter")
-            await here.shows("fleet  12 nodes")
+            await here.shows("fleet  12 hosts")
 
     asyncio.run(main())

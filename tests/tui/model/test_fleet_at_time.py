@@ -299,6 +299,6 @@ def test_unavailable_loads_are_reported() -> None:
             await here.shows("12 events")
             await here.press("[", "[")
             await here.shows("loads: a: its build does not know past")
-            assert "–     –     –     –" in here.line("77b1e9  degraded")
+            assert "–     –     –     –" in here.line("77b1e9  busy")
 
     asyncio.run(main())

@@ -286,7 +286,7 @@ def test_keys_act_on_the_row_under_the_cursor_and_above_all_rows_on_the_node() -
             await here.press("enter")
             await here.shows("unit:nginx.service on")
             await here.press("-")
-            await here.shows("node alpha.broker.77b1e9", "nginx.service")
+            await here.shows("host alpha.broker.77b1e9", "nginx.service")
 
     asyncio.run(main())
 

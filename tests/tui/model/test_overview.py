@@ -97,7 +97,7 @@ def test_firing_alert_is_listed_unless_its_cause_is() -> None:
     ]
     reported = overview_lines(row("web-3", 3, since_ms=12_000, **DEAD), alerts=Alerts.read(alerts))
     assert [line.strip().removesuffix("alerts").strip() for line in reported[1:]] == [
-        "✕ alert room fires 1m: web-4: disk 94 %"
+        "✕ room 1m: web-4: disk 94 %"
     ]
     assert "web-3 dead" in reported[0]
 
@@ -106,7 +106,7 @@ def test_one_cause_under_two_alerts_is_one_line_and_a_longer_name_hides_none() -
     cut = {"state": "firing", "mesh": "alpha", "subject": "web-1", "text": "web-1 sees only 1 of 3 nodes"}
     alerts = Alerts.read([{"id": name, "name": name, **cut} for name in ("check failed", "host down")])
     _, line = overview_lines(row("web-10", 3, since_ms=12_000, **DEAD), alerts=alerts)
-    assert "alert host down fires" in line
+    assert "host down: web-1 sees only" in line
     failed = Daemons.read([daemon("proxy", "web-1", 1, state="crash_looping")])
     assert len(overview([], 0.0, daemons=failed, alerts=alerts)) == 2
 
@@ -161,7 +161,7 @@ def test_many_in_the_same_trouble_are_one_line_with_as_many_names_as_fit() -> No
     for cells in (60, 100, 200):
         reported = overview_lines(*given, cells=cells, daemons=Daemons.read(looping))
         assert len(reported) == 2 and all(len(line) <= cells for line in reported)
-        assert reported[0].startswith(" ✕ 40 nodes dead: web-1, web-10") and "more" in reported[0]
+        assert reported[0].startswith(" ✕ 40 hosts dead: web-1, web-10") and "more" in reported[0]
         assert "3 services crash looping: a on web-50, " in reported[1]
 
 
@@ -218,7 +218,7 @@ def test_recovered_nodes_are_listed_last() -> None:
     )
     over = recovered(fleet.events.items, fleet.rows, WALL_MS, 3_600_000)
     assert over is not None and over.names == ("web-1 (was dead)", "web-2 (was degraded)")
-    assert "2 nodes healthy again: web-1 (was dead), web-2 (was degraded)" in line_text(
+    assert "2 hosts healthy again: web-1 (was dead), web-2 (was degraded)" in line_text(
         trouble_lines([over], 100)[0][0]
     )
     assert recovered(fleet.events.items, fleet.rows, WALL_MS, 1_000) is None

@@ -17,6 +17,7 @@ from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 
@@ -30,7 +31,7 @@ class AuditView(ListView):
     def new_model(self) -> audit.Audit:
         return self.app.audit
 
-    async def ask(self, client: Any) -> dict[str, Any]:
+    async def ask(self, client: Client) -> dict[str, Any]:
         """Loads the newest records of every mesh and joins them to the ones that are there; loads all if there is a
         gap."""
         names = {row.id: row.name for row in self.app.fleet.rows.values()}
@@ -45,7 +46,7 @@ class AuditView(ListView):
             "names": names,
         }
 
-    async def _of(self, client: Any, mesh: str) -> AuditHistory:
+    async def _of(self, client: Client, mesh: str) -> AuditHistory:
         record = self._records.setdefault(mesh, AuditHistory(mesh))
         offset = record.next_offset(client.name)
         answer = await client.audit(mesh, offset)

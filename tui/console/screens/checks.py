@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from agent.core import formatting
 from agent.core.lists.checks import CHECKS
@@ -17,6 +17,7 @@ from tui.console.widgets.panel import Dialog
 from tui.model.check_page import check_page
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 
@@ -31,7 +32,7 @@ class CheckPanel(Dialog):
         self._row = row
         self._error = ""
 
-    async def ask(self, client: Any) -> Listing:
+    async def ask(self, client: Client) -> Listing:
         return await ask_list(self._app, client, CHECKS, Query(mesh=self._row.mesh, name=self._row.name))
 
     def fold(self, answer: Listing, now: float) -> None:

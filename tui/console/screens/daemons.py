@@ -19,6 +19,7 @@ from tui.console.trouble_poll import A_NODE_S, FEW, ServicePoll
 from tui.model.overview import name_list
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 
@@ -37,7 +38,7 @@ class DaemonsView(ListView):
     def new_model(self) -> Daemons:
         return self.app.daemons
 
-    async def ask(self, client: Any) -> Any:
+    async def ask(self, client: Client) -> Any:
         """Returns the daemons at once, with the services that were last reported. A large fleet is asked for those
         without trouble only on request."""
         nodes = len(self.app.fleet.rows)

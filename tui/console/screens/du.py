@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from agent.core.lists.disks import DU
 from agent.core.lists.listing import Listing, Query
@@ -15,6 +15,7 @@ from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 ENTRIES_SHOWN = 100
@@ -36,7 +37,7 @@ class FoldersView(ListView):
     def _place(self) -> Place:
         return self.table.locator.value_of("node") or "", self.table.locator.value_of("folder") or ""
 
-    async def ask(self, client: Any) -> Listing:
+    async def ask(self, client: Client) -> Listing:
         name, folder = place = self._place()
         node = next((row for row in self.app.fleet.rows.values() if row.name == name and row.present), None)
         if not name or not folder:

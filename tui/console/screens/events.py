@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from textual.app import ComposeResult
 from textual.containers import Container
@@ -32,6 +32,7 @@ from tui.model import fleet_at_time
 from tui.model.past_loads import LoadQuery, PastLoads
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 
@@ -76,7 +77,7 @@ class LoadRewind:
             await self._ask(client, question)
             self._fresh()
 
-    async def _ask(self, client: Any, question: LoadQuery) -> None:
+    async def _ask(self, client: Client, question: LoadQuery) -> None:
         now_ms = self._app.wall_ms()
         self._past_loads.query_sent(question, now_ms)
         try:
@@ -274,7 +275,7 @@ class EventsView(JumpingTable):
             self._asked_of = agent
             self._request = asyncio.create_task(self._filling(client))
 
-    async def _filling(self, client: Any) -> None:
+    async def _filling(self, client: Client) -> None:
         try:
             kept = await client.events(EVENTS_MAX)
         except QuarterdeckError as why:
@@ -306,7 +307,7 @@ class EventsView(JumpingTable):
         op_id = event.text("op_id")
         parts = [
             event.node,
-            event.sentence,
+            event.story,
             f"[{event.kind}]",
             *event.extras,
             f"command {op_id}" if op_id else "",

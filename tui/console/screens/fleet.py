@@ -1,4 +1,7 @@
-"""The view Fleet: a row for each node, trouble first, with details of the selected node on a wide terminal."""
+"""The view Fleet: a row for each host, trouble first, with details of the selected one on a wide terminal.
+
+Consoles and workstations are folded away, unless their mesh has no host.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +50,10 @@ class FleetView(PanedTable):
         super().__init__(app)
         self.table = VIEWS["fleet"].new_table()
         self.table.items = self._items()
+        self.table.fold(lambda row: not row.is_host and bool(app.fleet.meshes().get(row.mesh)))
         self.grid = TableView(
             self.table,
-            lead=lambda row, context: [(context.glyphs.state(row.state), row.state)],
+            lead=lambda row, context: [(context.glyphs.state(row.role), row.role)],
             detail=lambda row, context: fleet_columns.node_detail(row, context.now, app.fleet.mesh_of(row)),
             facts=lambda rows: fleet_columns.fleet_facts(rows, app.fleet.my_id, app.fleet.publishers),
             old=lambda row, now: row.expired or row.is_stale(now) or app.blind(),
@@ -255,8 +259,6 @@ class FleetView(PanedTable):
         if fleet.received is not None:
             left.append((f"  {host_count(table)}  ", "text"))
         left += state_counts(fleet.by_state(mesh), self.app.glyphs)
-        if missed := sum(row.is_host and mesh in (None, row.mesh) for row in fleet.away.values()):
-            left.append((f"  {missed} away", "dead"))
         if self.lookout.is_complete and not self.app.blind() and all(each.is_note for each in self.troubles):
             is_blind = any(each.is_blind_spot for each in self.troubles)
             left.append((f"  {all_is_well(self.troubles)}", "degraded" if is_blind else "ok"))

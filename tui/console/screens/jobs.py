@@ -17,6 +17,7 @@ from tui.console.widgets.panel import Dialog
 from tui.model.job_plan import host_text, state_text
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 WORKS_ON = {
@@ -59,7 +60,7 @@ class JobPanel(Dialog):
 class JobsView(ListView):
     """The table of jobs. `pause`, `resume` and `cancel` act on the marked ones, or on the selected one."""
 
-    async def ask(self, client: Any) -> Any:
+    async def ask(self, client: Client) -> Any:
         """Asks only the attached agent, which gets those commands, too."""
         return await client.fetch(JOBS, Query(mesh=self._mesh()))
 

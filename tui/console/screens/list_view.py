@@ -21,6 +21,7 @@ from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 WHOLE_LINES = 4
@@ -67,7 +68,7 @@ class ListView(TableBased):
     def on_unmount(self) -> None:
         self.poll.stop()
 
-    async def ask(self, client: Any) -> Any:
+    async def ask(self, client: Client) -> Any:
         """Returns the next answer."""
         assert self.spec.of is not None
         return await ask_list(self.app, client, self.spec.of, self.table.locator.query(self._mesh()))

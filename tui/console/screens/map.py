@@ -35,6 +35,7 @@ from tui.model.status_lines import host_count
 
 if TYPE_CHECKING:
     from agent.views.fleet import NodeRow
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
     from tui.console.screens.base_view import ConsoleView
 
@@ -72,13 +73,13 @@ class MapPoll(Poll):
         if app.session.client is None or app.view_shown() is not self._view:
             return
         self.lookout.beat()
-        self.run(EVERY_S, lambda: self._ask(app.session.client))
+        self.run(EVERY_S, lambda: self._ask(app.session.connected))
 
     def stop(self) -> None:
         self.lookout.stop()
         super().stop()
 
-    async def _ask(self, client: Any) -> None:
+    async def _ask(self, client: Client) -> None:
         fleet, under = self._app.fleet, self._view.row()
         rows = [row for row in fleet.rows.values() if row.present and row.mesh == fleet.mesh]
         if len(rows) > ASKED_MOST:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 from textual.app import ComposeResult
 
+from agent.core import formatting
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.processes import USAGE
@@ -28,6 +29,7 @@ from tui.console.widgets.scroll_page import RowsView
 from tui.model import host_screen, host_sections, node_page, plot_point, service_sections
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 ASK_EVERY_S = 2.0
@@ -69,6 +71,8 @@ class NodeView(ConsoleView):
         self._host_rows: dict[str, Any] = {}
         """Services, disks, hardware and busiest processes of the host. They are loaded separately, so that the page
         doesn't wait for them."""
+        self._unanswered: list[str] = []
+        """Those of them that the host didn't answer the last time. Their rows stay as they were."""
         self._looking: asyncio.Task[None] | None = None
         self._looked_at = float("-inf")
         self._point: plot_point.PlotPoint | None = None
@@ -87,7 +91,7 @@ class NodeView(ConsoleView):
         node = self.app.node_id
         if node != self._node:
             self._node, self._doc, self._error, self._asked_at = node, None, "", float("-inf")
-            self._host_rows, self._looked_at = {}, float("-inf")
+            self._host_rows, self._unanswered, self._looked_at = {}, [], float("-inf")
             self._course, self._traced_at = {}, float("-inf")
             for task in (self._looking, self._tracing):
                 if task is not None:
@@ -185,7 +189,7 @@ class NodeView(ConsoleView):
         self._asked_at = now
         self._request = asyncio.create_task(self._fetch(client, self._node))
 
-    async def _fetch(self, client: Any, node: str) -> None:
+    async def _fetch(self, client: Client, node: str) -> None:
         try:
             doc = await self._ask_page(client, node)
             error = ""
@@ -202,7 +206,7 @@ class NodeView(ConsoleView):
             self._error = error or "invalid answer from the agent"
         self.sheet.remake()
 
-    async def _ask_page(self, client: Any, node: str) -> Any:
+    async def _ask_page(self, client: Client, node: str) -> Any:
         """Returns the node's details; those of a missing node come from other nodes."""
         try:
             return await client.node(node)
@@ -214,7 +218,7 @@ class NodeView(ConsoleView):
             except QuarterdeckError:
                 raise why from None
 
-    async def _look(self, client: Any, node: str) -> None:
+    async def _look(self, client: Client, node: str) -> None:
         """Loads the services of the host. The page does without if the operator may not see them or the node is too
         old."""
         if (row := self.row()) is not None:
@@ -229,15 +233,19 @@ class NodeView(ConsoleView):
         }
         asking = (client.fetch(LISTS[name], each) for name, each in queries.items())
         found = await asyncio.gather(*asking, return_exceptions=True)
-        if node == self._node:
-            self._host_rows = {
-                key: answer.rows
-                for key, answer in zip(queries, found, strict=True)
-                if isinstance(answer, Listing)
-            }
-            self.sheet.remake()
+        if node != self._node:
+            return
+        self._unanswered = []
+        for name, answer in zip(queries, found, strict=True):
+            if isinstance(answer, Listing) and (answer.rows or not answer.missing.silent):
+                self._host_rows[name] = answer.rows
+            elif row is None or not row.present:
+                self._host_rows.pop(name, None)
+            elif not isinstance(answer, Refused):
+                self._unanswered.append(name)
+        self.sheet.remake()
 
-    async def _trace(self, client: Any, node: str) -> None:
+    async def _trace(self, client: Client, node: str) -> None:
         """Loads the recorded loads. If nobody has them, the page shows what this console has seen."""
         over, hours = SPANS[self.span]
         now_ms = int(self.app.wall_ms())
@@ -290,7 +298,7 @@ class NodeView(ConsoleView):
             if not top <= plots <= top + self.sheet.size.height - POINT_LINES:
                 self.sheet.reveal(plots)
 
-    async def _ask_usage(self, client: Any, point: plot_point.PlotPoint) -> None:
+    async def _ask_usage(self, client: Client, point: plot_point.PlotPoint) -> None:
         await asyncio.sleep(KEY_REPEAT_S)
         try:
             if (row := self.row()) is not None:
@@ -325,6 +333,7 @@ class NodeView(ConsoleView):
                 **self._course,
                 "point": self._point,
                 "unfolded": self.everything,
+                "unanswered": self._unanswered,
             }
         )
         return node_page.node_page(
@@ -356,9 +365,15 @@ class NodeView(ConsoleView):
     def title(self, cells: int) -> Line:
         row = self.row()
         name = row.name if row else self.app.node_id
-        return justify(
-            [(" node", "title"), (f" {name}", "accent")], [("Esc", "key"), (" goes back ", "soft")], cells
-        )
+        left: Line = [(" host" if row and row.is_host else " node", "title"), (f" {name}", "accent")]
+        age = "" if self._doc is None else f"{formatting.age(self._doc_age_ms())} old  "
+        return justify(left, [(age, "soft"), ("Esc", "key"), (" goes back ", "soft")], cells)
+
+    def _doc_age_ms(self) -> float:
+        """Returns the age of the details. Those of a host that doesn't answer come from another one, and are older."""
+        return (formatting.number((self._doc or {}).get("age_ms")) or 0.0) + (
+            self.app.now() - self._doc_at
+        ) * 1000
 
 
 def make(app: QuarterdeckApp) -> ConsoleView:

@@ -6,6 +6,7 @@ import ipaddress
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+NAME_CHARS = 48
 EXPIRING_MAX_MS = 14 * 86_400_000
 EXPIRING_SHARE = 6
 """A certificate is about to expire in the last sixth of its lifetime: ACME clients renew when a third is left."""
@@ -14,12 +15,23 @@ EXPIRING_SHARE = 6
 class Lifetime(NamedTuple):
     starts_at_ms: int
     ends_at_ms: int
+    name: str = ""
+    """Tells a certificate from that of the checked site: `the intermediate certificate "R11"`. Empty for that one."""
 
     @property
     def expiring_at_ms(self) -> int:
         """The time from which less than 14 days and less than a sixth of the lifetime are left."""
         lifetime_ms = max(0, self.ends_at_ms - self.starts_at_ms)
         return self.ends_at_ms - min(EXPIRING_MAX_MS, lifetime_ms // EXPIRING_SHARE)
+
+
+def certificate_name(common_name: str, *, is_first: bool, is_root: bool, is_redirected: bool) -> str:
+    """Returns `Lifetime.name` for a certificate of a chain."""
+    if is_first and not is_redirected:
+        return ""
+    kind = "" if is_first else "root " if is_root else "intermediate "
+    name = f' "{common_name[:NAME_CHARS]}"' * bool(common_name)
+    return f"the {kind}certificate{name}" + " behind its redirect" * is_redirected
 
 
 def names_host(host: str, alternative_names: Iterable[tuple[str, str]], common_names: Sequence[str]) -> bool:

@@ -62,8 +62,8 @@ class _Probe:
                 detail = f"{detail}; {self._expected.if_untrusted}"
         if self._redirects and result not in ("open", "http", "content"):
             detail = f"after a redirect: {detail}"
-        ends_at_ms = min((each.ends_at_ms for each in self._lifetimes), default=None)
-        validity = _validity(ends_at_ms) if ends_at_ms is not None and result == "open" else ""
+        first = min(self._lifetimes, key=lambda each: each.ends_at_ms, default=None)
+        validity = _validity(first) if first is not None and result == "open" else ""
         return ProbeResult(
             result=result,
             detail=plain("; ".join(filter(None, [detail, validity, *self._passed_over])))[:DETAIL_MAX]
@@ -73,7 +73,8 @@ class _Probe:
             addresses=self._addresses[:ADDRESSES_SHOWN],
             status=self._status,
             no_connection=result in ("refused", "timeout", "unreachable") and not self._has_connected,
-            cert_expires_at_ms=ends_at_ms,
+            cert_expires_at_ms=first and first.ends_at_ms,
+            cert_name=plain(first.name) if first else "",
             cert_expiring_at_ms=min((each.expiring_at_ms for each in self._lifetimes), default=None),
         )
 
@@ -101,7 +102,13 @@ class _Probe:
                     from agent.mesh.network.probe.tls import shake_hands
 
                     self._if_late = "tls", "no answer to the TLS handshake"
-                    await shake_hands(connection, endpoint.host, self._expected.verify, self._lifetimes)
+                    await shake_hands(
+                        connection,
+                        endpoint.host,
+                        self._expected.verify,
+                        self._lifetimes,
+                        is_redirected=bool(self._redirects),
+                    )
                 outcome = await self._http(connection, endpoint) if endpoint.uses_http else ""
             if isinstance(outcome, str):
                 return outcome
@@ -165,12 +172,9 @@ class _Probe:
         return ""
 
 
-def _validity(ends_at_ms: int) -> str:
-    hours = (ends_at_ms / 1000 - time.time()) / 3600
+def _validity(certificate: Lifetime) -> str:
+    hours = (certificate.ends_at_ms / 1000 - time.time()) / 3600
     if hours < 0:
-        return "the certificate has expired"
-    return (
-        f"certificate valid for {hours / 24:.0f} days"
-        if hours >= 48
-        else f"certificate valid for {hours:.0f} h"
-    )
+        return f"{certificate.name or 'the certificate'} has expired"
+    left = f"{hours / 24:.0f} days" if hours >= 48 else f"{hours:.0f} h"
+    return f"{certificate.name or 'certificate'} valid for {left}"

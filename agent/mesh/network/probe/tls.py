@@ -9,7 +9,7 @@ import time
 from functools import cache, lru_cache
 from typing import Any, NamedTuple
 
-from agent.mesh.network.probe.certificates import Lifetime, names_host
+from agent.mesh.network.probe.certificates import Lifetime, certificate_name, names_host
 from agent.mesh.network.probe.connection import Connection
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.process.system.addresses import is_numeric
@@ -19,8 +19,8 @@ from agent.process.system.root_certificates import CURL_VARIABLES, RootFiles, ro
 ROOTS_FRESH_S = 2.0
 """Time after which the files of the root certificates are looked at again."""
 CERTIFICATES_KEPT = 512
-UNTRUSTED_CODES = (18, 19, 20)
-"""OpenSSL's codes for a self-signed certificate, a self-signed root and an unknown issuer."""
+EXPIRED, SELF_SIGNED, SELF_SIGNED_ROOT, UNKNOWN_ISSUER = 10, 18, 19, 20
+"""OpenSSL's codes for a chain that fails."""
 
 
 class _Roots:
@@ -73,7 +73,9 @@ def _trusting_context() -> ssl.SSLContext:
     return context
 
 
-async def shake_hands(connection: Connection, host: str, verify: bool, lifetimes: list[Lifetime]) -> None:
+async def shake_hands(
+    connection: Connection, host: str, verify: bool, lifetimes: list[Lifetime], *, is_redirected: bool
+) -> None:
     """Turns the connection into one with TLS, or raises ProbeFailed. Either way `lifetimes` gets those of the chain."""
     context = await _roots.context() if verify else _trusting_context()
     name = None if is_numeric((host, 0)) else host.rstrip(".").encode()
@@ -83,13 +85,13 @@ async def shake_hands(connection: Connection, host: str, verify: bool, lifetimes
         connection.socket = secured
         await connection.when_ready(secured.do_handshake)
     except ssl.SSLCertVerificationError as why:
-        lifetimes += [each.lifetime for each in _chain(secured, verified=False)]
-        failure = Untrusted if why.verify_code in UNTRUSTED_CODES else ProbeFailed
-        raise failure("tls", f"certificate: {why.verify_message.removeprefix('certificate ')}") from why
+        sent = _chain(secured, verified=False)
+        lifetimes += _lifetimes(sent, is_redirected)
+        raise _refusal(why, _lifetimes(sent, is_redirected=False)) from why
     except (OSError, ValueError) as why:
         raise ProbeFailed("tls", _handshake_text(why)) from why
     chain = _chain(secured, verified=verify)
-    lifetimes += [each.lifetime for each in chain]
+    lifetimes += _lifetimes(chain, is_redirected)
     if verify and not (chain and names_host(host, chain[0].alternative_names, chain[0].common_names)):
         kind = "Hostname" if name else "IP address"
         raise ProbeFailed("tls", f"certificate: {kind} mismatch, it is for another host")
@@ -99,6 +101,29 @@ class _Certificate(NamedTuple):
     lifetime: Lifetime
     alternative_names: tuple[tuple[str, str], ...]
     common_names: tuple[str, ...]
+    is_root: bool
+
+
+def _refusal(why: ssl.SSLCertVerificationError, sent: list[Lifetime]) -> ProbeFailed:
+    """Returns the failure for a chain that isn't trusted. `sent`: its certificates, as the server sent them."""
+    text = f"certificate: {why.verify_message.removeprefix('certificate ')}"
+    if why.verify_code == EXPIRED and sent and sent[0].ends_at_ms > (now_ms := time.time() * 1000):
+        ended = (each.name for each in sent if each.ends_at_ms <= now_ms)
+        return ProbeFailed("tls", f"{next(ended, 'the root certificate of its chain')} has expired")
+    if why.verify_code == UNKNOWN_ISSUER and len(sent) == 1:
+        cure = "give the server its full chain (fullchain.pem), or have this host trust your own authority"
+        return ProbeFailed("tls", f"certificate: its issuer is unknown, and no intermediate was sent; {cure}")
+    is_untrusted = why.verify_code in (SELF_SIGNED, SELF_SIGNED_ROOT, UNKNOWN_ISSUER)
+    return (Untrusted if is_untrusted else ProbeFailed)("tls", text)
+
+
+def _lifetimes(chain: list[_Certificate], is_redirected: bool) -> list[Lifetime]:
+    found = []
+    for at, each in enumerate(chain):
+        names = (*each.common_names, *(name for _, name in each.alternative_names), "")
+        name = certificate_name(names[0], is_first=not at, is_root=each.is_root, is_redirected=is_redirected)
+        found.append(each.lifetime._replace(name=name))
+    return found
 
 
 def _chain(secured: ssl.SSLSocket, *, verified: bool) -> list[_Certificate]:
@@ -121,6 +146,7 @@ def _read(certificate: Any) -> _Certificate:
         Lifetime(_time_ms(facts["notBefore"]), _time_ms(facts["notAfter"])),
         facts.get("subjectAltName", ()),
         tuple(value for part in facts["subject"] for key, value in part if key == "commonName"),
+        facts["subject"] == facts["issuer"],
     )
 
 

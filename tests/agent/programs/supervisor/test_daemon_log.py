@@ -25,12 +25,12 @@ def test_log_line_with_control_characters_is_escaped() -> None:
     assert escaped("a\x1b[2J\tb\u202e\x07") == "a\\x1b[2J    b\\u202e\\x07"
 
 
-def test_last_line_with_colours_is_returned_without_them(tmp_path: Path) -> None:
+def test_cause_is_the_line_that_says_most_without_colours(tmp_path: Path) -> None:
     path = tmp_path / "log"
-    path.write_bytes(b"\x1b[31merror\x1b[0m: cannot bind\n\x1b[0m\n")
+    path.write_bytes(b"\x1b[31merror\x1b[0m: cannot bind\n\x1b[0m\nshutting down\n")
     log = DaemonLog(path)
     log.poll()
-    assert log.last_line() == "error: cannot bind"
+    assert log.cause() == "error: cannot bind"
 
 
 def test_log_of_stdout_and_stderr_has_each_line(tmp_path: Path) -> None:

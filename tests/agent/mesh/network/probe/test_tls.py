@@ -109,7 +109,7 @@ def test_certificate_is_accepted_or_refused(case: str, trusted: Path) -> None:
     trusted.write_bytes(root.pem)
     server = server_with(trusted.parent, *chain)
     found = probed(url, OK, server)
-    assert found.ok if accepted else (found.result, str(found.detail)[:13]) == ("tls", "certificate: ")
+    assert found.ok if accepted else found.result == "tls" and "certificate" in str(found.detail)
     assert probed(url, OK, server, verify=False).ok
 
 
@@ -117,12 +117,19 @@ def test_certificate_is_accepted_or_refused(case: str, trusted: Path) -> None:
     ("case", "end"),
     [
         ("self-signed", "signed certificate; ADVICE"),
-        ("intermediate missing", "issuer certificate; ADVICE"),
+        (
+            "intermediate missing",
+            "its full chain (fullchain.pem), or have this host trust your own authority",
+        ),
+        (
+            "intermediate expired",
+            f'the intermediate certificate "{OLD_MIDDLE.certificate.subject.rfc4514_string()[3:]}" has expired',
+        ),
         ("expired", "certificate: has expired"),
         ("another name", "it is for another host"),
     ],
 )
-def test_only_an_unknown_issuer_gets_the_advice(case: str, end: str, trusted: Path) -> None:
+def test_refused_certificate_is_named_with_its_cure(case: str, end: str, trusted: Path) -> None:
     url, chain, _, _ = CASES[case]
     assert str(probed(url, OK, server_with(trusted.parent, *chain), if_untrusted="ADVICE").detail).endswith(
         end
@@ -186,7 +193,7 @@ def test_end_of_the_root_counts_although_the_server_does_not_send_it(trusted: Pa
     root = issue("short ca", days=(-100, 3))
     trusted.write_bytes(root.pem)
     found = probed(BY_NAME, OK, server_with(trusted.parent, issue("web", root, "localhost")))
-    assert found.detail == "200 OK; certificate valid for 3 days"
+    assert found.detail == '200 OK; the root certificate "short ca" valid for 3 days'
 
 
 def test_roots_are_loaded_once_and_again_when_their_file_changes(
