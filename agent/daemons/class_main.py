@@ -6,8 +6,6 @@ prints the class's requirements as JSON and ends, so that the supervisor knows t
 
 from __future__ import annotations
 
-import discovery.lazy_openssl  # isort: skip  (before asyncio: 4 MB less in each class that doesn't use TLS)
-
 import asyncio
 import os
 import sys
@@ -23,8 +21,6 @@ import msgspec
 from agent.daemons.daemon_api import overrides
 from agent.daemons.daemon_runner import DaemonRunner
 
-for _name in ("hashlib", "hmac"):  # imported without OpenSSL; a class gets the complete modules
-    sys.modules.pop(_name, None)
 ENTRY_POINT_GROUP = "quarterdeck.daemons"
 CHECK_INTERVAL_S = 2.0
 CLOCK_TICK_NS = 10_000_000
@@ -112,17 +108,6 @@ def _stamp(path: str) -> tuple[int, int, int] | None:
     return info.st_ino, info.st_size, info.st_mtime_ns
 
 
-def _load_tls_before(name: str) -> None:
-    """Makes a method of asyncio's event loop load the TLS library first."""
-    method = getattr(asyncio.SelectorEventLoop, name)
-
-    def call(*args: Any, **options: Any) -> Any:
-        discovery.lazy_openssl.load_tls()
-        return method(*args, **options)
-
-    setattr(asyncio.SelectorEventLoop, name, call)
-
-
 def main(entry_point: str, *options: str) -> int | str | None:
     """Runs the class to its end and returns the exit status, in the forms that `sys.exit` takes."""
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # so the log shows each line at once
@@ -130,10 +115,6 @@ def main(entry_point: str, *options: str) -> int | str | None:
         make_daemon, files = load_class(entry_point)
     except BaseException as error:
         return _print_error(entry_point, error)
-    if "ssl" in sys.modules:
-        discovery.lazy_openssl.load_tls()
-    for name in ("_make_ssl_transport", "start_tls"):
-        _load_tls_before(name)
 
     async def run() -> int | str | None:
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import hashlib
 import os
 import secrets
 import shutil
@@ -22,7 +23,7 @@ from agent.process.host_text import restored_path, stored_path
 from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
 from agent.process.system.small_files import sync_folder, write_file
-from agent.programs.copies.chunks import CHUNK_BYTES, Sha256
+from agent.programs.copies.chunks import CHUNK_BYTES
 
 RECORD, BEFORE = "change.json", "before"
 
@@ -188,7 +189,7 @@ def _create_private(path: Path) -> IO[bytes]:
 
 def _sha256(path: Path) -> str:
     with path.open("rb") as file:
-        hasher = Sha256()
+        hasher = hashlib.sha256()
         while chunk := file.read(CHUNK_BYTES):
             hasher.update(chunk)
         return hasher.hexdigest()

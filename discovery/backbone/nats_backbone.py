@@ -55,7 +55,6 @@ from discovery.backbone.buckets import (
 from discovery.backbone.nats_login import NatsLogin
 from discovery.errors import LocalError, RemoteError
 from discovery.identity import MESH_NAME, check_mesh
-from discovery.lazy_openssl import load_tls
 from discovery.member import U64
 from discovery.summary import SignedSummary, pack_summary, unpack_summary
 
@@ -141,7 +140,6 @@ class NatsBackbone:
             raise LocalError("backbone: no nats:// address; give one")
         given = [server for url in urls for server in parse_servers(url)]
         try:
-            load_tls()
             self._jetstream: Any = importlib.import_module("discovery.backbone.jetstream")
         except ImportError as why:
             raise LocalError(f"backbone {given[0]}: needs nats-py; pip install 'quarterdeck[nats]'") from why

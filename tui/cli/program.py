@@ -203,7 +203,6 @@ class Program(click.Group):
         if cmd_name not in COMMANDS:
             return None
         module, _, attribute = COMMANDS[cmd_name][0].partition(":")
-        import discovery.lazy_openssl  # isort: skip  (before anything that imports asyncio)
         import discovery.trimmed_msgspec  # noqa: F401  # isort: skip  (before anything that imports msgspec)
 
         command: click.Command = getattr(importlib.import_module(module), attribute)

@@ -12,8 +12,6 @@ import sys
 from agent.process.startup_interrupt import StartupInterrupt
 
 with StartupInterrupt():
-    import discovery.lazy_openssl  # noqa: F401  # isort: skip  (before anything that imports asyncio)
-
     import asyncio
     import fcntl
     import shlex

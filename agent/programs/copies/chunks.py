@@ -7,10 +7,9 @@ once.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Iterable
-
-from cryptography.hazmat.primitives.hashes import SHA256, Hash
 
 from discovery.errors import RemoteError
 
@@ -19,24 +18,6 @@ CHUNK_BYTES = 2**20
 HASH_BYTES = 32
 
 _HASH = re.compile(r"[0-9a-f]{64}")
-
-
-class Sha256:
-    """SHA-256 of data that may be large, with the methods of hashlib's. In an agent that one is slow, and holds up other
-    threads: see `discovery.lazy_openssl`."""
-
-    def __init__(self, data: Bytes = b"") -> None:
-        self._hash = Hash(SHA256())
-        self.update(data)
-
-    def update(self, data: Bytes) -> None:
-        self._hash.update(data)
-
-    def digest(self) -> bytes:
-        return self._hash.copy().finalize()
-
-    def hexdigest(self) -> str:
-        return self.digest().hex()
 
 
 def is_hash(text: object) -> bool:
@@ -58,7 +39,7 @@ def chunk_length(size: int, index: int) -> int:
 
 def list_digest(hashes: bytes) -> str:
     """Hash of a chunk list. A put signs this value."""
-    return Sha256(hashes).hexdigest()
+    return hashlib.sha256(hashes).hexdigest()
 
 
 def check_list(hashes: bytes, size: int, digest: str | None) -> None:
@@ -72,21 +53,21 @@ def check_list(hashes: bytes, size: int, digest: str | None) -> None:
 def chunk_matches(hashes: bytes, index: int, data: Bytes) -> bool:
     """Returns True if `data` is the chunk with this index."""
     at = index * HASH_BYTES
-    return Sha256(data).digest() == hashes[at : at + HASH_BYTES]
+    return hashlib.sha256(data).digest() == hashes[at : at + HASH_BYTES]
 
 
 class ChunkHasher:
     """Computes the hash and the chunk list of an artifact from its chunks."""
 
     def __init__(self) -> None:
-        self._hasher = Sha256()
+        self._hasher = hashlib.sha256()
         self._list = bytearray()
         self.size = 0
 
     def add(self, chunk: bytes | memoryview) -> None:
         """Adds the next chunk. Only the last one may be shorter than CHUNK_BYTES."""
         self._hasher.update(chunk)
-        self._list += Sha256(chunk).digest()
+        self._list += hashlib.sha256(chunk).digest()
         self.size += len(chunk)
 
     @property

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
 from agent.programs.copies import disk_errors
-from agent.programs.copies.chunks import CHUNK_BYTES, Sha256, chunk_count, chunk_length, chunk_matches
+from agent.programs.copies.chunks import CHUNK_BYTES, chunk_count, chunk_length, chunk_matches
 from discovery.errors import LocalError, RemoteError
 
 
@@ -53,7 +54,7 @@ class PartialFile:
         self._seed = seed
         self._seed_handle: int | None = None
         self._handle: int | None = None
-        self._hasher = Sha256()
+        self._hasher = hashlib.sha256()
         self._lock = threading.Lock()
         self._closing = False
 
@@ -93,7 +94,7 @@ class PartialFile:
             return
         try:
             self._handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            self._hasher, self.verified = Sha256(), 0
+            self._hasher, self.verified = hashlib.sha256(), 0
             for index in range(chunk_count(self.size)):
                 data = os.pread(self._handle, chunk_length(self.size, index), index * CHUNK_BYTES)
                 if self._closing or not chunk_matches(self.hashes, index, data):

@@ -230,14 +230,11 @@ def test_class_whose_files_have_changed_is_reported_and_runs_them_after_a_restar
     asyncio.run(play())
 
 
-def test_class_has_tls_and_all_hashes_though_its_process_starts_without_openssl(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_class_has_tls_and_all_hashes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     process = """
         import hashlib
         hashlib.scrypt(b"", salt=b"", n=2, r=1, p=1)
         server = await asyncio.start_server(lambda reader, writer: writer.write(b"no TLS here" * 9), "127.0.0.1", 0)
-        print("_ssl" in sys.modules)
         try:
             await asyncio.open_connection(*server.sockets[0].getsockname(), ssl=True)
         except OSError as error:
@@ -249,7 +246,7 @@ def test_class_has_tls_and_all_hashes_though_its_process_starts_without_openssl(
         async with supervised(tmp_path / "place", SPEC) as harness:
             await harness.supervisor.start("d")
             await harness.wait_for_line("SSLError")
-            assert harness.lines() == ["runs 0", "False", "SSLError"]
+            assert harness.lines() == ["runs 0", "SSLError"]
 
     asyncio.run(play())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from pathlib import Path
 
@@ -11,7 +12,6 @@ from agent.exec.change_store import Change, ChangeStore
 from agent.process.host_text import host_text
 from agent.process.system.deadline import Clocks, Deadline
 from agent.process.system.file_access import access_of
-from agent.programs.copies.chunks import Sha256
 
 NEW = b"new"
 
@@ -20,7 +20,7 @@ def stored_change(store: ChangeStore, path: Path, op_id: str = "01A") -> Change:
     """Replaces the file as a copy does, and returns the stored change."""
     deadline = Deadline.after(60_000, Clocks.read())
     change = Change(op_id, "k3f9", "copy", host_text(path), "ops1", "SHA256:x", 1, deadline)
-    change = store.keep_file(change, path, Sha256(NEW).hexdigest())
+    change = store.keep_file(change, path, hashlib.sha256(NEW).hexdigest())
     replace_file(path)
     return change
 

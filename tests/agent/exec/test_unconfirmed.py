@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import hashlib
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +15,6 @@ import pytest
 from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, WayIn, Witness
 from agent.exec.unconfirmed import UnconfirmedChanges
 from agent.exec.undo_command import undo_overdue
-from agent.programs.copies.chunks import Sha256
 from discovery.errors import Refused
 
 WAIT_S = 60.0
@@ -136,7 +136,7 @@ def test_failed_undo_is_reported_with_its_last_line(tmp_path: Path) -> None:
 def test_copied_file_is_put_back_and_refuses_another_copy_until_then(tmp_path: Path) -> None:
     host, file = Host(tmp_path), tmp_path / "file"
     file.write_text("old")
-    about: dict[str, Any] = {"hash": Sha256(b"new").hexdigest(), "list": "", "size": 3}
+    about: dict[str, Any] = {"hash": hashlib.sha256(b"new").hexdigest(), "list": "", "size": 3}
 
     async def run() -> None:
         agent = host.agent()
@@ -160,7 +160,7 @@ def test_copied_file_is_put_back_and_refuses_another_copy_until_then(tmp_path: P
 def test_later_changes_are_undone_first_and_files_of_one_copy_are_reloaded_once(tmp_path: Path) -> None:
     host, log = Host(tmp_path), tmp_path / "log"
     files = [tmp_path / "cert", tmp_path / "key"]
-    about: dict[str, Any] = {"hash": Sha256(b"new").hexdigest(), "list": "", "size": 3}
+    about: dict[str, Any] = {"hash": hashlib.sha256(b"new").hexdigest(), "list": "", "size": 3}
     then = ["sh", "-c", f"cat {files[0]} {files[1]} >>{log}"]
 
     async def run() -> None:
@@ -236,7 +236,7 @@ def test_agent_that_cannot_start_undoes_what_is_overdue_and_the_next_one_records
     folder, record = tmp_path / "unconfirmed", tmp_path / "unconfirmed/01A/change.json"
     file.write_text("old")
     then = ["sh", "-c", f"cat {file} >>{log}"]
-    args = CopyArgs(path=str(file), hash=Sha256(b"new").hexdigest(), list="", size=3, then=then)
+    args = CopyArgs(path=str(file), hash=hashlib.sha256(b"new").hexdigest(), list="", size=3, then=then)
 
     async def run() -> None:
         agent = host.agent()

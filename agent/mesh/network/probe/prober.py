@@ -1,6 +1,6 @@
 """One probe, step by step: the name, the connection, TLS, the HTTP answer and its redirects; or DNS; or ping.
 
-Each protocol's module is imported at its first use: the health of a daemon on a TCP port loads neither OpenSSL nor h11.
+Each protocol's module is imported at its first use: the health of a daemon on a TCP port doesn't load h11.
 """
 
 from __future__ import annotations
