@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import bisect
 import html
+import importlib
 import json
 import logging
 import os
@@ -38,6 +39,11 @@ CLOSED_BY_ALIAS = ("opsgenie", "jira")
 """Services whose incidents Apprise can close only in the process that opened them."""
 MARKDOWN_CHATS = ("discord", "guilded", "fluxer", "mmost", "mattermost", "zulip", "ryver", "nctalk")
 """Services that read every text as Markdown, though Apprise sends them plain text."""
+MODULES = {
+    "form": "custom_form", "json": "custom_json", "xml": "custom_xml", "mailto": "email", "mmost": "mattermost",
+    "pover": "pushover", "tgram": "telegram",
+}  # fmt: skip
+"""Apprise's modules for common schemes that have another name than their module."""
 MARKUP = re.compile(r"[\\`*_~]")
 MENTION = re.compile(r"@(?=(?:everyone|here|channel|all)\b)")
 SENDER = "Quarterdeck"
@@ -116,7 +122,7 @@ def by_apprise(asked: SendRequest, watch: SendWatch, targets: SendTargets) -> Se
     import apprise  # late: a ping doesn't need it
 
     def make(url: str, **names: Any) -> Any:
-        service = apprise.Apprise.instantiate(url, apprise.AppriseAsset(async_mode=False, **names))
+        service = service_of(url, apprise.AppriseAsset(async_mode=False, **names))
         if service is not None:
             service.retry, service.optional = (
                 0,
@@ -152,6 +158,38 @@ def by_apprise(asked: SendRequest, watch: SendWatch, targets: SendTargets) -> Se
             with targets.following(service):
                 done = bool(there.notify(title=title, body=escape(body), notify_type=kind, body_format=text))
     return None if done else watch.failure("the service rejected it")
+
+
+def service_of(url: str, asset: Any) -> Any:
+    """Returns Apprise's service for a URL; None if it makes none of it. `Apprise.instantiate` imports all services, which
+    doubles the time and memory of a message. So it is asked only if the scheme doesn't lead to the service."""
+    import apprise
+
+    if (plugin := plugin_of(scheme_of(url))) is None or not plugin.enabled:
+        return apprise.Apprise.instantiate(url, asset)
+    if not (arguments := plugin.parse_url(url.replace("/#", "/%23"))):
+        return None
+    try:
+        service = plugin(**{**arguments, "tag": set(), "asset": asset})
+    except Exception:  # as in `instantiate`: each service refuses its arguments in its own way
+        return None
+    return service if service.enabled else None
+
+
+def plugin_of(scheme: str) -> Any:
+    """Returns Apprise's class for a scheme from the module of that name; None if there is no such module."""
+    from apprise import NotifyBase
+
+    for name in (scheme, scheme.removesuffix("s")):
+        try:
+            module = importlib.import_module(f"apprise.plugins.{MODULES.get(name, name)}")
+        except ImportError:
+            continue
+        classes: list[Any] = [each for each in vars(module).values() if isinstance(each, type)]
+        for each in classes:
+            if NotifyBase in each.__mro__ and scheme in each.schemas(each):
+                return each
+    return None
 
 
 def why_unusable(url: str) -> str:

@@ -75,3 +75,28 @@ def test_ntfy_rings_louder_for_trouble_unless_the_url_says_otherwise() -> None:
         (None, "white_check_mark"),
         ("min", "house"),
     ]
+
+
+ONE_SERVICE = """
+import json, sys
+import apprise
+from agent.alerts.apprising import plugin_of, service_of
+asset = apprise.AppriseAsset()
+urls = json.load(sys.stdin)
+made = [service_of(url, asset) for url in urls]
+assert "apprise.plugins.zulip" not in sys.modules
+for url, service in zip(urls, made):
+    usual = apprise.Apprise.instantiate(url, asset)
+    assert (service and service.url()) == (usual and usual.url()), url
+from apprise.plugins import N_MGR
+assert all(plugin_of(scheme) in (None, N_MGR[scheme]) for scheme in N_MGR.schemas())
+assert service_of(f"victorops://db@{20 * 'a'}", asset) is not None
+"""
+
+
+def test_common_service_is_made_as_by_apprise_without_loading_the_others() -> None:
+    urls = json.dumps([*SHOWN, "ntfys://127.0.0.1/topic", "tgram://no-token"])
+    done = subprocess.run(
+        [sys.executable, "-c", ONE_SERVICE], input=urls, capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode == 0, done.stderr
