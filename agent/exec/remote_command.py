@@ -27,10 +27,10 @@ from pathlib import Path
 import msgspec
 
 from agent.exec import command_monitor as monitor
-from agent.host.services.host_services import own_unit
+from agent.host.services.own_scope import scope_words
 from agent.process.event_log import wall_ms
 from agent.process.run_program import Program
-from agent.process.system.path_calls import call_on_path, find_program, which
+from agent.process.system.path_calls import call_on_path, which
 from agent.programs.supervisor.exec_errors import resource_error, start_error
 from agent.programs.supervisor.launch import WITHHELD
 from discovery.errors import Refused
@@ -151,10 +151,9 @@ class RemoteCommand:
             (folder / RECORD).write_bytes(msgspec.json.encode(record))
             request = monitor.request(list(argv))
             words = [sys.executable, "-I", "-S", monitor.__file__, str(folder), str(limit_s or 0)]
+            scope = await scope_words(f"run-{record.op_id.lower()}")
             process = await call_on_path(
-                folder,
-                partial(_start_monitor, await _find_systemd_run(), words, folder, record.op_id, env, cwd),
-                limit_s=math.inf,
+                folder, partial(_start_monitor, scope, words, folder, env, cwd), limit_s=math.inf
             )
             answer = (
                 b""
@@ -286,24 +285,12 @@ def _monitor_error(folder: Path) -> str:
     return lines[-1].strip()[:ERROR_CHARS_MAX] if lines else ""
 
 
-async def _find_systemd_run() -> str | None:
-    try:
-        return await find_program("systemd-run")
-    except OSError:
-        return None
-
-
 def _start_monitor(
-    systemd_run: str | None, words: Sequence[str], folder: Path, op_id: str, env: Mapping[str, str], cwd: str
+    scope: Sequence[str], words: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str
 ) -> subprocess.Popen[bytes] | None:
-    """Starts the monitor: in a scope of its own if this agent is a service, because systemd may end everything that is in
-    the unit of a service. Returns None if the monitor ends at once."""
-    if systemd_run is not None and (own_unit() or "").endswith(".service"):
-        whose = () if os.geteuid() == 0 else ("--user",)
-        unit = f"--unit=quarterdeck-run-{op_id.lower()}"
-        process = _popen(
-            [systemd_run, *whose, "--scope", "--quiet", "--collect", unit, "--", *words], folder, env, cwd
-        )
+    """Starts the monitor, if possible behind the words of `scope`. Returns None if the monitor ends at once."""
+    if scope:
+        process = _popen([*scope, *words], folder, env, cwd)
         if _read_answer(process, SCOPE_TIMEOUT_S) == monitor.READY:
             return process
         _abandon(process)

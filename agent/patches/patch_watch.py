@@ -24,6 +24,7 @@ from agent.core.lists.listing import Query, Report, Unread
 from agent.core.lists.patches import PATCHES, ListedPatches
 from agent.core.reading import Reading
 from agent.host.services.host_services import own_unit
+from agent.host.services.own_scope import scope_words
 from agent.patches.package_state import STATE_FILE, PackageState, StaleUnits, joined, load, stamp_files
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
@@ -273,8 +274,9 @@ class PatchWatch:
         elif self._is_current(stamp) or self._take_stored(stamp):
             return
         reader = Reader("agent.host.patches.reading:read_state", str, PackageState)
+        scope = await scope_words(f"packages-{os.getpid()}-{wall_ms()}")  # apt reads over 100 MB of files
         try:
-            state = await reader.run(str(self._folder), READ_LIMIT_S)
+            state = await reader.run(str(self._folder), READ_LIMIT_S, scope)
         except ReaderFailed as why:
             self._reading.fail(f"its packages can't be read: {why}")
             self._tried_stamp = stamp

@@ -4,20 +4,27 @@ The agent never imports the function's module. `reader_main` is the other end.""
 
 from __future__ import annotations
 
+import asyncio
+import os
 import sys
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Generic, Literal, TypeVar
 
 import msgspec
 
 from agent.process.host_text import error_text
+from agent.process.process_id import ProcessEnd
 from agent.process.run_program import START_ERRORS, Program, run_to_end
 
 Request = TypeVar("Request")
 Answer = TypeVar("Answer")
 Cause = Literal["start", "timeout", "error", "killed", "answer"]
+Ended = tuple[ProcessEnd, str]
 
 ANSWER_MAX_BYTES = 8 << 20
+SCOPE_WAIT_S = 3.0
 _REASON_MAX_CHARS = 200
 
 
@@ -40,22 +47,18 @@ class Reader(Generic[Request, Answer]):
     is_heavy: bool = True
     """True if it runs at idle priority. A light one doesn't, so that it keeps its time limits on a busy host."""
 
-    async def run(self, request: Request, timeout_s: float) -> Answer:
-        """Returns the function's answer. Raises ReaderFailed. None of its processes stays."""
-        words = (
-            sys.executable,
-            "-P",
-            "-m",
-            "agent.process.reader_main",
-            self.function,
-            str(timeout_s),
-            *["idle"] * self.is_heavy,
-        )
+    async def run(self, request: Request, timeout_s: float, scope: Sequence[str] = ()) -> Answer:
+        """Returns the function's answer. Raises ReaderFailed. None of its processes stays. `scope`: words before its command
+        that move it to a scope of systemd. If that fails or takes long, it runs without them."""
+        words = [sys.executable, "-P", "-m", "agent.process.reader_main", self.function, str(timeout_s)]
+        words.append("idle" if self.is_heavy else "")
         given = msgspec.json.encode(request)
+        run = partial(
+            run_to_end, timeout_s=timeout_s, given=given, end_group=True, keep_bytes=ANSWER_MAX_BYTES
+        )
         try:
-            end, output = await run_to_end(
-                Program(words), timeout_s, given=given, end_group=True, keep_bytes=ANSWER_MAX_BYTES
-            )
+            ended = await _if_it_starts(run, [*scope, *words]) if scope else None
+            end, output = ended or await run(Program(words))
         except START_ERRORS as why:
             if type(why) is TimeoutError:
                 raise ReaderFailed("timeout", f"no answer within {timeout_s:g} s") from None
@@ -69,3 +72,23 @@ class Reader(Generic[Request, Answer]):
             return msgspec.json.decode(last_line, type=self.answer)
         except msgspec.DecodeError as why:
             raise ReaderFailed("answer", f"the reader's answer is too long or malformed: {why}") from why
+
+
+async def _if_it_starts(
+    run: Callable[[Program], Coroutine[None, None, Ended]], words: Sequence[str]
+) -> Ended | None:
+    """Runs a reader to its end. Returns None unless it has reported its start within SCOPE_WAIT_S."""
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+    task = asyncio.create_task(run(Program([*words, str(writing)], pass_fds=(writing,))))
+    try:
+        await asyncio.wait([task], timeout=SCOPE_WAIT_S)
+        try:
+            os.read(reading, 1)
+        except BlockingIOError:
+            return None
+        return await task
+    finally:
+        task.cancel()
+        os.close(reading)
+        os.close(writing)

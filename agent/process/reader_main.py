@@ -1,6 +1,7 @@
-"""The process of a `Reader`: `python -m agent.process.reader_main MODULE:FUNCTION SECONDS [idle]`.
+"""The process of a `Reader`: `python -m agent.process.reader_main MODULE:FUNCTION SECONDS [idle] [FD]`.
 
-Reads the request from stdin. Its last line is the answer, or the error if its exit status isn't 0."""
+Reads the request from stdin. Its last line is the answer, or the error if its exit status isn't 0. It reports
+its start with a byte on the descriptor FD."""
 
 from __future__ import annotations
 
@@ -21,8 +22,10 @@ _GRACE_S = 5.0
 """Time after its limit at which a reader ends itself, because the agent that would have done so is gone."""
 
 
-def main(function: str, limit_s: str, priority: str = "") -> int:
+def main(function: str, limit_s: str, priority: str = "", started_fd: str = "") -> int:
     """Calls the function, and prints its answer or its error."""
+    if started_fd:
+        os.write(int(started_fd), b".")
     timer = threading.Timer(float(limit_s) + _GRACE_S, os.killpg, (os.getpid(), signal.SIGKILL))
     timer.daemon = True
     timer.start()

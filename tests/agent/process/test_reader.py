@@ -20,6 +20,8 @@ def act(what: str) -> list[str]:
         raise ValueError("two\nlines")
     if what == "die":
         os.kill(os.getpid(), signal.SIGKILL)
+    if what == "scope":
+        return [os.environ.get("SCOPE", "none")]
     if what == "hang":
         time.sleep(60)
     subprocess.run(["echo", "noise"], check=True)
@@ -53,3 +55,17 @@ def test_reader_without_an_answer_gives_the_cause(reader, what, limit_s, cause, 
     with pytest.raises(ReaderFailed) as failed:
         asyncio.run(reader.run(what, limit_s))
     assert (failed.value.cause, str(failed.value)) == (cause, text)
+
+
+@pytest.mark.parametrize(
+    ("scope", "wait_s", "ran_in"),
+    [
+        (["env", "SCOPE=own"], 120, "own"),
+        (["false"], 120, "none"),
+        (["/no/such/program"], 120, "none"),
+        (["sh", "-c", "sleep 600"], 0.05, "none"),
+    ],
+)
+def test_reader_runs_in_its_scope_or_else_without_one(reader, monkeypatch, scope, wait_s, ran_in):
+    monkeypatch.setattr("agent.process.reader.SCOPE_WAIT_S", wait_s)
+    assert asyncio.run(reader.run("scope", 120, scope)) == [ran_in]
