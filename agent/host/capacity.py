@@ -9,9 +9,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-import psutil
-
 from agent.host.control_groups import CGROUPS, OWN_CGROUPS, cpu_limits, memory_limits
+from agent.host.host_load import memory_bytes
 
 MIB = 1 << 20
 
@@ -37,6 +36,6 @@ def _millicores() -> int | None:
 
 def _memory_mib() -> int | None:
     try:
-        return int(psutil.virtual_memory().total) // MIB
-    except (psutil.Error, OSError, RuntimeError):
+        return memory_bytes() // MIB
+    except (OSError, ValueError, LookupError):
         return None

@@ -54,6 +54,11 @@ class MemoryUse(NamedTuple):
     swap: float | None
 
 
+def memory_bytes() -> int:
+    """Returns the size of the memory. Raises OSError, ValueError or LookupError."""
+    return 1024 * _figure(read_proc(MEMORY), b"MemTotal:")
+
+
 def memory_use() -> MemoryUse:
     """Returns the use of memory, without the caches that are freed on demand. Raises OSError, ValueError or LookupError."""
     text = read_proc(MEMORY)

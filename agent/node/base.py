@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
-import psutil
 
 from agent.chain.journal.journal import LAST_PORT, Journal
 from agent.context.node_context import NodeContext
@@ -30,6 +29,7 @@ from agent.process import build_id
 from agent.process.event_log import EventLog, LineWriter, wall_ms
 from agent.process.home import Boot, Home, RunEntry, write_private
 from agent.process.home.last_options import LastOptions
+from agent.process.process_id import own_start
 from agent.process.shutdown import Shutdown
 from agent.process.system import addresses
 from agent.process.system.bind_scope import LOOPBACK, BindScope
@@ -147,7 +147,7 @@ class RunFiles:
 
     def write(self, context: NodeContext) -> None:
         """Writes the files. LocalError when the disk refuses, unless the node has started read-only."""
-        start = psutil.Process().create_time()
+        start = own_start()
         entry = RunEntry(
             pid=os.getpid(),
             start=start,

@@ -112,6 +112,13 @@ def age_s(who: ProcessId) -> float:
     return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - who.start / TICKS_A_S)
 
 
+def own_start() -> float:
+    """Returns the start of this process in Unix seconds, as psutil computes it for those who check a run file."""
+    boot = Path("/proc/stat").read_bytes().partition(b"\nbtime ")[2].split(None, 1)[0]
+    stat = stat_of(os.getpid())
+    return time.time() if stat is None else int(boot) + stat.start / TICKS_A_S
+
+
 def pidfd_of(who: ProcessId) -> int | None:
     """Opens a pidfd of exactly that process; returns None if it is gone. A zombie that was not reaped yet is not gone."""
     if who.boot != boot_id():

@@ -24,7 +24,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
-import psutil
 
 from agent.process.process_id import TICKS_A_S, boot_id, stat_of
 from agent.process.system.file_access import move_into_place, resolve_guarded
@@ -219,6 +218,8 @@ def still_runs(pid: int, start: float, boot: Boot | None = None) -> bool:
         if stat_now is None or stat_now.state == "Z":
             return False
         return abs(start - boot.at - stat_now.start / TICKS_A_S) < START_SLACK_S
+    import psutil  # late: an agent does without
+
     try:
         proc = psutil.Process(pid)
         return bool(abs(proc.create_time() - start) < START_SLACK_S and proc.status() != psutil.STATUS_ZOMBIE)

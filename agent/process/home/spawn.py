@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
 import msgspec
-import psutil
 
 import agent
 from agent.process.home import Boot, Home, RunEntry, make_identity, still_runs, write_private
@@ -261,6 +260,8 @@ def register(
     home: Home, seat: NodeSlot, pid: int, identity: Identity, addr: str = "", *, workstation: bool = False
 ) -> SpawnedNode:
     """Registers a started node, and returns its entry. `addr` is empty until known."""
+    import psutil  # late: an agent does without
+
     try:
         start = psutil.Process(pid).create_time()
     except psutil.Error:
