@@ -11,7 +11,13 @@ def main() -> None:
         open_archive()
         from agent.node import command
 
-    command.main()
+    command.main(_with_click)
+
+
+def _with_click() -> int:
+    from agent.node.click_command import run_command_line
+
+    return run_command_line()
 
 
 if __name__ == "__main__":

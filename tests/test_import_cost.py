@@ -9,7 +9,7 @@ CODE = """
 import sys
 import agent.node.command, agent.node.node, agent.process.home.spawn
 unused = {"importlib.metadata", "asyncssh.sftp", "asyncssh.crypto.x509", "agent.views"}
-unused |= {"asyncssh.process", "difflib", "psutil", "statistics", "typing_extensions"}
+unused |= {"asyncssh.process", "difflib", "click", "psutil", "statistics", "typing_extensions"}
 unused |= {"agent.programs.supervisor.daemon_process", "agent.exec.remote_command", "agent.programs.adopted_service"}
 unused |= {"agent.checks.check_loop", "agent.checks.reports", "agent.spec.check_rules", "agent.mesh.network.probe"}
 loaded = unused & set(sys.modules)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from statistics import median_low
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -212,7 +211,7 @@ class Keeper:
         standing.heard = fresh
         standing.due_s = min([standing.due_s, *(heard.at_s + fresh_s for heard in fresh)])
         times = [heard.result.took_ms for heard in fresh if not heard.result.failures]
-        standing.took_ms = median_low(times) if times else None
+        standing.took_ms = _median(times)
         if standing.verdict.state != DOWN:
             standing.up_s = max((h.at_s for h in fresh if not h.result.failures), default=standing.up_s)
         answers = [h.result.answer for h in fresh if h.result.counts and hosts[h.host].present]
@@ -258,7 +257,7 @@ class Keeper:
         names = {key: hosts[key].name for key in (*runs, *required)}
         verdict = judge_heartbeat(check, runs, names, required, standing.history.known_ms, now.ms)
         times = [each.took_ms for each in runs.values() if each.ok and each.took_ms is not None]
-        standing.took_ms = median_low(times) if times else None
+        standing.took_ms = _median(times)
         if verdict.until_ms is not None:
             standing.due_s = min(standing.due_s, now.s + max(0.05, (verdict.until_ms - now.ms) / 1000))
         if verdict.state == DOWN != standing.history.state and now.s < self.settled_s and len(hosts) > 1:
@@ -286,3 +285,8 @@ def _prune(
     for by_host in reports.values():
         for key in by_host.keys() - hosts.keys():
             del by_host[key]
+
+
+def _median(times: Sequence[float]) -> float | None:
+    """Returns the lower median. The module `statistics` would take 0.3 MB."""
+    return sorted(times)[(len(times) - 1) // 2] if times else None

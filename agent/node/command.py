@@ -8,13 +8,13 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import os
 import sys
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import click
-
 from agent.core.settings.config import Settings, load
-from agent.core.settings.options import AGENT_OPTIONS, click_options
+from agent.core.settings.options import AGENT_OPTIONS
 from agent.process import pid1
 from agent.process.home import Home
 from agent.process.home.host_home import LOST_KEYS, has_lost_keys
@@ -25,27 +25,12 @@ from discovery.errors import LocalError, QuarterdeckError
 USAGE_ERROR = 2
 FAILED = 1
 DESCRIPTORS = 8192
-LATE_LIBRARIES = ("zeroconf.asyncio", "dbus_fast.aio", "encodings.idna")
-"""Libraries that most agents load after their start."""
-HELP = """Run a node of a mesh in the foreground, with its log on stderr.
-
-\b
-Example:
-  qd agent --mesh lab --kind gateway
-"""
-"""No docstring, because the archive of modules has none."""
+LATE_LIBRARIES = ("click", "zeroconf.asyncio", "dbus_fast.aio", "h11", "encodings.idna")
+"""Libraries that most agents load after their start, or that `qd` loads."""
 
 
-@click.command("agent", help=HELP, context_settings={"help_option_names": ["-h", "--help"]})
-@click_options(AGENT_OPTIONS)
-@click.option(
-    "--self-check",
-    is_flag=True,
-    hidden=True,
-    help="Load everything that a start needs, print the build and exit.",
-)
-@click.pass_context
-def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
+def start(flags: Mapping[str, Any], *, self_check: bool = False) -> int:
+    """Runs a node with these options, or only checks that it would start. Returns the exit status."""
     home = None
     try:
         require_linux("agent")
@@ -55,11 +40,11 @@ def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
         settings = load(flags, home.config)
         status = check_self(settings, home) if self_check else run(settings, home)
     except QuarterdeckError as why:
-        click.echo(error_text(f"qd: {why}"), err=True)
+        print(error_text(f"qd: {why}"), file=sys.stderr)
         status = USAGE_ERROR
         if home is not None and not self_check:
             _undo_overdue(home)
-    context.exit(status)
+    return status
 
 
 def _undo_overdue(home: Home) -> None:
@@ -88,7 +73,6 @@ def run(settings: Settings, home: Home) -> int:
 
     gc.freeze()
     gc.enable()
-    heap.put_bursts_on_heap()
     _raise_descriptor_limit()
     return asyncio.run(Node(settings, home).run())
 
@@ -114,7 +98,7 @@ def check_self(settings: Settings, home: Home) -> int:
     KeyFile(home.mesh_key_file(settings.mesh), settings.mesh).read(wall_ms())
     Node(settings, home)
     write_code_archive()
-    click.echo(build_id.fingerprint())
+    print(build_id.fingerprint())
     return 0
 
 
@@ -131,15 +115,30 @@ def write_code_archive() -> None:
     build_id.keep_code()
 
 
-def main() -> None:
-    """Runs the command as `qd-agent`."""
+def plain_flags(words: Sequence[str], environ: Mapping[str, str]) -> dict[str, Any] | None:
+    """Returns the options as click gives them, if each is `--NAME VALUE` or a flag, as in a unit; else None. So a running
+    agent does without click, which takes 1 MB."""
+    by_switch, left = {option.switch: option for option in AGENT_OPTIONS}, iter(words)
+    flags: dict[str, Any] = {}
+    for word in left:
+        if (option := by_switch.get(word)) is None or (value := option.flag or next(left, None)) is None:
+            return None
+        flags[option.name] = (*flags.get(option.name, ()), value) if option.many else value
+    for option in AGENT_OPTIONS:
+        if option.name not in flags and (text := environ.get(option.variable)):
+            if option.flag and text != "1":
+                return None
+            flags[option.name] = option.flag or (tuple(text.split()) if option.many else text)
+    return flags
+
+
+def main(otherwise: Callable[[], int]) -> None:
+    """Runs the command as `qd-agent`. `otherwise` runs a command line that isn't plain."""
     try:
-        sys.exit(agent.main(prog_name="qd-agent", standalone_mode=False) or 0)
-    except click.ClickException as why:
-        click.echo(error_text(f"qd: agent: {why.format_message()}; see `qd-agent --help`"), err=True)
-        sys.exit(USAGE_ERROR)
-    except (KeyboardInterrupt, click.Abort):
+        flags = plain_flags(sys.argv[1:], os.environ)
+        sys.exit(otherwise() if flags is None else start(flags))
+    except KeyboardInterrupt:
         sys.exit(130)
     except Exception as why:
-        click.echo(f"qd: agent: {type(why).__name__}: {why}; this is a defect, please report it", err=True)
+        print(f"qd: agent: {type(why).__name__}: {why}; this is a defect, please report it", file=sys.stderr)
         sys.exit(FAILED)

@@ -25,13 +25,18 @@ _NOT_OFFERED = tuple(
 )
 
 
+class _Empty:
+    def __class_getitem__(cls, _: object) -> type:
+        return cls
+
+
 class _EmptyClasses(ModuleType):
-    """A module whose names are only mentioned by others: each name is an empty class."""
+    """A module whose names are only mentioned by others: all names are one empty class."""
 
     def __getattr__(self, name: str) -> type:
         if name.startswith("__"):
             raise AttributeError(name)
-        return type(name, (), {"__class_getitem__": classmethod(lambda cls, _: cls)})
+        return _Empty
 
 
 def _load() -> None:

@@ -16,7 +16,7 @@ from tui.exit_codes import FAILED, USAGE, Fail, error_line, status_of, text_of
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "ack": ("tui.cli.alerts:ack", "Acknowledge alerts: no more notifications for them."),
-    "agent": ("agent.node.command:agent", "Run a node in the foreground."),
+    "agent": ("agent.node.click_command:agent", "Run a node in the foreground."),
     "alerts": ("tui.cli.alerts:alerts", "List alerts, their age and who was notified."),
     "append": ("tui.cli.records:append", "Add a record to a chain, a log on several nodes."),
     "apply": ("tui.cli.apply:apply", "Set up checks, alerts, patch windows and programs from a file."),

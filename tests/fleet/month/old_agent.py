@@ -10,6 +10,7 @@ import functools
 import sys
 from typing import Any
 
+import agent.cli
 from agent.process.code_archive import open_archive
 from agent.process.startup_interrupt import StartupInterrupt
 
@@ -59,7 +60,7 @@ def main() -> None:
         sys.intern(f"file-{number}")
     JournalLog.append, EventLog.restore = append_each_minute, restore_full_ring
     engine.EngineConfig = functools.partial(engine.EngineConfig, late_tick_ms=2**40)  # a night is no trouble
-    command.main()
+    agent.cli.main()
 
 
 if __name__ == "__main__":
