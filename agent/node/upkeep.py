@@ -84,7 +84,6 @@ def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[],
 
     frequent = (
         check_code,
-        heap.end_burst,
         network.connections.close_idle,
         network.router.close_idle,
         network.nat.keep_links,
