@@ -9,6 +9,11 @@ opened. All others get plain text, whatever markup they know, and no more than t
 
 from __future__ import annotations
 
+from agent.process.code_archive import open_archive
+
+if __name__ == "__main__":
+    open_archive()
+
 import bisect
 import html
 import importlib

@@ -2,8 +2,11 @@
 
 An agent imports many modules only when they are first needed. An upgrade may have replaced the files on disk by then, and
 modules of two builds don't fit together; the open file stays as it was. It also makes a start faster, because hundreds of
-files needn't be searched and opened, and an agent smaller, because the code is `lean`. For these two reasons it also has the
-libraries that every agent loads.
+files needn't be searched and opened. So it also has the libraries that every agent loads, and `qd`, readers and messages
+import from it too.
+
+The code is as the process that writes the archive compiles it. `qd deploy` runs that one with `-OO` and without the columns
+of tracebacks, which makes an agent 3 MB smaller.
 
 This module is imported before those libraries, so it imports only what Python has loaded already.
 """
@@ -15,6 +18,7 @@ from __future__ import annotations
 import marshal
 import os
 import sys
+import zlib
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
 TYPE_CHECKING = False
@@ -25,9 +29,23 @@ if TYPE_CHECKING:
 
 FILE = f"{os.path.dirname(__file__)}/__pycache__/modules.{sys.implementation.cache_tag}"
 """The place of the archive: beside Python's own compiled files."""
-_PACKAGES = ("asyncssh", "click", "cryptography", "dbus_fast", "ifaddr", "msgspec", "psutil", "zeroconf")
+_PACKAGES = (
+    "asyncssh",
+    "click",
+    "cryptography",
+    "dbus_fast",
+    "h11",
+    "ifaddr",
+    "msgspec",
+    "psutil",
+    "zeroconf",
+)
 LIBRARIES = sys.stdlib_module_names.union(_PACKAGES)
+_WRITER = (sys.version, __file__, "zlib")
+"""Python, installation and format for which an archive is valid."""
 _LENGTH_BYTES = 4
+_COMPRESSION = 6
+"""Leaves two fifths, on the disk and in the page cache, which systemd counts as memory of the agent."""
 
 
 class _Archive:
@@ -63,7 +81,7 @@ class _Archive:
 
     def get_code(self, name: str) -> CodeType:
         _, offset, size = self._modules[name]
-        code: CodeType = marshal.loads(os.pread(self._fd, size, offset))
+        code: CodeType = marshal.loads(zlib.decompress(os.pread(self._fd, size, offset)))
         return code
 
     def exec_module(self, module: ModuleType) -> None:
@@ -93,7 +111,7 @@ def _import_from(fd: int, wanted: tuple[str, str] | None = None) -> bool:
         end = os.fstat(fd).st_size - _LENGTH_BYTES
         length = int.from_bytes(os.pread(fd, _LENGTH_BYTES, end), "big")
         writer, stored_label, stamps, modules = marshal.loads(os.pread(fd, length, end - length))
-        if writer != (sys.version, __file__) or wanted not in (None, stored_label):
+        if writer != _WRITER or wanted not in (None, stored_label):
             return False
         if stamps != _stamps(path for path, _, _ in modules.values()):
             return False
@@ -132,31 +150,29 @@ def write_archive(
     import tempfile
     from pathlib import Path
 
-    from agent.process.lean_code import lean
-
-    def write(out: IO[bytes], paths: dict[str, str], *, shared: bool) -> bool:
+    def write(out: IO[bytes], paths: dict[str, str]) -> bool:
         stamps = _stamps(paths.values())
         modules: dict[str, tuple[str, int, int]] = {}
         for name, path in paths.items():
             code = SourceFileLoader(name, path).get_code(name)
-            if shared and code is not None:
-                code = lean(code, annotations=name.partition(".")[0] in LIBRARIES)
-            modules[name] = (path, out.tell(), out.write(marshal.dumps(code)))
-        index = marshal.dumps(((sys.version, __file__), label, stamps, modules))
+            modules[name] = (path, out.tell(), out.write(zlib.compress(marshal.dumps(code), _COMPRESSION)))
+        index = marshal.dumps((_WRITER, label, stamps, modules))
         out.write(index + len(index).to_bytes(_LENGTH_BYTES, "big"))
         out.flush()
         return is_current() and _import_from(os.dup(out.fileno()))
 
     folder, name = os.path.split(file)
     try:
+        if sys.pycache_prefix:  # then Python has not made the folder
+            Path(folder).mkdir(exist_ok=True)
         new = tempfile.NamedTemporaryFile(dir=folder, prefix=name, delete=False)  # noqa: SIM115
     except OSError:
         with tempfile.TemporaryFile(dir="/var/tmp") as private:  # /tmp is memory on many hosts
-            write(private, dict(sources), shared=False)
+            write(private, dict(sources))
         return
     with new:
         try:
-            if write(new, dict([*sources, *loaded_libraries()]), shared=True):
+            if write(new, dict([*sources, *loaded_libraries()])):
                 os.fsync(new.fileno())
                 Path(new.name).chmod(0o644)
                 Path(new.name).replace(file)

@@ -5,6 +5,11 @@ its start with a byte on the descriptor FD."""
 
 from __future__ import annotations
 
+from agent.process.code_archive import open_archive
+
+if __name__ == "__main__":
+    open_archive()
+
 import contextlib
 import importlib
 import os

@@ -71,7 +71,7 @@ def _run_in_any_case(own: list[str], job: list[str]) -> int:
 
 def _main(argv: list[str] | None) -> int:
     with StartupInterrupt():
-        if argv is None and sys.argv[1:2] == ["agent"]:
+        if argv is None:
             from agent.process.code_archive import open_archive
 
             open_archive()

@@ -26,6 +26,8 @@ OWNER = "host.json"
 """The file beside the code of a user's agent that names its host. Several hosts may share that user's home folder."""
 CHECKSUMS = "checksums.json"
 """The file in the folder of a version with a checksum of each file that was unpacked."""
+LIBRARIES = "libraries.json"
+"""The file in the site-packages of a version that lists the files of its libraries."""
 CERTIFICATES = (
     *("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"),
     *("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "/etc/ssl/ca-bundle.pem", "/etc/ssl/cert.pem"),
@@ -78,6 +80,13 @@ class Owner(TypedDict):
     hostname: str
 
 
+class Libraries(TypedDict):
+    """The content of LIBRARIES. `digest` is a hash of names and content of the files."""
+
+    digest: str
+    files: list[str]
+
+
 class OtherAgent(TypedDict):
     user: str
     mesh: str | None
@@ -87,7 +96,7 @@ class OtherAgent(TypedDict):
 
 class Installed(TypedDict):
     """The answer to the order `stand`. `blank`: the agent's home has neither keys nor data of a mesh. `copy`: the agent
-    was refused, because another one had its key."""
+    was refused, because another one had its key. `libraries`: their hash; empty if 0.4.0 or older has installed them."""
 
     there: bool
     record: Record | None
@@ -102,6 +111,7 @@ class Installed(TypedDict):
     metrics: str | None
     configured: bool
     damaged: str
+    libraries: str
     others: list[OtherAgent]
 
 

@@ -26,6 +26,8 @@ class Order(Record, total=False):
     user: bool
     ssh_port: int | None
     programs: dict[str, str]
+    has_libraries: bool
+    """True if the payload of a `put` lacks the libraries, because the current version has them."""
     leaves: bool
     max_role: str | None
     bind: str | None

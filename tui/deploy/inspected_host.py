@@ -207,5 +207,6 @@ def _stand_without_python(host: MetHost) -> Installed:
         "metrics": None,
         "configured": False,
         "damaged": "",
+        "libraries": "",
         "others": [],
     }

@@ -10,14 +10,17 @@ import fcntl
 import itertools
 import json
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypedDict, cast
 
 from tui.deploy.agent_service import Loop, Systemd, processes, put, ran, read, unit_words
 from tui.deploy.host_config import ConfigFile
 from tui.deploy.host_facts import (
+    LIBRARIES,
     OWNER,
     RECORD,
+    Libraries,
     NodeRow,
     Owner,
     PythonRecord,
@@ -95,6 +98,13 @@ class Installation:
         if self.version() is None:
             return ""
         return damaged_file(self.current) or ("" if self._written_record() else RECORD)
+
+    def libraries(self) -> tuple[str, Path]:
+        """Returns the hash of the current version's libraries, and their folder. The hash is empty if it isn't known."""
+        for file in self.current.glob(f"lib/*/site-packages/{LIBRARIES}"):
+            if isinstance(found := read(file, Libraries), dict):
+                return found.get("digest", ""), file.parent
+        return "", self.current
 
     def is_blank(self) -> bool:
         """Returns True if the home has neither keys nor data of a mesh, as after it was deleted."""
@@ -189,17 +199,23 @@ class Installation:
             NodeRow, {**summary, "others": others, "pub": entry.get("pub"), "local": entry.get("addr")}
         )
 
-    def qd(self, version: str | None, *words: str, **how: Any) -> Any:
+    def qd(self, version: str | None, *words: str, flags: Sequence[str] = (), **how: Any) -> Any:
         """Runs the `qd` of that version in the agent's home; with None the one behind the link `current`."""
-        return self.python(version, "tui.cli", *words, "--home", str(self.home), **how)
+        return self.python(version, "tui.cli", *words, "--home", str(self.home), flags=flags, **how)
 
-    def python(self, version: str | None, module: str, *words: str, **how: Any) -> Any:
-        """Runs a module of that version, or of the ordered one if the Python of that version is gone."""
+    def python(
+        self, version: str | None, module: str, *words: str, flags: Sequence[str] = ("-B",), **how: Any
+    ) -> Any:
+        """Runs a module of that version, or of the ordered one if the Python of that version is gone. By default that leaves
+        no compiled files. The current version runs behind its link, where its archive of modules is valid."""
         env = {key: value for key, value in os.environ.items() if not key.startswith(("QD_", "PYTHON"))}
         wanted = (version, self.order.get("version", version))
-        versions = (self.current if each is None else self.code / "versions" / each for each in wanted)
+        versions = (
+            self.current if each in (None, self.version()) else self.code / "versions" / str(each)
+            for each in wanted
+        )
         program = next((path for each in versions if (path := each / "bin" / "python3").exists()), "python3")
-        return ran([str(program), "-P", "-m", module, *words], env=env, **how)
+        return ran([str(program), *flags, "-P", "-m", module, *words], env=env, **how)
 
 
 def this_host() -> Owner:

@@ -104,6 +104,7 @@ class Orders:
                 "metrics": setting(here.config.read(), "metrics"),
                 "configured": here.config.read() == here.config.wanted(),
                 "damaged": here.damaged(),
+                "libraries": here.libraries()[0],
                 "others": others(here.code),
             }
 

@@ -10,6 +10,7 @@ import hashlib
 import importlib.metadata
 import importlib.util
 import io
+import json
 import os
 import platform
 import re
@@ -32,15 +33,23 @@ from agent.process.build_id import DISTRIBUTION, PACKAGES
 from agent.process.home import Home
 from agent.process.host_text import HOST_ERRORS
 from discovery.errors import LocalError
+from tui.deploy.host_facts import LIBRARIES, Libraries
 from tui.deploy.platform import Platform
 
 LEAST = Version("0.2.0.dev0")
 """The first release that tells systemd when it is ready."""
 HOST_EXTRAS = ("nats",)
 """Extras that an agent uses. `fido2` serves only the keys of operators."""
+LEFT_OUT = re.compile(
+    r".*\.(pyi|pxd|pyx|h|ico)|.*\.dist-info/sboms/.*|(cffi|pycparser)/.*"  # for compilers, scanners and Windows
+    r"|apprise/i18n/.*"  # translations
+    r"|yaml/_yaml\..*"  # an optional parser in C
+    r"|pygments/lexers/(?!(__init__|_mapping|python|special)\.py).*"  # the console colours only its own tracebacks
+)
+"""Files of libraries that no host reads."""
 STORE = ".packages"
 FETCH_LIMIT_S = 600.0
-ARCHIVES_KEPT = 12
+ARCHIVES_KEPT = 24
 COMPRESSION = 4
 STAMP = 946_684_800
 """The date of every file in an archive: equal content gives equal archives."""
@@ -66,13 +75,18 @@ class Package:
 
 @dataclass(frozen=True)
 class Bundle:
-    """The archive with everything that one kind of host needs."""
+    """The archives for one kind of host."""
 
     number: str
     """Quarterdeck's version."""
     version: str
     """Version and hash of the content: the name of the folder on the host."""
     archive: Path
+    """Quarterdeck with its libraries."""
+    libraries: str
+    """Hash of the libraries."""
+    own_archive: Path
+    """Quarterdeck alone, for a host that has these libraries."""
 
 
 def this_machine() -> Platform:
@@ -82,7 +96,7 @@ def this_machine() -> Platform:
 
 
 def bundle_for(machine: Platform, home: Home, wheels: Path | None, python: str = "") -> Bundle:
-    """Returns the archive for a platform, and builds it unless it exists. LocalError names what is missing and how to
+    """Returns the archives for a platform, and builds them unless they exist. LocalError names what is missing and how to
     get it. `python`: the name of the Python that is brought, so that another one makes another version."""
     store = home.state / STORE
     found = packages_for(machine, home, wheels)
@@ -91,25 +105,42 @@ def bundle_for(machine: Platform, home: Home, wheels: Path | None, python: str =
         raise LocalError(
             f"quarterdeck {number}: too old to be deployed; install {LEAST.base_version} or newer"
         )
-    contents = sorted(item for package in found.values() for item in package.contents())
-    digest = hashlib.sha256((machine.word + python).encode())
+    own = sorted(found.pop(DISTRIBUTION).contents())
+    others = sorted(item for package in found.values() for item in package.contents())
+    libraries: Libraries = {"digest": _digest("", others), "files": [name for name, _ in others]}
+    own.append((LIBRARIES, json.dumps(libraries).encode()))
+    version = f"{number}-{_digest(machine.word + python, own)[:8]}"
+    archive = _packed(store / f"{version}.tar.gz", own + others)
+    return Bundle(
+        number, version, archive, libraries["digest"], _packed(store / f"{version}-own.tar.gz", own)
+    )
+
+
+def _digest(start: str, contents: Iterable[tuple[str, bytes]]) -> str:
+    digest = hashlib.sha256(start.encode())
     for name, data in contents:
         digest.update(f"{name}\0{len(data)}\0".encode())
         digest.update(data)
-    version = f"{number}-{digest.hexdigest()[:8]}"
-    archive = store / f"{version}.tar.gz"
-    if not archive.exists():
-        store.mkdir(parents=True, exist_ok=True, mode=0o700)
-        new = store / f".{version}.{os.getpid()}"
-        with tarfile.open(new, "w:gz", compresslevel=COMPRESSION) as file:
-            for name, data in contents:
-                entry = tarfile.TarInfo(name)
-                entry.size, entry.mtime, entry.mode = len(data), STAMP, 0o644
-                file.addfile(entry, io.BytesIO(data))
-        new.replace(archive)
-        for old in sorted(store.glob("*.tar.gz"), key=lambda path: path.stat().st_mtime)[:-ARCHIVES_KEPT]:
-            old.unlink(missing_ok=True)
-    return Bundle(number, version, archive)
+    return digest.hexdigest()
+
+
+def _packed(archive: Path, contents: Iterable[tuple[str, bytes]]) -> Path:
+    """Returns the archive, which is written unless it exists."""
+    if archive.exists():
+        archive.touch()
+        return archive
+    store = archive.parent
+    store.mkdir(parents=True, exist_ok=True, mode=0o700)
+    new = store / f".{archive.name}.{os.getpid()}"
+    with tarfile.open(new, "w:gz", compresslevel=COMPRESSION) as file:
+        for name, data in contents:
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mtime, entry.mode = len(data), STAMP, 0o644
+            file.addfile(entry, io.BytesIO(data))
+    new.replace(archive)
+    for old in sorted(store.glob("*.tar.gz"), key=lambda path: path.stat().st_mtime)[:-ARCHIVES_KEPT]:
+        old.unlink(missing_ok=True)
+    return archive
 
 
 def packages_for(machine: Platform, home: Home, wheels: Path | None) -> dict[str, Package]:
@@ -214,7 +245,8 @@ def _installed(places: Sequence[str]) -> Iterator[tuple[Package, list[str]]]:
 def _files(distribution: importlib.metadata.Distribution) -> Iterator[tuple[str, bytes]]:
     """Yields the files that the package's RECORD lists below site-packages, without compiled ones."""
     for file in distribution.files or ():
-        if ".." not in file.parts and "__pycache__" not in file.parts and file.suffix != ".pth":
+        is_sent = not {"..", "__pycache__"} & {*file.parts} and file.suffix != ".pth"
+        if is_sent and not LEFT_OUT.fullmatch(file.as_posix()):
             yield file.as_posix(), Path(str(file.locate())).read_bytes()
 
 
@@ -274,7 +306,10 @@ def _unzipped(path: Path) -> Iterator[tuple[str, bytes]]:
                 if kind not in ("purelib", "platlib"):
                     continue
                 name = rest
-            if name and not name.endswith("/") and ".." not in name.split("/") and not name.startswith("/"):
+            is_file = (
+                name and not name.endswith("/") and ".." not in name.split("/") and not name.startswith("/")
+            )
+            if is_file and not LEFT_OUT.fullmatch(name):
                 yield name, file.read(name)
 
 

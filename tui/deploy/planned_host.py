@@ -76,8 +76,14 @@ class PlannedHost(NamedHost):
         if self.python.archive is not None and not self.host.has_python(self.python):
             found[f"Python {self.python.number}"] = self.python.archive.path
         if self.host.stand["version"] != self.bundle.version or self.host.stand["damaged"]:
-            found[f"Quarterdeck {self.bundle.number}"] = self.bundle.archive
+            found[f"Quarterdeck {self.bundle.number}"] = self._archive()
         return found
+
+    def _has_libraries(self) -> bool:
+        return self.host.stand["libraries"] == self.bundle.libraries and not self.host.stand["damaged"]
+
+    def _archive(self) -> Path:
+        return self.bundle.own_archive if self._has_libraries() else self.bundle.archive
 
     def notes(self) -> list[str]:
         """Returns warnings for the host's admin."""
@@ -91,7 +97,7 @@ class PlannedHost(NamedHost):
 
     async def put(self) -> None:
         """Copies the version to the host, beside the running one."""
-        await self._order("put", self.bundle.archive, programs=PROGRAMS)
+        await self._order("put", self._archive(), programs=PROGRAMS, has_libraries=self._has_libraries())
 
     async def check_bind(self) -> None:
         """Raises HostError if the host has no address for the `bind` that was typed."""

@@ -1,6 +1,6 @@
 """The Python that is sent to a host: from uv's builds, or from a folder or an archive that the operator names.
 
-Tests, headers and Tk are left out, because no agent and no daemon needs them. That halves the size.
+Tests, headers, pip and Tk are left out, because no agent and no daemon needs them. That halves the size.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import io
 import os
 import re
 import tarfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
@@ -26,8 +26,11 @@ if TYPE_CHECKING:
 
 TOP = "python"
 LAYOUT = "use `bundled`, `system`, or a folder or .tar.gz that has python/bin/python3, as uv's builds do"
-LEFT_OUT = frozenset(("test", "tests", "idlelib", "turtledemo", "tkinter", "site-packages", "__pycache__"))
-"""Folders of the standard library that are not sent."""
+LEFT_OUT = re.compile(
+    r"(.*/)?(tests?|idlelib|turtledemo|tkinter|ensurepip|lib2to3|pydoc_data|site-packages|__pycache__)/.*"
+    r"|config-.*|lib-dynload/(_tkinter|_test|_ctypes_test|_?xx).*"
+)
+"""Files of the standard library that are not sent."""
 MACHINES = {62: "x86_64", 183: "aarch64"}
 """Processors by their number in the head of an ELF program."""
 KEPT = 6
@@ -136,12 +139,10 @@ def _pack(source: Path, store: Path, digest: str) -> PythonArchive:
     store.mkdir(parents=True, exist_ok=True, mode=0o700)
     path = store / f"{number}-{arch}-{libc}-{digest}.tar.gz"
     new = store / f".{path.name}.{os.getpid()}"
-    embedded = b"libpython" in binary
     try:
         with tarfile.open(new, "w:gz", compresslevel=COMPRESSION) as packed:
-            for name, (mode, content) in sorted(files.items()):
-                if _is_needed(name, folder, embedded):
-                    _add(packed, f"{TOP}/{name}", mode, content)
+            for name in sorted(_needed(files, folder)):
+                _add(packed, f"{TOP}/{name}", *files[name])
             # the last file, which shows that all were unpacked
             _add(packed, f"{TOP}/{BROUGHT_MARK}", 0o644, b"")
         new.replace(path)
@@ -152,17 +153,22 @@ def _pack(source: Path, store: Path, digest: str) -> PythonArchive:
     return PythonArchive(number, arch, libc, digest, path)
 
 
-def _is_needed(name: str, library: str, embedded: bool) -> bool:
-    """Returns True for a file that runs programs. `embedded`: the interpreter is in a library of its own."""
-    top, _, rest = name.partition("/")
-    if top == "bin":
-        return re.fullmatch(r"python(3(\.\d+)?)?", rest) is not None
-    if name.startswith(f"{library}/"):
-        parts = name.removeprefix(f"{library}/").split("/")
-        return not LEFT_OUT & {*parts[:-1]} and not parts[0].startswith("config-") and "_tkinter" not in name
-    if top != "lib" or "/" in rest or ".so" not in rest or rest.startswith(("libtcl", "libtk")):
-        return False
-    return embedded or not rest.startswith("libpython")
+def _needed(files: Mapping[str, tuple[int, bytes | str]], library: str) -> list[str]:
+    """Returns the files that run programs: the interpreter, its standard library, and each shared library whose name is in
+    one of the programs or links before it."""
+    found = [name for name in files if re.fullmatch(r"bin/python(3(\.\d+)?)?", name)]
+    found += [
+        n for n in files if n.startswith(f"{library}/") and not LEFT_OUT.fullmatch(n[len(library) + 1 :])
+    ]
+    shared = {name for name in files if re.fullmatch(r"lib/[^/]*\.so[^/]*", name)}
+    for name in found:  # grows meanwhile
+        content = files[name][1]
+        if isinstance(content, str) or content.startswith(b"\x7fELF"):
+            text = f"{content}\0".encode() if isinstance(content, str) else content
+            named = {each for each in shared if f"{each.removeprefix('lib/')}\0".encode() in text}
+            found += named
+            shared -= named
+    return found
 
 
 def _add(packed: tarfile.TarFile, name: str, mode: int, content: bytes | str) -> None:

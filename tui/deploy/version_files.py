@@ -12,7 +12,9 @@ import tarfile
 from pathlib import Path
 from typing import IO
 
-from tui.deploy.host_facts import damaged_file, unknown_certificates, write_checksums
+from tui.deploy.agent_service import read
+from tui.deploy.host_facts import LIBRARIES, Libraries, damaged_file, unknown_certificates, write_checksums
+from tui.deploy.host_order import Trouble
 from tui.deploy.installation import Installation
 
 SHEBANG_MAX = 120
@@ -54,6 +56,8 @@ def unpack(here: Installation, payload: IO[bytes], new: Path) -> None:
         if hasattr(tarfile, "data_filter"):
             archive.extraction_filter = tarfile.data_filter
         archive.extractall(site)
+    if here.order.get("has_libraries"):
+        share_libraries(here, site)
     settings = f"home = {interpreter.parent}\ninclude-system-site-packages = false\n"
     (new / "pyvenv.cfg").write_text(settings, encoding="utf-8")
     for name in ("python3", "python"):
@@ -68,6 +72,20 @@ def unpack(here: Installation, payload: IO[bytes], new: Path) -> None:
         text = f'import os\n\nos.environ.setdefault("SSL_CERT_FILE", "{file}")\n'
         (site / "sitecustomize.py").write_text(text, encoding="utf-8")
     write_checksums(new)
+
+
+def share_libraries(here: Installation, site: Path) -> None:
+    """Gives a new version the libraries of the current one, as hard links. So they take no room, and each version stays a
+    folder that can be checked and removed alone."""
+    (digest, source), wanted = here.libraries(), read(site / LIBRARIES, Libraries)
+    if wanted is None or wanted["digest"] != digest or damaged_file(here.current):
+        raise Trouble("its libraries have changed meanwhile; run the command again")
+    for name in set(wanted["files"]):
+        (site / name).parent.mkdir(parents=True, exist_ok=True)
+        try:
+            os.link(source / name, site / name)
+        except OSError:  # some file systems have no links
+            shutil.copy2(source / name, site / name)
 
 
 def discard(here: Installation, folder: Path) -> None:

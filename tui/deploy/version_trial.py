@@ -8,6 +8,7 @@ This module is sent to the host with `on_host`, so it uses only the standard lib
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import time
 from pathlib import Path
@@ -24,6 +25,8 @@ TRIAL_S = 30.0
 FIRST_S = 60.0
 """The same for a first installation, where there is no version to go back to."""
 SELF_CHECK_S = 120.0
+SMALL_CODE = ("-OO", "-Xno_debug_ranges")
+"""Python's flags for code without docstrings, `assert` and the columns of tracebacks."""
 SELF_TEST_TRIES = 3
 """An agent that has just started may be too busy to answer."""
 
@@ -126,8 +129,14 @@ class VersionTrial:
     def compile(self, record: Record) -> None:
         """Has another process compile the modules of a version that has not run yet. An agent that had to do so itself would
         keep 5 MB more for life, and a slow host would not update in time. It runs behind the link `current`, as the agent
-        does: the archive of modules is valid for one path only."""
-        self.here.qd(None, "agent", "--mesh", record["mesh"], "--self-check", timeout=SELF_CHECK_S)
+        does: the archive of modules is valid for one path only. From 0.5.0 on that archive is all that stays."""
+        is_small = [int(part) for part in re.findall(r"\d+", version_number(record["version"]))] >= [0, 5]
+        compiled = self.here.code / "versions" / ".compiled"
+        flags = [*SMALL_CODE, f"-Xpycache_prefix={compiled}"] * is_small
+        self.here.qd(
+            None, "agent", "--mesh", record["mesh"], "--self-check", flags=flags, timeout=SELF_CHECK_S
+        )
+        shutil.rmtree(compiled, ignore_errors=True)
 
     def start(self, record: Record) -> None:
         """Starts a version that has not run yet."""

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PROGRAM = """
 import sys
 from pathlib import Path
@@ -76,10 +78,16 @@ def test_package_that_comes_earlier_on_the_path_wins_over_the_archive(tmp_path: 
     assert run(folder, OPEN, first)[1:] == ["other False False"]
 
 
-def test_library_that_the_writer_had_loaded_comes_without_docstrings(tmp_path: Path) -> None:
+def test_code_is_as_the_writer_compiled_it_also_that_of_its_libraries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = package(tmp_path)
     use = "import shlex; print(shlex.quote.__doc__ is None, shlex.quote('a b'))\n"
-    assert run(folder, use, WRITE) == ["False 'a b'"]
+    with monkeypatch.context() as writer:
+        writer.setenv("PYTHONOPTIMIZE", "2")
+        writer.setenv("PYTHONPYCACHEPREFIX", str(tmp_path / "compiled"))
+        run(folder, use, WRITE)
+    assert run(folder, use) == ["False 'a b'"]
     assert run(folder, OPEN, use)[1:] == ["True 'a b'"]
 
 

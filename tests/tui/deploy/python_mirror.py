@@ -34,7 +34,9 @@ def python_files(number: str = "3.11.9", program: bytes | None = None) -> dict[s
         f"python/lib/python{minor}/test/test_os.py": b"",
         f"python/lib/python{minor}/tkinter/__init__.py": b"",
         f"python/lib/libpython{minor}.so.1.0": b"",
+        f"python/lib/python{minor}/lib-dynload/_ssl.so": b"\x7fELF libssl.so.3\0",
         "python/lib/libssl.so.3": b"",
+        "python/lib/libgomp.so.1": b"",
     }
 
 

@@ -9,6 +9,7 @@ import importlib.metadata
 import io
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -164,6 +165,22 @@ def test_program_starts_with_the_python_of_any_folder(tmp_path: Path, folder: st
     assert subprocess.check_output([program, "a b"], text=True) == "['a b']\n"
 
 
+USE_LIBRARIES = """
+import apprise, asyncssh, rich.console, tui.console.app
+assert apprise.Apprise.instantiate("victorops://db@" + 20 * "a")
+try:
+    apprise.no_such_name
+except AttributeError:
+    rich.console.Console().print_exception()
+"""
+"""Uses the libraries of which files are left out."""
+
+
+def files_of(version: Path) -> dict[str, int]:
+    """Returns the checksums that a version was installed with."""
+    return dict(json.loads((version / host_facts.CHECKSUMS).read_text()))
+
+
 @pytest.mark.slow
 def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     home = Home.open(tmp_path / "operator")
@@ -177,7 +194,15 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
     assert here.order("put", data, **more) == {"done": None}
     (here.code / "current").symlink_to(folder)
     library = next(folder.rglob("_rust*.so"))
+    assert here.order("stand")["done"]["libraries"] == parcel.libraries
+    own, later = parcel.own_archive.read_bytes(), folder.with_name("9-b")
+    without = more | {"version": later.name, "has_libraries": True}
+    assert here.order("put", own, **without) == {"done": None}
+    assert library.samefile(later / library.relative_to(folder))
+    assert files_of(later) == files_of(folder)
+    shutil.rmtree(later)
     library.write_bytes(b"")
+    assert "libraries have changed" in here.order("put", own, **without)["failed"]
     assert here.order("stand")["done"]["damaged"] == str(library.relative_to(folder))
     assert here.order("put", data, **more) == {"done": None}
     assert library.stat().st_size and not host_facts.damaged_file(folder)
@@ -192,6 +217,7 @@ def test_package_is_installed_completely_or_not_at_all(tmp_path: Path) -> None:
         cwd="/",
     )
     assert printed.stdout.startswith(f"quarterdeck {parcel.number} (build "), printed.stderr
+    subprocess.run([folder / "bin" / "python3", "-c", USE_LIBRARIES], check=True, cwd="/", timeout=300)
     with tarfile.open(fileobj=io.BytesIO(data)) as file:
         assert not [name for name in file.getnames() if "__pycache__" in name or name.startswith(("/", ".."))]
     assert here.order("remove") == {"done": {"there": True}}
@@ -317,6 +343,7 @@ def inspected(to: str, facts: dict[str, Any], **stand: Any) -> InspectedHost:
         "meshes": [],
         "others": [],
         "damaged": "",
+        "libraries": "",
     }
     return InspectedHost(MetHost(*met), nothing | stand)
 
@@ -324,7 +351,7 @@ def inspected(to: str, facts: dict[str, Any], **stand: Any) -> InspectedHost:
 def planned(host: InspectedHost) -> PlannedHost:
     python, bundle = (
         HostPython("3.11.2", "/usr/bin/python3", False),
-        packages.Bundle("1", "1-a", Path(__file__)),
+        packages.Bundle("1", "1-a", Path(__file__), "same", Path(os.devnull)),
     )
     return PlannedHost(host, Settings("lab", "web", "compute"), TagChange({}, ()), (), python, bundle)
 

@@ -143,7 +143,13 @@ def test_python_is_packed_without_what_no_agent_needs(tmp_path: Path, kind: str)
     assert (found.number, found.arch, found.libc) == ("3.13.2", "aarch64", "musl")
     with tarfile.open(found.path) as archive:
         assert archive.getnames() == [
-            *("python/bin/python3", "python/lib/libssl.so.3", "python/lib/python3.13/os.py", "python/whole")
+            *(
+                "python/bin/python3",
+                "python/lib/libssl.so.3",
+                "python/lib/python3.13/lib-dynload/_ssl.so",
+                "python/lib/python3.13/os.py",
+                "python/whole",
+            )
         ]
 
 
