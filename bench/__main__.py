@@ -44,6 +44,7 @@ SUBJECTS = (
     "silent",
     "messages",
     "light",
+    "footprint",
     "commands",
     "checks",
     "host",

@@ -34,12 +34,11 @@ DRIVES = {
 """Under QEMU's own name a drive counts as virtual, and smartctl isn't asked."""
 
 
-def make_image(host: NspawnHost, folder: Path) -> None:
-    """Makes a host that is off, and was made of `machine_template`, into the image of a `QemuHost`. That is a machine which
-    has booted, but not yet started its agent: a boot takes a minute of processor time, and few drills are about that."""
+def make_machine(host: NspawnHost, folder: Path) -> QemuHost:
+    """Returns a machine with the files and the address of a host that is off, and was made of `machine_template`."""
     folder.mkdir()
     for name in ("quarterdeck", "nginx"):
-        (host.root / WANTS / f"{name}.service").unlink()
+        (host.root / WANTS / f"{name}.service").unlink(missing_ok=True)
     for timer in host.root.glob("etc/systemd/system/timers.target.wants/*"):
         timer.unlink()
     host.write(SETTINGS, "[Manager]\nDefaultEnvironment=QD_CPU_BUDGET=100\nDefaultTimeoutStartSec=5min\n")
@@ -59,6 +58,13 @@ def make_image(host: NspawnHost, folder: Path) -> None:
     run("qemu-img", "create", "-f", "qcow2", "-F", "raw", "-b", folder / "files", folder / "root")
     machine = QemuHost(host.network, host.number + 1, host.name, folder)
     machine.addr = host.addr
+    return machine
+
+
+def make_image(host: NspawnHost, folder: Path) -> None:
+    """Makes a host that is off, and was made of `machine_template`, into the image of a `QemuHost`. That is a machine which
+    has booted, but not yet started its agent: a boot takes a minute of processor time, and few drills are about that."""
+    machine = make_machine(host, folder)
     try:
         machine.begin()
         machine.wait().output("systemctl is-system-running --wait")
