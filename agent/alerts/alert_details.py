@@ -24,7 +24,7 @@ from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import size_text
 from agent.core.safe_text import clean, elide, shorten
-from agent.host.changes.hint import is_named_in, names_service, nearest
+from agent.host.changes.hint import BELONGS_MS, likely_cause
 from agent.host.disks.space import FULL_UNTIL
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
@@ -34,14 +34,10 @@ from discovery.wording import some_names, span_text
 
 WAIT_S, DEAD_WAIT_S = 3.0, 1.0
 """Time for the answers. The message goes without those that come later, and that about a dead host is urgent."""
-CHANGED_BEFORE_MS = 900_000
-SECONDS_BEFORE_MS = 60_000
-"""Time in which a change counts that has nothing in common with the trouble. A check takes that long to be down."""
+LAST_LINE_MS = 900_000
 KILLED_BEFORE_MS = 180_000
-LATE_MS = 5_000
-"""Time by which the beginning of an alert may seem earlier than the change that caused it."""
 MEMORY_TIGHT = 0.8
-LINE_CHARS = 240
+LINE_CHARS, LINE_BEGIN_CHARS = 240, 40
 LARGEST_NAMED = 3
 
 
@@ -62,7 +58,7 @@ async def with_details(alert: Alert, sources: DetailSources, ports: Collection[s
     node, now_ms, checks = alert.node_id, wall_ms(), set(alert.checks)
 
     async def changed() -> list[str]:
-        query = Query(nodes=(node,), since_ms=max(0, alert.began_ms - CHANGED_BEFORE_MS), brief=True)
+        query = Query(nodes=(node,), since_ms=max(0, alert.began_ms - BELONGS_MS), brief=True)
         return change_lines((await sources.gather(CHANGES, query)).rows, alert)
 
     async def waiting() -> list[str]:
@@ -95,12 +91,12 @@ async def with_details(alert: Alert, sources: DetailSources, ports: Collection[s
         return []
 
     async def logged() -> list[str]:
-        """The reason of a unit or daemon has that line already, but not that of a container."""
+        """The row of a service has that line already, unless it is a container on a host of 0.4.0."""
         is_service = alert.subject != alert.node and (alert.cause == DAEMON or alert.state == FAILED)
         line = await sources.cause_in_log(int(node, 16), f"container:{alert.subject}") if is_service else ""
         return (
             [f"From its log: {elide(line, LINE_CHARS - 20)}"]
-            if line.strip() and line not in alert.text
+            if line.strip() and line[:LINE_BEGIN_CHARS] not in alert.text
             else []
         )
 
@@ -133,22 +129,15 @@ async def with_details(alert: Alert, sources: DetailSources, ports: Collection[s
 
 
 def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
-    """Returns the line about the change of a host that may have caused an alert: one that belongs to the thing, or one that
-    came seconds before and can cause such trouble."""
-    kinds, failed = _kinds_that_cause(alert), "" if alert.subject == alert.node else alert.subject
-
-    def may_cause(row: Row) -> bool:
-        if row["kind"] not in kinds or not row["text"] or row["at_ms"] > alert.began_ms + LATE_MS:
-            return False
-        belongs = is_named_in(row, alert.text) or (alert.cause == DAEMON and names_service(row, failed))
-        return belongs or alert.began_ms - row["at_ms"] <= SECONDS_BEFORE_MS
-
-    rows = [
-        {**row, "at_ms": min(row["at_ms"], alert.began_ms)}
-        | ({"text": "the spec"} if row["kind"] == "spec" else {})
-        for row in filter(may_cause, reversed(changes))
-    ]
-    hint = nearest(rows, alert.began_ms, CHANGED_BEFORE_MS, failed, alert.text)
+    """Returns the line about the change of a host that may have caused an alert."""
+    kinds, is_service = _kinds_that_cause(alert), alert.cause == DAEMON or alert.state == FAILED
+    rows = (
+        {**row, "text": "the spec"} if row["kind"] == "spec" else row
+        for row in changes
+        if row["kind"] in kinds
+    )
+    service = alert.subject if is_service and alert.subject != alert.node else ""
+    hint = likely_cause(rows, alert.began_ms, service, alert.text if alert.state not in STATE_WORDS else "")
     return [f"Changed: {hint}"] if hint else []
 
 
@@ -200,7 +189,7 @@ def report_lines(last_seen: Mapping[str, Any], now_ms: int) -> list[str]:
         name = largest.get("service") or clean(largest.get("command")).partition(" ")[0]
         lines.append(f"Largest process: {name}, {size_text(int(number(largest.get('mem_bytes')) or 0))}")
     for line in mappings(last_seen.get("lines"))[-1:]:
-        if now_ms - (number(line.get("at_ms")) or 0) <= CHANGED_BEFORE_MS:
+        if now_ms - (number(line.get("at_ms")) or 0) <= LAST_LINE_MS:
             lines.append(f"Last line of {line.get('source')}: {line.get('text')}")
     waiting = [each for each in mappings(last_seen.get("commands")) if number(each.get("undo_at_ms"))]
     return lines + [

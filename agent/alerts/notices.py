@@ -252,7 +252,18 @@ class Round:
         if is_worse:
             return self._worse(alert, receiver)
         every_ms = reminder_ms(evaluator.rules[alert.name])
-        return FIRING if every_ms is not None and self._has_come(at_ms + every_ms, every_ms) else _NOTHING
+        if every_ms is None or self._is_on_dead_host(alert, receiver):
+            return _NOTHING
+        return FIRING if self._has_come(at_ms + every_ms, every_ms) else _NOTHING
+
+    def _is_on_dead_host(self, alert: Alert, receiver: Receiver) -> bool:
+        """Returns True if nobody can tell that an alert lasts, and the receiver has heard that its host is dead."""
+        if alert.node_id is None or alert.cause in (DEAD, CUT_OFF):
+            return False
+        return any(
+            other.cause == DEAD and other.is_firing and self._has_reached(other, receiver.target)
+            for other in self._naming.get(death(alert.node_id), ())
+        )
 
     def _worse(self, alert: Alert, receiver: Receiver) -> Outcome:
         """Returns WORSE, unless another alert about the same row tells the receiver of this step."""

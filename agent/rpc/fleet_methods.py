@@ -13,7 +13,7 @@ from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import AWAY, ROWS_PER_NODE, UNPLACED, Listing, Note, Query, Report
 from agent.core.lists.services import SERVICES
 from agent.core.rights import role_of
-from agent.host.changes.hint import nearest
+from agent.host.changes.hint import likely_cause
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import chunked, mapping
 from agent.programs.host_failures import HostFailures
@@ -26,7 +26,6 @@ from discovery.identity import id_text
 from discovery.links import Link
 
 LOADS_PER_FRAME = 20
-CHANGED_BEFORE_MS = 3_600_000
 
 
 class FleetMethods:
@@ -77,7 +76,7 @@ class FleetMethods:
                 **row,
                 "changed": None
                 if row["source"] == "boot"
-                else nearest(changes, row["at_ms"], CHANGED_BEFORE_MS, row.get("target") or ""),
+                else likely_cause(changes, row["at_ms"], row.get("target") or "", row.get("reason") or ""),
             }
             for row in rows
         ]

@@ -124,7 +124,7 @@ def _state(event: EventFields) -> str:
         if source == "exited":
             return f"dead: its process has exited{f', reported by {who}' if who else ''}"
         if source == "left":
-            return "dead: shut down, and not back in time"
+            return "dead: stopped or shut down, and not back in time"
         return f"dead: it doesn't answer{f' {who}' if who else ''}" if source == "silent" else "dead"
     new_state = to
     if event.kind == "node.joined":

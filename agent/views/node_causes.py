@@ -16,6 +16,7 @@ _PLAIN_WORDS = (
     (re.compile(r"\bloop late by \d+ ms or more for [\d.]+ s"), "slow to answer"),
     (re.compile(r"\bloop on time for [\d.]+ s"), "answers in time"),
     (re.compile(r"(?:[\w-]+\.)?\bconsole\.[0-9a-f]{6}\b"), "a console"),
+    (re.compile(r"a console(?:, a console)+"), "consoles"),
     (re.compile(r"(?<= %) for [\d.]+ s\b"), ""),
 )
 

@@ -32,7 +32,7 @@ from tui.client.all_nodes import all_nodes, watch
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK
 from tui.model.overview import NOTED, WAITING, TroubleLine, all_is_well, notice, overview
-from tui.model.status_lines import ranked_notices
+from tui.model.status_lines import out_of_reach, ranked_notices
 from tui.model.trouble_text import trouble_sentence
 from tui.ops.scope import Scope
 
@@ -85,7 +85,7 @@ def status(scope: Scope) -> int:
     else:
         count = sum(len(trouble.cases) or 1 for trouble in wrong)
         lines = [*map(sentence, wrong), *(f"note: {sentence(note)}" for note in notes)]
-        if fleet.alert_gap:
+        if fleet.alert_gap and not out_of_reach(fleet):
             lines.append(f"note: {fleet.alert_gap.sentence}")
         if len(lines) > LINES_MAX:
             lines[LINES_MAX - 1 :] = [f"and {len(lines) - LINES_MAX + 1} more; `qd status --json` lists all"]
@@ -127,6 +127,8 @@ async def read_status(scope: Scope) -> Status:
         notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *found],
         for_scripts=scope.json or not is_terminal(sys.stdout),
     )
+    if alone := out_of_reach(fleet):
+        troubles = [alone, *(each for each in troubles if each.view == "fleet" and scope.json)]
     unwatched = (row for mesh in meshes for row in mesh.lists.get(UNWATCHED.name, Listing()).rows)
     return Status(fleet, troubles, list(map(UNWATCHED.complete, unwatched)))
 

@@ -33,6 +33,14 @@ class Poll:
             self._began_at = self._now()
             self._task = asyncio.create_task(work())
 
+    def idle_s(self) -> float:
+        """Returns the time since the work last began."""
+        return self._now() - self._began_at
+
+    async def finished(self) -> None:
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
     def stop(self) -> None:
         """Cancels the work under way. The next one is due at once."""
         if self._task is not None:

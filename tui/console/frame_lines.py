@@ -21,7 +21,6 @@ LEAST_CELLS, LEAST_LINES = 40, 10
 GAP_VIEWS = ("fleet", "alerts", "contacts")
 FOOTER_KEYS = 5
 """Keys in the footer beside help, quit and the user's own commands."""
-FOR_DAEMONS = ("op_drain",)
 MESH_ROOM = 20
 """Columns of the header that are kept for the meshes when a warning needs room."""
 
@@ -142,7 +141,9 @@ class FrameLines:
     def _alert_gap(self, cells: int) -> list[Line]:
         """Returns the warning that trouble may reach nobody. It is no trouble itself, so it stands in few views."""
         app = self._app
-        if app.fleet.alert_gap is None or app.size.height < 16 or app.view_for_keys() not in GAP_VIEWS:
+        is_known = app.fleet.unheard_ms is None
+        has_room = app.size.height >= 16 and app.view_for_keys() in GAP_VIEWS
+        if app.fleet.alert_gap is None or not (is_known and has_room):
             return []
         return [
             [(" ", "text"), (part, "degraded")] for part in wrap(app.fleet.alert_gap.sentence, cells - 2)[:2]
@@ -197,7 +198,7 @@ class FrameLines:
         useful = [action for action in actions if action not in last and says(action)]
         own = [action for action in useful if action.id.startswith("own_")]
         if not app.fleet.has_daemons:
-            useful = [action for action in useful if action.id not in FOR_DAEMONS]
+            useful = [action for action in useful if action.id != "op_drain"]
         for action in dict.fromkeys([*useful[:FOOTER_KEYS], *own, *last]):
             piece = hint(action)
             x, size = line_width(line), line_width(piece)

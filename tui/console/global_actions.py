@@ -19,6 +19,7 @@ from agent.views.registry import VIEWS
 from discovery.errors import QuarterdeckError, Refused
 from tui.console.export import Export
 from tui.console.fleet_poll import Poll
+from tui.console.keymap import FOR_DAEMONS
 from tui.console.suspend import Suspend
 from tui.console.widgets.dialogs import Choice, Help, Menu, OpList, Palette
 from tui.console.widgets.search_panel import SearchPanel
@@ -313,6 +314,8 @@ class GlobalActions:
     def do_menu(self) -> None:
         app, view = self._app, self._app.view_shown()
         every = filter(app.ops.offers, app.keymap.menu(app.view_for_keys()))
+        if not app.fleet.has_daemons:
+            every = filter(lambda action: action.id not in FOR_DAEMONS, every)
         actions = [replace(action, label=label) for action in every if (label := view.label(action))]
         if (title := view.chosen_text()) and actions:
             app.open_panel(Menu(title, actions, app.run_key_action, app.glyphs.name == "ascii"))

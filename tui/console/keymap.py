@@ -51,7 +51,7 @@ ACTIONS: tuple[Action, ...] = (
     Action(
         "menu", (".",), "actions",
         "Show what can be done to the selected row, or to the marked ones",
-        "Act", ROWS | SERVICES | {"alerts", "checks", "jobs"}, None, 17,
+        "Act", ROWS | SERVICES | {"alerts", "checks", "jobs", "patches"}, None, 17,
     ),
     Action(
         "patch", ("p",), "patch",
@@ -102,7 +102,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action("op_uncordon", ("C",), "uncordon", "Uncordon the node: it takes new work again", "Act", ROWS, "uncordon"),
     Action(
-        "op_restart_daemons", ("R",), "restart",
+        "op_restart_daemons", ("R",), "restart all",
         "Restart all running daemons of the node; daemons that wait after a crash keep waiting",
         "Act", ROWS, "restart_daemons",
     ),
@@ -207,8 +207,7 @@ ACTIONS: tuple[Action, ...] = (
     Action("last", ("end", "G"), "last", "Go to the last row; Events and Logs then follow new lines", "Move"),
     Action(
         "open", ("enter",), "open",
-        "Open the node's page; in Meshes its nodes, in Services the log, in Chains the nodes with a copy, in Jobs the "
-        "job's hosts, in Disks what fills it; on an apply in Audit and Events what it changed",
+        "Show more about the row: a host's page, a service's log, a job's hosts, what fills a disk",
         "Move", VIEWS | PAGE, None, 16,
     ),
     Action(
@@ -228,7 +227,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "log", ("l",), "log",
-        "Open the log of the service; for a host its events, for a job its progress and output",
+        "Show a service's log, a host's events, or a job's output",
         "Look", SERVICES | {"fleet", "node", "jobs"}, None, 23,
     ),
     Action("next_tab", ("tab",), "next tab", "Go to the next tab", "Move"),
@@ -386,6 +385,8 @@ USUAL = (
     *("revive", "log", "shell", "patch", "reboot", "run", "silence", "open"),
 )
 """The actions that stand first in the menu of a row."""
+FOR_DAEMONS = ("op_restart_daemons", "op_clear_avoid", "op_drop_replicas", "op_invalidate_placement", "spawn")
+"""The actions that the menu offers only in a mesh with daemons. Their keys work in any."""
 FIRST_WEEK = (
     "open",
     "escape",

@@ -45,6 +45,8 @@ SERVICES_EVERY_S = 15.0
 """Units and containers cost a host more to list."""
 A_NODE_S = 0.1
 """Added for each node that has to be asked, so that watching a large fleet doesn't keep it busy."""
+PAUSE_S = 10.0
+"""Time without a question, while another view was shown, after which the last answers are no longer used."""
 LOG_LINES = 6
 LOG_EVERY_S = 5.0
 RESTS_S = 0.3
@@ -80,7 +82,10 @@ class ServicePoll(Poll):
 
     async def ask(self, client: Client, mesh: str | None, every_s: float) -> Listing:
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
+        is_outdated = self._rows is not None and self.idle_s() > every_s + PAUSE_S
         self.run(every_s, lambda: self._ask(client, mesh))
+        if is_outdated:  # else they would be shown as the answer of now
+            await self.finished()
         daemons, now = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), self._app.now()
         services = [
             {**row, "ago_ms": (now - at) * 1000 + (row.get("ago_ms") or 0)} for at, row in self._rows or ()
@@ -117,8 +122,9 @@ class TroublePoll:
     """Loads what the first screen shows beside the nodes. Calls `fresh` when something has come."""
 
     def __init__(self, app: QuarterdeckApp, view: ConsoleView, fresh: Callable[[], None]) -> None:
-        self._app = app
+        self._app, self._view = app, view
         self._fresh = fresh
+        self._shown_at = app.now()
         self.daemons = Daemons()
         self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
         self.poll = FleetPoll(app, view, self.daemons, self._ask, self._on_answer, EVERY)
@@ -137,6 +143,7 @@ class TroublePoll:
 
     def beat(self) -> None:
         """Called every second, and when the fleet has changed."""
+        self._drop_outdated()
         self.poll.beats = EVERY_OF_FEW if len(self._app.fleet.rows) <= FEW else EVERY
         self.poll.beat()
         for name, poll in self._list_polls.items():
@@ -150,6 +157,17 @@ class TroublePoll:
         if client is not None and client is not self._client and self._app.fleet.rows:
             self._client = client
             self._elder = asyncio.create_task(self._learn(client))
+
+    def _drop_outdated(self) -> None:
+        app = self._app
+        if app.view_shown() is self._view:
+            if app.now() - self._shown_at > PAUSE_S and not app.blind():
+                for model in (*self._models.values(), self.alerts):
+                    model.clear()
+                for poll in (self.poll, self._alert_poll, *self._list_polls.values()):
+                    poll.stop()
+                self.services.forget()
+            self._shown_at = app.now()
 
     async def _ask_watched(self, name: str, client: Client) -> Listing:
         found = await ask_list(self._app, client, LISTS[name], Query())

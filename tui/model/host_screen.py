@@ -11,7 +11,7 @@ from agent.core.formatting import mappings, number
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.trouble import Rank, Trouble, worst
 from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
-from agent.host.changes.hint import hint_text, is_bookkeeping, is_named_in, names_service
+from agent.host.changes.hint import likely_cause
 from agent.views.checks import CheckRow
 from agent.views.daemons import DaemonRow, Daemons, resources_text
 from agent.views.fleet import NodeRow
@@ -19,7 +19,7 @@ from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs, bar
 from agent.views.graph import each_graph
 from agent.views.hardware import HardwareRow
-from agent.views.spans import Line, fit, line_width
+from agent.views.spans import Line, fit, line_text, line_width
 from discovery.wording import counted
 from tui.model.host_sections import disks_of, patches_of
 from tui.model.page_rows import RowLine, row_lines
@@ -29,7 +29,7 @@ from tui.model.service_sections import TROUBLE_KEY, host_services
 Doc = Mapping[str, Any]
 OPENS = "opens "
 """Prefix of the key of a row that opens a view. The view's name and a number follow."""
-LABEL_CELLS, BAR_CELLS = 10, 20
+LABEL_CELLS, BAR_CELLS, NAME_CELLS = 10, 20, 40
 SHARE_OF_TROUBLE, SHARE_OF_DISKS = 3, 6
 """The troubles get one part in so many of the screen's lines, and the disks likewise."""
 PLOT_LINES_MIN, PLOT_LINES_MAX, MORE_PLOT_LINES = 5, 14, 6
@@ -58,6 +58,7 @@ def trouble_lines(
 ) -> list[Line]:
     """Returns each trouble with its error and the change that belongs to it, the worst first, as many as have room."""
     found = sorted(_troubles(row, doc), key=lambda each: -each[1].rank)
+    newest_ms = min((each.since_ms or 0.0 for _, each in found if each.daemons), default=0.0)
     lines: list[Line] = []
     for at, (key, trouble) in enumerate(found):
         if at < len(found) - 1 and len(lines) >= height // SHARE_OF_TROUBLE - 1:
@@ -66,13 +67,13 @@ def trouble_lines(
         age = "" if trouble.since_ms is None else f" {formatting.age(trouble.since_ms + passed_ms)}"
         head: Line = [
             (" ", "text"),
-            *_marked(trouble, glyphs),
+            *_marked(trouble, glyphs, cells - width(trouble.words + age) - 5),
             (f" {trouble.words}{age}", _SIGNS[trouble.rank]),
         ]
         why = [part for part in wrap(trouble.reason or "", cells - 4)[:3] if part]
         if len(why) == 1 and line_width(head) + width(why[0]) + 3 <= cells:
             head.append((f": {why.pop()}", "text"))
-        why += [shorten(change, cells - 4, glyphs.ellipsis) for change in _change_of(trouble, doc)]
+        why += [shorten(change, cells - 4, glyphs.ellipsis) for change in _change_of(trouble, newest_ms, doc)]
         lines += row_lines([head, *([(f"   {part}", "text")] for part in why)], key)
     return lines
 
@@ -87,18 +88,18 @@ def _troubles(row: NodeRow, doc: Doc) -> Iterator[tuple[str, Trouble]]:
     return (each for each in found if each[1].rank > Rank.NOTE or each[1].is_blind_spot)
 
 
-def _change_of(trouble: Trouble, doc: Doc) -> list[str]:
-    """Returns the last change that has the name of a service, or is the file in its error."""
-    rows = (row for row in mappings(doc.get("changes")) if row.get("text") and not is_bookkeeping(row))
-    own = (
-        row for row in rows if names_service(row, trouble.subject) or is_named_in(row, trouble.reason or "")
-    )
-    texts = [
-        clean(hint_text(row, round(number(row.get("before_ms")) or 0)))
-        for row in own
-        if row["kind"] != "command"
+def _change_of(trouble: Trouble, newest_ms: float, doc: Doc) -> list[str]:
+    """Returns the change that may have broken a service. Changes are dated from the newest trouble, `newest_ms` ago."""
+    if not trouble.daemons:
+        return []
+    rows = [
+        {**row, "at_ms": -round(number(row.get("before_ms")) or 0)}
+        for row in mappings(doc.get("changes"))
+        if row.get("kind") not in (None, "boot")
     ]
-    return [f"changed: {text}" for text in texts[:1] if trouble.daemons]
+    began_ms = round(newest_ms - (trouble.since_ms or newest_ms))
+    hint = likely_cause(rows, began_ms, trouble.subject, trouble.reason or "")
+    return [f"changed: {clean(hint)}"] if hint else []
 
 
 def _services(doc: Doc) -> list[DaemonRow]:
@@ -110,9 +111,9 @@ def _own_checks(row: NodeRow, doc: Doc) -> list[CheckRow]:
     return [check for check in every if check.belongs_to(row.id)]
 
 
-def _marked(trouble: Trouble, glyphs: Glyphs) -> Line:
+def _marked(trouble: Trouble, glyphs: Glyphs, cells: int = NAME_CELLS) -> Line:
     role = _SIGNS[trouble.rank]
-    return [(f"{glyphs.state(role)} ", role), (trouble.label, "name")]
+    return [(f"{glyphs.state(role)} ", role), (elide(trouble.label, max(8, cells), glyphs.ellipsis), "name")]
 
 
 def plots(course: Doc, point: object, cells: int, height: int, glyphs: Glyphs) -> list[Line]:
@@ -154,10 +155,16 @@ def part_lines(row: NodeRow, doc: Doc, cells: int, height: int, glyphs: Glyphs) 
         ("drives", "hardware"): _names(of_devices, glyphs),
     }
     return _disk_lines(doc, cells, max(2, height // SHARE_OF_DISKS), glyphs) + [
-        RowLine(fit([_label(label), *line], cells), f"{OPENS}{view}")
+        RowLine(_cut([_label(label), *line], cells, glyphs), f"{OPENS}{view}")
         for (label, view), line in parts.items()
         if line
     ]
+
+
+def _cut(line: Line, cells: int, glyphs: Glyphs) -> Line:
+    if width(line_text(line).rstrip()) <= cells:
+        return fit(line, cells)
+    return [*fit(line, cells - width(glyphs.ellipsis)), (glyphs.ellipsis, "soft")]
 
 
 def _label(text: str) -> tuple[str, str]:
@@ -179,7 +186,7 @@ def _services_line(services: Sequence[DaemonRow], glyphs: Glyphs) -> Line:
     containers = sum(each.kind == "container" for each in running)
     counts = f"{len(running)} running" + f", {counted(containers, 'container')} among them" * bool(containers)
     ailing = [(found, each.state) for each in services if (found := worst(each.troubles)).rank > Rank.WELL]
-    return [*_names(ailing[:3], glyphs), (counts, "text")] if services else []
+    return [(f"{counts}  ", "text"), *_names(ailing, glyphs)] if services else []
 
 
 def _patches_line(doc: Doc) -> Line:

@@ -23,8 +23,8 @@ from agent.views.node_causes import DAEMON_CODES, ailments, only_busy
 
 NAMES_MAX = 8
 """Number of names in a line; the rest is counted."""
-LINES_MAX = 2
-"""Number of names with the same trouble that get a line each."""
+LINES_MAX, ON_TERMINAL_MAX = 2, 6
+"""Number of names with the same trouble that get a line each; and on a terminal, if each has a reason of its own."""
 SAMPLED_NODES = 200
 """Number of nodes that are read to find out for how long the fleet has been observed."""
 LONG_AWAY_MS = 24 * 3_600_000
@@ -114,7 +114,8 @@ def overview(
     nodes = list(rows)
     dead = {row.id for row in nodes if row.state == "dead"}
     found = [*notes, *_nodes(nodes, now, meshes, lists.get("daemons", ()), for_scripts)]
-    found += [line for name, of in lists.items() for line in _of_list(name, of, now, dead)]
+    most = LINES_MAX if for_scripts else ON_TERMINAL_MAX
+    found += [line for name, of in lists.items() for line in _of_list(name, of, now, dead, most)]
     listed: dict[str, set[str]] = {}
     for trouble in (each for each in found if each.rank < AWAY):
         for name in trouble.names:
@@ -209,8 +210,10 @@ SETTLING_MS = 5_000
 """Milliseconds in which a node that has joined learns the earlier states of others."""
 
 
-def _of_list(name: str, rows: Iterable[ReportedRow], now: float, dead: Container[str]) -> list[TroubleLine]:
-    """Returns the troubles of a list. Equal troubles share a line if they have one name and reason, or are many.
+def _of_list(
+    name: str, rows: Iterable[ReportedRow], now: float, dead: Container[str], most: int
+) -> list[TroubleLine]:
+    """Returns the troubles of a list. Equal troubles share a line if they have one name and reason, or are over `most`.
     `dead`: ids of the dead hosts, which have their own lines."""
     kinds: dict[tuple[Rank, str, bool], list[tuple[Trouble, Case]]] = {}
     for row in rows:
@@ -232,9 +235,12 @@ def _of_list(name: str, rows: Iterable[ReportedRow], now: float, dead: Container
         groups: dict[tuple[str, str], list[tuple[Trouble, Case]]] = {}
         for found, case in of_kind:
             groups.setdefault((case.subject, case.reason), []).append((found, case))
+        has_own_reasons = len({reason for _, reason in groups}) == len(groups)
         lines += [
             _marked(_line(name, *zip(*of, strict=True)), of[0][0])
-            for of in (groups.values() if len(groups) <= LINES_MAX else [of_kind])
+            for of in (
+                groups.values() if len(groups) <= (most if has_own_reasons else LINES_MAX) else [of_kind]
+            )
         ]
     return lines
 

@@ -13,7 +13,7 @@ from agent.views.meshes import MeshRow, impostor_text
 from agent.views.spans import Line
 from agent.views.table import Table
 from discovery.wording import counted
-from tui.model.overview import EXPIRED, IMPOSTOR, NOTED, TroubleLine, notice
+from tui.model.overview import DEAD, EXPIRED, IMPOSTOR, NOTED, TroubleLine, notice
 
 NOTICE_MS = 600_000
 """Milliseconds for which an incompatible peer or refused input is shown."""
@@ -186,6 +186,17 @@ def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[
     if fleet.counted_at is None or (now - fleet.counted_at) * 1000 <= NOTICE_MS:
         found += reject_text(fleet.counters)
     return found
+
+
+def out_of_reach(fleet: Fleet) -> TroubleLine | None:
+    """Returns the only trouble that a machine knows of when all of several hosts have fallen silent for it."""
+    hosts = [row for row in {**fleet.away, **fleet.rows}.values() if row.is_host]
+    if fleet.unheard_ms is None or len(hosts) < 2 or any(row.present for row in hosts):
+        return None
+    sentence = (
+        f"this machine reaches none of the {len(hosts)} hosts: its own network is down, or all of them are"
+    )
+    return notice(DEAD, "", sentence, "no host in reach")
 
 
 def silence_text(fleet: Fleet, now: float) -> str:

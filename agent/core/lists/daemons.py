@@ -79,6 +79,7 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
     kind: str = "daemon"
     failing: bool | None = None
     """The verdict of its host. Up to 0.3.0 a host gives none."""
+    log_line: str | None = None
     nowhere: bool = False
     """True if it is held back here, and no other node runs it."""
     ports: list[int] | None = None
@@ -116,6 +117,7 @@ def service_troubles(row: AnyService) -> Iterator[Trouble]:
     last_error = row.last_error if row.state == "running" else None
     words, verb = _words(row, is_unhealthy)
     why = (row.is_waiting and row.held_back) or row.reason or last_error
+    why = ": ".join(filter(None, (why, row.log_line))) or None
     found = Trouble(
         row.name,
         row.node,

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from discovery.wording import span_text
 
 NAMED_MAX = 3
 NAME_CHARS_MIN = 3
-NARROW_KINDS = ("file", "unit", "image")
-JUST_BEFORE_MS = 120_000
-"""Time in which a change of NARROW_KINDS, which concerns one program, counts for the trouble of another."""
+BELONGS_MS = 900_000
+"""Time in which a change counts that has the name of the failed service, or is the file in its error."""
+JUST_BEFORE_MS, OTHER_FILE_MS = 60_000, 10_000
+"""Times in which a change counts that has nothing in common with the trouble: one of the host, and a file, for a service."""
+LATE_MS, ROUNDED_MS = 5_000, 1_000
+"""Times by which trouble may seem earlier than the change that caused it: one that belongs to it, and another."""
+FOR_PEOPLE = re.compile(r"^/etc/(profile|bash|zsh|vim|nano|inputrc|motd|update-motd|issue|skel/|logrotate)")
+"""Files that no service reads."""
+NEEDS_NO_CHANGE = re.compile(r"no space left|already in use|out of memory", re.IGNORECASE)
 BOOKKEEPING = re.compile(
     r"([-~]|\.(new|old|bak|tmp|swp|lock|cache|(dpkg|ucf)-\w+|rpm(new|save)))$"
     r"|^/etc/(sub[ug]id|mailcap|\.updated|needrestart/conf\.d/quarterdeck\.conf)$"
@@ -35,34 +41,44 @@ def hint_text(row: Row, before_ms: int) -> str:
     return text
 
 
-def names_service(row: Row, service: str) -> bool:
+def _belongs(row: Row, service: str, error: str) -> bool:
+    """Returns True if a change has the name of a service, as smb.conf has that of smbd, or is the file in its error."""
     name = re.split(r"[.@]", service)[0].lower()
-    return len(name) >= NAME_CHARS_MIN and name in str(row["text"]).lower()
+    name = name.removesuffix("d") if len(name) > NAME_CHARS_MIN else name
+    file = str(row.get("subject") or "") if row["kind"] == "file" else ""
+    base = file.rpartition("/")[2]
+    is_in_error = bool(file) and (file in error or ("." in base and f" {base}" in error))
+    return is_in_error or (len(name) >= NAME_CHARS_MIN and name in str(row["text"]).lower())
 
 
-def is_named_in(row: Row, error: str) -> bool:
-    return row["kind"] == "file" and bool(row.get("subject")) and row["subject"] in error
+def _counts_for_ms(row: Row, service: str, error: str) -> int:
+    """Returns how long before trouble a change may be its cause, although they have nothing in common; -1: never."""
+    is_of_another = bool(service) and row["kind"] in ("unit", "image")
+    if is_of_another or FOR_PEOPLE.match(str(row.get("subject"))) or NEEDS_NO_CHANGE.search(error):
+        return -1
+    return OTHER_FILE_MS if service and row["kind"] == "file" else JUST_BEFORE_MS
 
 
-def nearest(rows: Sequence[Row], at_ms: int, within_ms: int, failed: str = "", error: str = "") -> str | None:
-    """Returns the words for the likeliest cause among the changes before `at_ms`, or None. `failed`: the service.
+def likely_cause(rows: Iterable[Row], at_ms: int, service: str = "", error: str = "") -> str | None:
+    """Returns the words for the likeliest cause of trouble that began at `at_ms`, or None.
 
-    A change that names the service, or a file that its error names, comes first; then the last one. A command counts only if
-    nothing else changed: a restart shows what an earlier change has broken.
+    A change that belongs to the service comes first; then the last one. A command counts only if nothing else changed: a
+    restart shows what an earlier change has broken.
     """
-
-    def names_it(row: Row) -> bool:
-        return names_service(row, failed) or is_named_in(row, error)
-
-    before = [
-        row
-        for row in rows
-        if 0 <= at_ms - row["at_ms"] <= within_ms
-        and not is_bookkeeping(row)
-        and (names_it(row) or row["kind"] not in NARROW_KINDS or at_ms - row["at_ms"] <= JUST_BEFORE_MS)
-    ]
-    last = max(before, key=lambda row: (row["kind"] != "command", names_it(row), row["at_ms"]), default=None)
-    return None if last is None else hint_text(last, at_ms - last["at_ms"])
+    found = []
+    for row in rows:
+        if not row.get("text") or is_bookkeeping(row):
+            continue
+        belongs, before_ms = _belongs(row, service, error), at_ms - row["at_ms"]
+        late_ms, early_ms = (
+            (LATE_MS, BELONGS_MS) if belongs else (ROUNDED_MS, _counts_for_ms(row, service, error))
+        )
+        if early_ms >= 0 and -late_ms <= before_ms <= early_ms:
+            found.append(((row["kind"] != "command", belongs, row["at_ms"]), row))
+    if not found:
+        return None
+    last = max(found, key=lambda each: each[0])[1]
+    return hint_text(last, max(0, at_ms - last["at_ms"]))
 
 
 def is_bookkeeping(row: Row) -> bool:

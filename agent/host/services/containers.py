@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
 import time
@@ -40,6 +41,7 @@ from agent.host.services.docker_api import DockerApi
 from agent.host.services.engine_sockets import status_command
 from agent.host.services.service import (
     CRASH_SHOWN_MS,
+    KILLED_UNWARNED,
     START_CHECK_S,
     UNREAD_CRASH,
     Service,
@@ -50,6 +52,7 @@ from agent.host.services.service import (
 )
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
+from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.process.system.path_calls import find_program
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused, Unreachable
@@ -63,6 +66,7 @@ EVENTS_BEFORE_S = 600
 EVENTS_AFTER_S = 5
 """Time before and after the end of a container from which its events are read."""
 EVENTS_TIMEOUT_S = 0.5
+CAUSE_CHARS = 200
 NAMES_FRESH_S = 60.0
 """Time for which the list of processes may show the old name of a container that was renamed."""
 RESTART_CHECK_S = 2.0
@@ -189,6 +193,8 @@ class Containers:
         self._engines: dict[Path, Reading[list[_Listed]]] = {}
         self._crashes: dict[str, str | None] = {}
         """Last end of each restarted container that could be read: its reason, or None if it was clean."""
+        self._causes = BoundedDict[str, tuple[object, str | None]]()
+        """Last end of each crashed container, with the line of its log that says why."""
         self.unsettled: set[str] = set()
         """Containers that ended a moment ago, and had not failed before. Podman may still tell that they were stopped."""
         self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
@@ -308,8 +314,25 @@ class Containers:
                 and await self._watched_ends.counts(engine, each.id, each.details)
             ):
                 row = msgspec.structs.replace(row, one_off=False)
+            is_ignored = row.one_off and row.state == "failed"
+            if row.bad and row.reason and not (is_ignored or row.reason.endswith(KILLED_UNWARNED)):
+                row = msgspec.structs.replace(row, log_line=await self._cause_in_log(each))
             found.append(_Listed(each.id, each.image, row))
         return found
+
+    async def _cause_in_log(self, container: Container) -> str | None:
+        """Returns the line that says why a container has ended. Its log is read once for each end."""
+        ended_at = container.state.get("FinishedAt")
+        read_for, line = self._causes.get(container.id, (None, None))
+        if read_for != ended_at:
+            tty = bool(mapping(container.details.get("Config")).get("Tty"))
+            with contextlib.suppress(Refused, Unreachable, TimeoutError):
+                async with asyncio.timeout(EVENTS_TIMEOUT_S):
+                    raws = container.engine.logs(container.id, LINES_READ, False, tty, None)
+                    lines = [parse_log_line(raw) async for raw in raws]
+                line = cause_line((each["at_ms"], each["line"]) for each in lines)[:CAUSE_CHARS] or None
+                self._causes[container.id] = ended_at, line
+        return line
 
     async def _recent_crash(self, container: Container, since_ms: int | None = None) -> str | None:
         """Returns the reason if the engine restarted a container after a crash within the last minute, or since that

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from agent.host.log_query import LogQuery, Position, escaped, next_position, split_position
 from agent.host.services.process_table import user_of
-from agent.host.services.service import KILLED_UNWARNED
+from agent.host.services.service import KILLED_UNWARNED, START_FAILED
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
 from agent.process.run_program import open_output
-from agent.process.system.cause_line import LINES_READ, cause_line
+from agent.process.system.cause_line import LINES_READ, cause_line, names_a_fault
 from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused
 
@@ -229,6 +229,10 @@ def _cut(line: str) -> str:
     return line if len(line) <= LINE_MAX_CHARS else line[:LINE_MAX_CHARS] + "…"
 
 
+_OWN_FAILURE = re.compile(r"Failed to load environment files: .*")
+"""What systemd says in place of a program that it could not start."""
+
+
 def failure_line(lines: list[JournalLine]) -> str:
     """Reason that a failed unit gave since its last start."""
     messages: list[JournalLine] = []
@@ -241,6 +245,8 @@ def failure_line(lines: list[JournalLine]) -> str:
             early += [line] if has_stopped or str(line.by).startswith("(") else []
         elif line.line.startswith(("Starting ", "Started ")):
             messages, early, has_stopped = early, [], False
+        elif found := _OWN_FAILURE.search(line.line):
+            messages.append(line._replace(line=found[0]))
         elif "Failed with result" in line.line:
             early = []
         elif "Scheduled restart job" in line.line:
@@ -255,7 +261,11 @@ def failure_line(lines: list[JournalLine]) -> str:
 
 def with_message(reason: str | None, message: str) -> str:
     """Returns the reason of a failure with the unit's `failure_line`, unless the unit had no time to write one."""
-    return ": ".join(filter(None, (reason, None if reason in KILLED_UNWARNED else message)))
+    if message and reason == START_FAILED:
+        return message
+    is_killed = (reason or "").startswith(("killed by", "crashed"))
+    is_chance = reason in KILLED_UNWARNED or (is_killed and not names_a_fault(message))
+    return ": ".join(filter(None, (reason, None if is_chance else message)))
 
 
 class FailureMessages:

@@ -40,6 +40,8 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     kind: Kind
     state: State
     reason: str | None = None
+    log_line: str | None = None
+    """For a container that has crashed: the line of its log that says why."""
     since_ms: int | None = None
     """Time in the present state, in milliseconds."""
     pid: int | None = None
@@ -174,6 +176,8 @@ _FAILURE_TEXTS = {
     "protocol": "did not report that it is ready",
     "exec-condition": "a condition of its unit is not met",
 }
+START_FAILED = "a command of its start failed"
+"""systemd has no exit status of ExecStartPre=, nor of the ExecStart= of a service that forks."""
 KILLED_UNWARNED = ("killed by SIGKILL", _FAILURE_TEXTS["oom-kill"], _FAILURE_TEXTS["watchdog"])
 
 
@@ -209,7 +213,7 @@ def unit_reason(result: str, status: int | None, code: int | None) -> str | None
     if result in ("", "success"):
         return None
     if result == "exit-code":
-        return _status_text(status) if status else "a command before its start failed"
+        return _status_text(status) if status else START_FAILED
     if result == "signal" and status:
         return f"killed by {signal_text(status)}"
     text = _FAILURE_TEXTS.get(result, result.replace("-", " "))

@@ -237,6 +237,6 @@ def evidence_text(entry: Entry) -> str:
 def departure_text(evidence: Evidence, by: Iterable[str], *, dead: bool) -> str:
     """Returns the description for evidence and the names of its witnesses. `dead`: the node counts as dead."""
     if evidence is Evidence.LEFT and dead:
-        return "shut down, and not back in time"
+        return "stopped or shut down, and not back in time"
     text, names = EVIDENCE_TEXT[evidence], ", ".join(by)
     return f"{text}: refused to {names}" if evidence is Evidence.EXITED and names else text

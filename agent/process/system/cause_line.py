@@ -51,6 +51,10 @@ def cause_line(lines: Iterable[tuple[float | None, str]]) -> str:
     return next(filter(_weight, best), told[-1][1]).strip()
 
 
+def names_a_fault(line: str) -> bool:
+    return _weight(line) > 0
+
+
 def _message(line: str) -> str:
     """Returns a line without colours and time; of one in JSON its level, message and error."""
     line = strip_colours(line)

@@ -345,3 +345,14 @@ def test_boot_after_a_power_cut_is_no_news_when_the_first_host_is_away() -> None
     assert mesh.titles(200) == ["a: unplanned reboot: all hosts were down (n1, n2)"]
     del mesh.failures[0]
     assert mesh.titles() == [] and len(mesh.known_alerts.alerts) == 1
+
+
+def test_no_reminder_of_a_service_comes_while_its_host_is_dead() -> None:
+    mesh = Mesh(HOST + rule("daemon down", "daemons state:failed", again="1m"))
+    mesh.run_daemons(2, "shop", state="failed")
+    (failed,) = mesh.titles()
+    mesh.evidence = "exited"
+    mesh.change("dead", 2)
+    assert mesh.titles(300) == [DOWN]
+    mesh.change("alive", 2)
+    assert set(mesh.titles(70)) == {BACK, failed}

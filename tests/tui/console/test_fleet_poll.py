@@ -365,3 +365,16 @@ def test_daemon_of_a_dead_node_is_shown_without_ops() -> None:
             await here.shows("0 of 1")
 
     asyncio.run(main())
+
+
+def test_first_screen_shows_no_trouble_from_before_another_view_was_open_for_long() -> None:
+    async def main() -> None:
+        async with console(lookout=True) as here:
+            await here.shows("crasher")
+            lookout = here.app.views["fleet"].lookout
+            lookout._shown_at -= 60
+            lookout.beat()
+            assert not any(lookout.lists(None).values()) and not lookout.is_complete
+            await here.until(lambda: lookout.lists(None)["daemons"], "fresh rows")
+
+    asyncio.run(main())

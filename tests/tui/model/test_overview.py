@@ -279,3 +279,9 @@ def test_short_words_of_a_note_keep_its_countdown() -> None:
 def test_nodes_that_have_left_are_not_worded_as_remaining() -> None:
     trouble = TroubleLine(0, "leaving", ("web-1", "web-2"), "left", "nodes")
     assert trouble_words(trouble) == "2 nodes have left"
+
+
+def test_few_services_with_different_errors_each_show_theirs() -> None:
+    failed = [daemon(name, "web-1", 1, state="crash_looping", reason=f"no {name}") for name in "abc"]
+    reported = overview_lines(row("web-1", 1), daemons=Daemons.read(failed))
+    assert all(f"no {name}" in line for name, line in zip("abc", reported, strict=True))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.views.fleet import Fleet, node_marks
 from tests.tui.console.fake_client import first_frame, row
-from tui.model.status_lines import notices, reject_text, unconfirmed_texts
+from tui.model.status_lines import notices, out_of_reach, reject_text, unconfirmed_texts
 
 CLOCK = "clock 1h ahead of the others"
 
@@ -50,3 +50,12 @@ def test_many_wrong_clocks_share_a_notice() -> None:
     view = Fleet()
     view.fold(first_frame([row(f"web-{at}", at, reason=CLOCK) for at in range(1, 9)]), 0.0)
     assert f"8 nodes: {CLOCK}: check time synchronisation" in notices(view, 0)
+
+
+def test_machine_that_reaches_no_host_does_not_blame_the_hosts_alone() -> None:
+    fleet = Fleet()
+    dead = [row(f"web-{at}", at, state="dead") for at in (1, 2)]
+    fleet.fold({"full": True, "rows": dead}, 0.0)
+    assert out_of_reach(fleet) is None  # a host has told it
+    fleet.fold({"unheard_ms": 60_000}, 0.0)
+    assert out_of_reach(fleet).what.startswith("this machine reaches none of the 2 hosts")

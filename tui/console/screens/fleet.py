@@ -24,7 +24,7 @@ from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.model import node_page
 from tui.model.overview import TroubleLine, all_is_well, overview, recovered, without_lasting_notes
-from tui.model.status_lines import build_text, host_count, lease_text, ranked_notices
+from tui.model.status_lines import build_text, host_count, lease_text, out_of_reach, ranked_notices
 from tui.model.trouble_text import trouble_lines
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ MANY, SOON_S = 500, 0.25
 """Of so many nodes some always come and go: they are looked at no more often than that."""
 LEAST_LINES = 14
 """Height of a terminal that has room for the list of trouble."""
-FRAME_LINES = 10
+FRAME_LINES = 8
 """Lines that are kept for header, title, messages and footer when that list grows."""
 
 
@@ -97,7 +97,7 @@ class FleetView(PanedTable):
             alerts=(a for a in self.lookout.alerts.rows.values() if fleet.firing and mesh in (None, a.mesh)),
             notes=ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
         )
-        troubles = without_lasting_notes(troubles)
+        troubles = [alone] if (alone := out_of_reach(fleet)) else without_lasting_notes(troubles)
         app.filled_views |= self.lookout.filled_views()
         looked_ms = app.looks.ago_ms
         over = (
@@ -112,9 +112,9 @@ class FleetView(PanedTable):
         if app.fleet.received is None or app.size.height < LEAST_LINES:
             return []
         height = app.size.height
-        unused = height - FRAME_LINES - 2 * len(self.table.items)  # a node may have a reason below it
+        unused = height - FRAME_LINES - 2 * len(self.table.order)  # a node may have a reason below it
         found = trouble_lines(
-            self.troubles, cells, max(height // 5, min(height // 3, unused)), looked_ms=app.looks.ago_ms,
+            self.troubles, cells, max(height // 5, min(height // 2, unused)), looked_ms=app.looks.ago_ms,
             key_of=partial(self._key_of, cells >= WIDE), glyphs=app.glyphs,
         )  # fmt: skip
         self._trouble_of_line = [trouble for _, trouble in found]

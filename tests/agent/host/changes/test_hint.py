@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from agent.host.changes.hint import hint_text, nearest
+import pytest
+
+from agent.host.changes.hint import hint_text, likely_cause
 
 ROW: dict[str, Any] = {"at_ms": 1_000_000, "kind": "package", "text": "libssl3 3.0.15 → 3.0.17", "by": None}
 
@@ -22,31 +24,39 @@ def test_hint_names_hosts_with_the_same_change_and_their_state() -> None:
     assert hint_text({**ROW, "by": "admin"}, 80_000) == "libssl3 3.0.15 → 3.0.17, 80 s before, by admin"
 
 
-def test_nearest_change_before_a_failure_counts() -> None:
-    rows = [ROW, {**ROW, "at_ms": 1_500_000, "text": "nearer"}, {**ROW, "at_ms": 3_000_000, "text": "later"}]
-    assert nearest(rows, 2_000_000, 3_600_000) == "nearer, 8 min before"
-    assert nearest(rows, 999_999, 3_600_000) is None
-    assert nearest(rows, 2_000_000, 1_000) is None
+def change(subject: str, before_s: int, kind: str = "file") -> dict[str, Any]:
+    return {"at_ms": 1_000_000 - before_s * 1000, "kind": kind, "subject": subject, "text": subject}
 
 
-def test_restart_counts_only_if_nothing_else_changed() -> None:
-    restart = {**ROW, "at_ms": 1_500_000, "kind": "command", "text": "restart web"}
-    assert nearest([ROW, restart], 1_501_000, 3_600_000) == "libssl3 3.0.15 → 3.0.17, 8 min before"
-    assert nearest([restart], 1_501_000, 3_600_000) == "command `restart web`, 1 s before"
+@pytest.mark.parametrize(
+    ("service", "error", "row", "is_named"),
+    [
+        ("nginx.service", "", change("/etc/nginx/nginx.conf", 600), True),
+        ("nginx.service", "", change("/etc/nginx/nginx.conf", 1000), False),
+        ("smbd.service", "", change("/etc/samba/smb.conf", 600), True),
+        ("shop.service", "bad line in app.yml", change("/etc/app/app.yml", 600), True),
+        ("shop.service", "", change("/etc/hosts", 5), True),
+        ("shop.service", "", change("/etc/hosts", 30), False),
+        ("", "connection refused", change("/etc/hosts", 30), True),
+        ("shop.service", "", change("libssl3", 30, "package"), True),
+        ("shop.service", "lost connection", change("/etc/profile.d/alias.sh", 5), False),
+        ("dump.service", "No space left on device", change("/etc/nginx/conf.d/x.conf", 5), False),
+        ("nginx.service", "", change("billing.service", 2, "unit"), False),
+        ("nginx.service", "", change("/etc/hosts", -3), False),
+        *(
+            ("nginx.service", "", change(path, 5), False)
+            for path in ("/etc/subgid", "/etc/passwd-", "/etc/ssl/ca.crt.new", "/etc/ld.so.cache")
+        ),
+    ],
+)
+def test_change_is_named_if_it_belongs_to_the_service_or_came_just_before(service, error, row, is_named):
+    assert bool(likely_cause([row], 1_000_000, service, error)) == is_named
 
 
-def test_change_that_names_the_service_comes_first_and_unrelated_files_only_just_before() -> None:
-    def file(path: str, before_s: int) -> dict[str, Any]:
-        return {"at_ms": 1_000_000 - before_s * 1000, "kind": "file", "subject": path, "text": path}
-
-    def cause(*rows: dict[str, Any]) -> str | None:
-        return nearest(rows, 1_000_000, 900_000, "nginx.service")
-
+def test_change_that_names_the_service_comes_first_and_a_restart_last() -> None:
+    edit, restart = change("/etc/web.conf", 600), change("restart web", 1, "command")
     assert (
-        cause(file("/etc/nginx/nginx.conf", 600), file("/etc/motd", 5))
-        == "/etc/nginx/nginx.conf, 10 min before"
+        likely_cause([edit, change("/etc/hosts", 5), restart], 1_000_000, "web")
+        == "/etc/web.conf, 10 min before"
     )
-    assert cause(file("/etc/hosts", 5)) == "/etc/hosts, 5 s before"
-    assert cause(file("/etc/motd", 600)) is None
-    noise = ("/etc/subgid", "/etc/passwd-", "/etc/ssl/certs/ca-certificates.crt.new", "/etc/ld.so.cache")
-    assert cause(*(file(path, 5) for path in noise)) is None
+    assert likely_cause([restart], 1_000_000, "web") == "command `restart web`, 1 s before"

@@ -212,6 +212,7 @@ def test_container_that_its_engine_restarted_has_failed_for_a_minute_if_it_crash
         there.restarts = 1
         (row,) = (await containers.rows()).rows
         assert (row.state, row.reason, row.bad) == ("running", reason, reason is not None)
+        assert row.log_line == (reason and "bad")
         there.state["StartedAt"] = "2026-01-02T03:04:05Z"
         assert await containers.failed() == []
 

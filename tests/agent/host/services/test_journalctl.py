@@ -11,7 +11,15 @@ import pytest
 
 from agent.host.log_query import LogQuery, next_position
 from agent.host.services import journalctl
-from agent.host.services.journalctl import TOO_LONG, JournalLine, may_read_journal, read_journal
+from agent.host.services.journalctl import (
+    TOO_LONG,
+    JournalLine,
+    failure_line,
+    may_read_journal,
+    read_journal,
+    with_message,
+)
+from agent.host.services.service import unit_reason
 from discovery.errors import Refused
 
 STAND_IN = """#!{python}
@@ -135,3 +143,14 @@ def test_log_that_may_not_be_read_is_refused_with_what_helps(monkeypatch: pytest
     with pytest.raises(Refused, match="may not read the journal; `usermod -aG systemd-journal ") as why:
         asyncio.run(read("web.service"))
     assert why.value.code == "not_permitted"
+
+
+def test_reason_has_no_line_that_is_there_by_chance_and_no_words_that_hide_the_error() -> None:
+    assert with_message("killed by SIGSEGV", "served 200 OK") == "killed by SIGSEGV"
+    assert with_message("killed by SIGABRT", "fatal: bad state") == "killed by SIGABRT: fatal: bad state"
+    assert with_message(unit_reason("exit-code", 0, 1), "bind() failed") == "bind() failed"
+    said = "Failed to load environment files: No such file or directory"
+    lines = [f"x.service: {said}", "x.service: Failed with result 'resources'.", "Failed to start x.service."]
+    assert (
+        failure_line([JournalLine(at_ms=1, line=line, by="systemd", number=None) for line in lines]) == said
+    )
