@@ -16,7 +16,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -125,15 +125,16 @@ class Fleet:
 
     # starting
 
-    def start(self, name: str, *flags: str, join: Agent | None = None) -> Agent:
-        """Starts an agent (again under the same name, if it had ended) and returns at once."""
+    def start(self, name: str, *flags: str, join: Agent | None = None, inside: Sequence[str] = ()) -> Agent:
+        """Starts an agent (again under the same name, if it had ended) and returns at once. `inside` is a command that
+        runs it."""
         argv = [str(BIN / "qd-agent"), "--home", str(self.home.root), "--mesh", MESH, "--kind", "compute"]
         argv += ["--name", name, "--bind", "127.0.0.1", "--port", "0", "--no-mdns", "--log", "json", *flags]
         if join is not None:
             argv += ["--join", self.entry(join)["addr"]]
         began = time.monotonic()
         process = subprocess.Popen(
-            argv,
+            [*inside, *argv],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,

@@ -11,14 +11,15 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+from agent.node.calm import CALM_AFTER_S
 from bench.figures import Figure
 from bench.fleet import Hangar
 
 BAR_CPU = 0.7
 BAR_RSS = 54.0
-WINDOW_S = 30.0
-REST_S = 20.0
-"""Time after the start until broadcasts of the joins have ended and the connections stand."""
+WINDOW_S = 60.0
+REST_S = CALM_AFTER_S + 45
+"""Time after the start until broadcasts of the joins have ended, the connections stand, and the mesh is calm."""
 
 
 def measure(hangar: Hangar) -> Iterator[Figure]:

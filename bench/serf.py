@@ -11,17 +11,16 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from bench import silent
 from bench.figures import Figure
 from bench.fleet import Hangar, end
-from bench.idle import Sniffer, memory_mb, run_time_s
+from bench.idle import WINDOW_S, Sniffer, memory_mb, run_time_s
 from discovery.udp_mux import bind_pair
 
 REST_S = 20.0
-WINDOW_S = 30.0
 LIMIT_S = 60.0
 SEEN = re.compile(rb"serf: EventMember(Join|Failed|Leave)(?: \(forced\))?: (\S+)")
 
@@ -32,6 +31,7 @@ class Serfs:
     def __init__(self) -> None:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.ports: dict[str, int] = {}
+        self._addresses: dict[str, str] = {}
         self.sightings: dict[tuple[str, str], tuple[str, float]] = {}
         self._selector = selectors.DefaultSelector()
         self._rest: dict[str, bytes] = {}
@@ -42,14 +42,15 @@ class Serfs:
     def __exit__(self, *_: object) -> None:
         end(self.processes.values())
 
-    def start(self, name: str) -> None:
-        seeds = [port for other, port in self.ports.items() if other in self.processes and other != name]
+    def start(self, name: str, host: str = "127.0.0.1", inside: Sequence[str] = ()) -> None:
+        seeds = [self._addresses[other] for other in self.processes if other != name]
         if name not in self.ports:
             self.ports[name] = free_port()
+            self._addresses[name] = f"{host}:{self.ports[name]}"
         command = [
-            *("serf", "agent", f"-node={name}", f"-bind=127.0.0.1:{self.ports[name]}"),
+            *(*inside, "serf", "agent", f"-node={name}", f"-bind={self._addresses[name]}"),
             *(f"-rpc-addr=127.0.0.1:{free_port()}", "-profile=lan", "-log-level=info"),
-            *(f"-join=127.0.0.1:{port}" for port in seeds[:1]),
+            *(f"-join={address}" for address in seeds[:1]),
         ]
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT

@@ -135,6 +135,7 @@ class Lease:
         self._listened_at = -inf
         self._demoted_until = -inf
         self._renew_at = inf
+        self._may_rest = False
         self._outbidding = False
         self._rebroadcast_until = -inf
         self._competitors = BoundedDict[int, float](_MAX_HOLDERS)
@@ -189,7 +190,7 @@ class Lease:
         held = self._current
         if held is None or not self.candidate or not self._is_live(held, now):
             return None
-        return max(0.0, held.expires - now)
+        return held.claim.ttl_ms / 1000 if held.claim.resting else max(0.0, held.expires - now)
 
     def current_claim(self, now: float) -> tuple[bytes, float] | None:
         """Returns the claim for a push/pull and its age in seconds. A dead claim is included, because it carries the
@@ -234,7 +235,7 @@ class Lease:
         self._newest_orders[holder] = claim.order
         self._highest_epoch = max(self._highest_epoch, claim.epoch)
         born = now - age_s
-        entry = _HeardClaim(claim, body, born, born + claim.ttl_ms / 1000)
+        entry = _HeardClaim(claim, body, born, inf if claim.resting else born + claim.ttl_ms / 1000)
         if sender == holder:
             entry.direct_at = born
         news = self._compare_claims(entry, sender, now)
@@ -271,6 +272,14 @@ class Lease:
         ):
             self._demoted_until = now + self.config.demoted_s
             self._release(now, "unpublished")
+        self._report_change(now)
+
+    def allow_rest(self, may_rest: bool, now: float) -> None:
+        """Lets a stand-in keep the lease without renewals, as long as no other mesh reads its summaries."""
+        self._set_time(now)
+        self._may_rest = may_rest
+        if self._is_holder and not may_rest:
+            self._renew_at = min(self._renew_at, now)
         self._report_change(now)
 
     def resign(self, now: float) -> None:
@@ -497,22 +506,26 @@ class Lease:
     def _issue_claim(self, epoch: int, renewal: int, now: float, *, released: bool = False) -> None:
         """Creates a claim of this node, and sends it to all other candidates; to all members if its epoch is new."""
         config, old = self.config, self._current
+        tier = self._candidates.get(self.id, 1)
+        is_settled = renewal > config.rebroadcast_renewals and now >= self._rebroadcast_until
+        resting = self._may_rest and tier >= STAND_IN and is_settled and not released
         claim = Claim(
             mesh=self.mesh,
             epoch=epoch,
             renewal=renewal,
             holder=self.pub,
             ttl_ms=round(config.ttl_s * 1000),
-            tier=self._candidates.get(self.id, 1),
-            aloud=now < self._rebroadcast_until or renewal <= config.rebroadcast_renewals,
+            tier=tier,
+            aloud=resting or not is_settled,
             released=released,
+            resting=resting,
         )
         body = pack_claim(seal_claim(claim, self._sign))
         fresh = old is None or old.claim.holder != self.pub or old.claim.epoch != epoch
-        self._current = _HeardClaim(claim, body, now, now + config.ttl_s, now)
+        self._current = _HeardClaim(claim, body, now, inf if resting else now + config.ttl_s, now)
         self._newest_orders[self.id] = claim.order
         self._highest_epoch = max(self._highest_epoch, epoch)
-        self._outbidding, self._renew_at = False, now + config.renew_s
+        self._outbidding, self._renew_at = False, inf if resting else now + config.renew_s
         if fresh:
             self._effects.append(PersistEpoch(epoch))
         self._send_claim(set(self._candidates), self._current, now)

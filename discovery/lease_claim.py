@@ -41,6 +41,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """True if all members should pass on this claim, because some may not get it directly."""
     released: bool = False
     """True if the holder releases the lease with this claim."""
+    resting: bool = False
+    """True if it isn't renewed, and is valid as long as its holder is a candidate."""
 
     @property
     def holder_id(self) -> int:

@@ -75,9 +75,7 @@ class Mdns:
             self._zeroconf = library.AsyncZeroconf(interfaces=interfaces)
             if self._interface is not None:
                 await self._keep_on(self._interface)
-            self._browser = library.AsyncServiceBrowser(
-                self._zeroconf.zeroconf, [SERVICE], handlers=[self._on_service]
-            )
+            await self.browse(True)
             if advertised and self._announce:
                 self._info = self._service_info(advertised)
                 # No check that the name is free: it is the node's key.
@@ -85,6 +83,20 @@ class Mdns:
                 await (await register(self._info, cooperating_responders=True))
         except Exception as why:
             self._report_problem("mDNS does not work here", why)
+
+    async def browse(self, on: bool) -> None:
+        """Starts or stops looking for others. This node is announced, and answers, either way."""
+        if self._zeroconf is None:
+            return
+        if on and self._browser is None:
+            from zeroconf.asyncio import AsyncServiceBrowser
+
+            self._browser = AsyncServiceBrowser(
+                self._zeroconf.zeroconf, [SERVICE], handlers=[self._on_service]
+            )
+        elif not on and self._browser is not None:
+            browser, self._browser = self._browser, None
+            await browser.async_cancel()
 
     async def _keep_on(self, interface: str) -> None:
         """Ties all sockets to one interface. zeroconf listens at every address, and would answer a direct query there."""

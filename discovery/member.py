@@ -100,6 +100,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """True if an operator has cordoned a limited node, whose `cordoned` is always True."""
     outside: Annotated[bytes, Meta(max_length=4)] = b""
     """IPv4 address of the NAT router that the node is behind, as a member outside saw it; empty if it knows of none."""
+    watched: bool = False
+    """True while a console is attached to the node."""
 
     @property
     def id(self) -> int:
@@ -285,6 +287,11 @@ class Member:
 
     def __post_init__(self) -> None:
         self.id = self.record.id
+
+    @property
+    def heard_at(self) -> float:
+        """Time of its last report: a proof of life, or its load."""
+        return max(self.last_seen, self.vitals_at or self.last_seen)
 
     @property
     def change_key(self) -> tuple[object, ...]:

@@ -30,7 +30,7 @@ from agent.chain.admin.admin_state import AdminState
 from agent.core.lists.trouble import DEAD
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.process.ticker import due
+from agent.process.ticker import due, relaxed
 from discovery.errors import QuarterdeckError
 
 DEBOUNCE_S = 0.02
@@ -100,7 +100,8 @@ class AlertLoop:
             if time.monotonic() - slept_s > wait_s + STALL_S:
                 self._leading.clear()
                 self.evaluator.note_absence(_now())
-            self._next_s = min(await self._turn(), time.monotonic() + FIGURES_EVERY_S)
+            every_s = FIGURES_EVERY_S if self.evaluator.views["fleet"].rechecked else relaxed(FIGURES_EVERY_S)
+            self._next_s = min(await self._turn(), due(time.monotonic(), every_s, soonest=0.1))
             if (since := self.evaluator.sight.take_question()) is not None:
                 self._peers.ask_all(since)
 
@@ -178,14 +179,14 @@ class AlertLoop:
         """Fetches and evaluates the rows of a view other than the fleet."""
         view, awaits_news = self.evaluator.views.get(name), False
         try:
-            rows, silent = await self._remote_rows.rows(name)
+            is_announced = self._remote_rows.is_announced(name) and self._rows.do_all_announce()
+            rows, silent = await self._remote_rows.rows(name, announced=is_announced)
             unlisted = [] if view is None else self.evaluator.ends.unlisted(view, rows, silent)
             whole = await self._remote_rows.whole_list(name, unlisted)
             if view is not None and view is self.evaluator.views.get(name):
                 self.evaluator.put_rows(view, rows, silent, _now(), whole)
                 rules = {rule.name for rule in view.alerts}
                 is_pending = any(key[0] in rules for key in self.evaluator.evaluation.pending)
-                is_announced = self._remote_rows.is_announced(name) and self._rows.do_all_announce()
                 awaits_news = is_announced and not silent and not is_pending and not unlisted
         except QuarterdeckError:
             pass  # the next poll tries again

@@ -34,7 +34,7 @@ from agent.core.lists.contacts import AlertGap
 from agent.core.rights import ADMIN
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.process.ticker import tick
+from agent.process.ticker import relaxed, tick
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import LocalFailure
@@ -282,7 +282,7 @@ class AlertManager:
     async def _check_contacts(self) -> None:
         """Looks again and again if contact files or programs have come or gone."""
         while self.spec or self._pinged or self._loop is not None:
-            await tick(CONTACTS_CHECK_S)
+            await tick(relaxed(CONTACTS_CHECK_S))
             await self._write_again()
             await self._check_programs()
 

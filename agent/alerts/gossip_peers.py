@@ -41,7 +41,7 @@ class GossipPeers:
         member = self._swim.present.get(int(node_id, 16))
         if member is None:
             return math.inf if self.is_present(node_id) else -math.inf
-        return max(member.last_seen, member.vitals_at or 0.0)
+        return member.heard_at
 
     def last_loss_at(self) -> float:
         members = self._swim.members.values()

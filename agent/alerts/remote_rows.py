@@ -69,15 +69,17 @@ class RemoteRows:
         names = [[view], *([second] for second, name in SECOND_NAMES.items() if name == view)]
         return {rule.when for rule in self._rules() if rule.when.split()[:1] in names}
 
-    async def rows(self, view: str) -> tuple[list[Any], set[str]]:
-        """Returns the rows of a view, and the names of nodes that didn't answer."""
+    async def rows(self, view: str, *, announced: bool = False) -> tuple[list[Any], set[str]]:
+        """Returns the rows of a view, and the names of nodes that didn't answer. `announced`: as in `Query`."""
         now = time.monotonic()
         if view == "meshes":
             with self._federation.directory_client.reading():
                 await self._federation.directory_client.ready()
             return list(mesh_rows(self._federation.rows(), now)), set()
         spec = LISTS[view]
-        found = await judged_rows(self._sources.gather, spec, self._mesh, brief=self._is_brief(view))
+        found = await judged_rows(
+            self._sources.gather, spec, self._mesh, brief=self._is_brief(view), announced=announced
+        )
         rows, silent = VIEWS[view].items(found.rows, now), set(found.missing.names)
         if spec is FAILURES:
             everybody_here = not silent and self._federation.inventory.is_everybody_here()

@@ -17,7 +17,7 @@ from agent.checks.history import History
 from agent.checks.keeper import SETTLE_S, SWEEP_S, Heard, Keeper, Now, Standing
 from agent.checks.outbox import VIEW, Item, News, Outbox
 from agent.checks.own_probes import OwnProbes
-from agent.checks.probers import POOL, Host, Owners, Roster, Target
+from agent.checks.probers import Host, Owners, Roster, Target
 from agent.checks.reports import HostView, Runs
 from agent.core.lists.checks import DOWN, ListedCheck
 from agent.core.lists.listing import Query
@@ -227,10 +227,8 @@ class CheckNode:
                 outbox.add([VIEW], due_s)
 
     def _view_due_s(self, now_s: float) -> float:
-        """Returns when to send this host's view. No verdict waits for a host that can't be a prober, so those take turns."""
-        hosts = self.keeper.roster.hosts
-        if len(hosts) <= POOL or self._own_targets():
-            return now_s
+        """Returns when to send this host's view. The hosts take turns; those of the pool are done within VIEWS_WAIT_S."""
+        hosts = self._pool() or self.keeper.roster.hosts
         return now_s + VIEW_SPACING_S * sum(key < self._me for key in hosts)
 
     def _start_look(self, now_s: float) -> list[str] | None:

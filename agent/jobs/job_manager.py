@@ -115,6 +115,11 @@ class JobManager:
         """True while a job reboots this host."""
         return self._round is not None and self._round.is_rebooting
 
+    @property
+    def is_at_work(self) -> bool:
+        """True while a job of the mesh has hosts that are at work or may begin."""
+        return self._carrying is not None and not self._carrying.done()
+
     # --- news
 
     def begin(self) -> None:

@@ -74,7 +74,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("federation", topics.addrs_changed, federation.backbone.update_addrs)
     latest("links", topics.addrs_changed, network.nat.moved)
     latest("seeds", topics.addrs_changed, greet_from_new_addrs)
-    once("federation", topics.lan_addrs_found, federation.backbone.greet)
+    once("federation", topics.lan_addrs_found, federation.backbone.greet_found)
     latest("members", topics.synced, end_joining)
     latest("orders", topics.synced, orders.joined)
     latest("members", topics.alone, end_joining_alone)

@@ -14,12 +14,13 @@ from math import inf
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.listing import Query
 from agent.core.lists.trouble import Rank
+from agent.node.calm import Calm
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
 from agent.process import heap
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import contained
-from agent.process.ticker import tick
+from agent.process.ticker import relaxed, tick
 from agent.programs.supervisor import failed_commands
 from discovery.errors import QuarterdeckError
 from discovery.wording import counted
@@ -87,26 +88,29 @@ def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[],
         network.connections.close_idle,
         network.router.close_idle,
         network.nat.keep_links,
-        lambda: workload.snapshots.check(workload.engine.daemons.names()),
         partial(_look_after_disk, parts),
         Announcements(parts).check,
     )
     return [
         partial(_greet_new_nodes, parts),
-        *(partial(_repeat, step, UPKEEP_S) for step in frequent),
+        Calm(parts).run,
+        partial(_repeat, lambda: workload.snapshots.check(workload.engine.daemons.names()), UPKEEP_S),
+        *(partial(_repeat, step, UPKEEP_S, may_relax=True) for step in frequent),
         partial(_repeat, network.seeds.save_members, SAVE_MEMBERS_S, at_once=False),
         partial(_repeat, heap.trim, TRIM_S, at_once=False),
         partial(_repeat, partial(delete_expired, parts), CLEAN_S),
     ]
 
 
-async def _repeat(step: Callable[[], object], every_s: float, *, at_once: bool = True) -> None:
+async def _repeat(
+    step: Callable[[], object], every_s: float, *, at_once: bool = True, may_relax: bool = False
+) -> None:
     if not at_once:
         await tick(every_s)
     while True:
         if inspect.isawaitable(result := step()):
             await result
-        await tick(every_s)
+        await tick(relaxed(every_s) if may_relax else every_s)
 
 
 async def _greet_new_nodes(parts: Parts) -> None:
@@ -117,7 +121,7 @@ async def _greet_new_nodes(parts: Parts) -> None:
         if now - greeted_at >= (GREET_ALONE_S if alone else GREET_S):
             greeted_at = now
             parts.network.seeds.greet_new(again=alone)
-        await tick(GREET_ALONE_S if alone else UPKEEP_S)
+        await tick(GREET_ALONE_S if alone else relaxed(UPKEEP_S))
 
 
 def _look_after_disk(parts: Parts) -> None:

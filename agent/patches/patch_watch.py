@@ -29,7 +29,7 @@ from agent.patches.package_state import STATE_FILE, PackageState, StaleUnits, jo
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
-from agent.process.ticker import tick
+from agent.process.ticker import relaxed, tick
 from discovery.errors import Refused
 from discovery.member import PatchCounts
 
@@ -120,7 +120,7 @@ class PatchWatch:
             self._take_stored(await self._stamp())
         first_at = time.monotonic() + FIRST_LOOK_S
         while True:
-            await tick(LOOK_EVERY_S)
+            await tick(relaxed(LOOK_EVERY_S))
             is_mine = (
                 time.monotonic() >= first_at
                 and not self._context.settings.workstation

@@ -7,13 +7,14 @@ manager nothing is sent. Daemons have their own sockets (`agent.programs.supervi
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 import time
 from collections.abc import Callable, Mapping
 
 from agent.process.event_log import plain
-from agent.process.ticker import due
+from agent.process.ticker import due, relaxed
 
 STATUS_EVERY_S = 5.0
 WATCHDOG_DIVISOR = 3
@@ -57,8 +58,8 @@ class ServiceManager:
 
     async def report_status(self, status: Callable[[], str]) -> None:
         """Reports regularly that the loop runs, and the status whenever that has changed."""
-        every_s = min(STATUS_EVERY_S, self.watchdog_s / WATCHDOG_DIVISOR or STATUS_EVERY_S)
         while self._address:
+            every_s = min(relaxed(STATUS_EVERY_S), self.watchdog_s / WATCHDOG_DIVISOR or math.inf)
             lines = ["WATCHDOG=1"]
             if (now := plain(status())[:STATUS_MAX]) != self._status:
                 self._status = now

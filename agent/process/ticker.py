@@ -15,6 +15,22 @@ _BEGAN = time.monotonic()
 os.register_at_fork(after_in_child=lambda: globals().update(_BEGAN=time.monotonic()))
 _SOONEST = 0.9
 """Minimum distance to the next tick, as a share of the period: work that is late delays the next time."""
+CALM_MULT = 3
+_is_calm = False
+
+
+def set_calm(is_calm: bool) -> None:
+    global _is_calm  # the pace belongs to the process, as its moments do
+    _is_calm = is_calm
+
+
+def is_calm() -> bool:
+    return _is_calm
+
+
+def relaxed(every_s: float) -> float:
+    """Returns the period of work that only catches up on what nobody has told: longer while the node is calm."""
+    return every_s * CALM_MULT if _is_calm else every_s
 
 
 def due(now: float, every_s: float, soonest: float = _SOONEST) -> float:

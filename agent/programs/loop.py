@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agent.daemons.daemon_controls import DaemonControl
+from agent.process.ticker import relaxed
 from agent.programs.reconciler.actions import Action
 from agent.programs.reconciler.fold import fold
 from agent.programs.reconciler.idleness import is_idle
@@ -297,8 +298,13 @@ class MeshLoop:
         for action in self._reconcile(at_ms):
             self._submit(action, at_ms)
         self._publish_snapshot()
-        if self._next_tick == self._next_busy_tick and self._scoring_complete and is_idle(self.state):
-            self._next_tick = self._clock.due(now, self.config.idle_tick_interval_ms / 1000)
+        idle_s = relaxed(self.config.idle_tick_interval_ms / 1000)
+        if (
+            self._next_tick == self._next_busy_tick
+            and self._scoring_complete
+            and is_idle(self.state, idle_s * 1000)
+        ):
+            self._next_tick = self._clock.due(now, idle_s)
         self._fold_queued()
 
     def _fold_queued(self) -> None:

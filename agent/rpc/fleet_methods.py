@@ -6,6 +6,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
+import msgspec
+
 from agent.context.node_context import NodeContext
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
@@ -91,6 +93,8 @@ class FleetMethods:
     async def daemons(self, query: Query) -> Listing:
         """Returns every live node's daemons. With `all` also wanted daemons that run nowhere, and those of dead nodes, as
         the holders of their chains know them; and `starts`, the `start_fields` of each agent by its name."""
+        if self._chains.spec.daemon:  # no host announces that a daemon has started there
+            query = msgspec.structs.replace(query, announced=False)
         found, mesh = await self._lists.ask(DAEMONS, query), self._context.mesh
         members = {member.record.name for member in self._fanout.live_members()}
         is_whole = (
@@ -127,7 +131,9 @@ class FleetMethods:
     async def failures(self, query: Query) -> Listing:
         """Returns every live node's last failures, and then those of dead nodes. Any node may hold these, so all are
         asked."""
-        found = await self._lists.ask(FAILURES, Query(mesh=query.mesh, all=True, brief=query.brief))
+        found = await self._lists.ask(
+            FAILURES, Query(mesh=query.mesh, all=True, brief=query.brief, announced=query.announced)
+        )
         older = {node["node_id"] for node, answer in found.answers if "dead" not in answer}
         members = (
             [m for m in await self._fanout.live_nodes(query.mesh) if id_text(m.id) in older] if older else []

@@ -17,15 +17,18 @@ from discovery.errors import QuarterdeckError
 Gather = Callable[[ListSpec[Any], Query], Awaitable[Listing]]
 
 
-async def judged_rows(gather: Gather, spec: ListSpec[Any], mesh: str, *, brief: bool) -> Listing:
+async def judged_rows(
+    gather: Gather, spec: ListSpec[Any], mesh: str, *, brief: bool, announced: bool = False
+) -> Listing:
     """Returns a list of one mesh. Units and containers stand among the daemons, unless they are stopped: most hosts have
     dozens of those, and they are no trouble."""
+    query = Query(mesh=mesh, brief=brief, announced=announced)
     if spec is not DAEMONS:
-        found = await gather(spec, Query(mesh=mesh, brief=brief))
+        found = await gather(spec, query)
     else:
         found, services = await asyncio.gather(
-            gather(DAEMONS, Query(mesh=mesh, all=True, brief=True)),
-            gather(SERVICES, Query(mesh=mesh, brief=brief)),
+            gather(DAEMONS, Query(mesh=mesh, all=True, brief=True, announced=announced)),
+            gather(SERVICES, query),
         )
         starts = found.more.get("starts", {})
         unjudged = set(services.missing.names if brief else ())  # what runs there may be in a crash loop

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -28,8 +29,9 @@ from agent.core.lists.listing import (
     fitting,
 )
 from agent.core.rights import OPERATE, require_max_role, require_role, role_here, role_of
-from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
+from agent.mesh.federation.fanout import Answers, Fanout, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME
+from agent.rpc.kept_answers import KeptAnswers
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link
@@ -59,6 +61,7 @@ class Lists:
         self._me = {"node": context.name, "node_id": id_text(context.id), "mesh": context.mesh}
         self._readers: dict[str, Read] = {}
         self._gatherers: dict[str, Gather] = {}
+        self._kept: dict[str, KeptAnswers] = {}
 
     def serve(self, spec: ListSpec[Any], read: Read | None = None, gather: Gather | None = None) -> None:
         """Serves a list. `read` returns this node's own rows. `gather` returns the whole list, if that is more than the
@@ -111,7 +114,7 @@ class Lists:
             near = spec.other_meshes is None
             live = self._fanout.live_members() if near else await self._fanout.live_nodes(query.mesh)
             members = [member for member in live if is_asked(member.id, member.record.kind)]
-            request = msgspec.structs.replace(query, mesh=None, nodes=None).params()
+            request = msgspec.structs.replace(query, mesh=None, nodes=None, announced=False).params()
         is_mine = about_others or (query.mesh in (None, me.mesh) and is_asked(me.id, me.settings.kind))
         refused = {}
         try:
@@ -121,7 +124,8 @@ class Lists:
             refused[me.name], is_mine = why, False
         limit_s = max(spec.timeout_s, BRIEF_S * query.brief) + spec.refresh_s * query.refresh
         members = list(members)
-        others = asyncio.ensure_future(self._fanout.ask(members, spec.own_method, request, limit_s))
+        ask = self._ask_those_with_news if query.announced and not about_others else self._ask_each
+        others = asyncio.ensure_future(ask(spec, members, request, limit_s))
         try:
             own = [(self._me, await self._own(self._readers[spec.name], query))] if is_mine else []
             answers = await others
@@ -141,6 +145,21 @@ class Lists:
             found.unread += _unread(node["node"], answer)
             found.notes += _notes(spec, query, node["node"], answer, len(rows) - len(valid))
         return found
+
+    async def _ask_each(
+        self, spec: ListSpec[Any], members: list[Member], request: Row, limit_s: float
+    ) -> Answers:
+        return await self._fanout.ask(members, spec.own_method, request, limit_s)
+
+    async def _ask_those_with_news(
+        self, spec: ListSpec[Any], members: list[Member], request: Row, limit_s: float
+    ) -> Answers:
+        kept, now_s = self._kept.setdefault(spec.name, KeptAnswers(spec)), time.monotonic()
+        due, known = kept.take(members, now_s)
+        answers = await self._ask_each(spec, due, request, limit_s)
+        kept.keep(answers.given, now_s)
+        answers.given += known
+        return answers
 
     async def own_rows(self, spec: ListSpec[Any], query: Query) -> list[Row]:
         return rows_of(await self._own(self._readers[spec.name], query))

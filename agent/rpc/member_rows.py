@@ -115,7 +115,7 @@ class MemberRows(msgspec.Struct):
             "daemons": _daemons(vitals),
             "failures": vitals.failures if vitals else None,
             **_patches(vitals),
-            "last_seen_ms": 0 if mine else _ms(now - member.last_seen),
+            "last_seen_ms": 0 if mine else _ms(now - member.heard_at),
             "tags": dict(record.tags),
             "evidence": self.evidence(member, now),
             "period_ms": round(period_s * 1000),

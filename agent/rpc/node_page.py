@@ -97,7 +97,7 @@ class NodePages:
             "stats": snapshot.get("stats"),
             "answered_by": me.name,
             "told_by": me.name,
-            "age_ms": 0 if is_self else round((now - member.last_seen) * 1000),
+            "age_ms": 0 if is_self else round((now - member.heard_at) * 1000),
             "why": me.events.about(id_text(member.id), EVENTS_MAX, exclude=PLACEMENT_KINDS),
             "did": me.events.about(id_text(member.id), EVENTS_MAX, only=ACTION_KINDS) if is_self else None,
             "wants": snapshot.get("recently_emitted"),

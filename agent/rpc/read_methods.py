@@ -142,7 +142,7 @@ class ReadMethods:
         """Returns a row for each mesh, this node's own first."""
         meshes = self._federation
         with meshes.directory_client.reading():
-            await meshes.directory_client.ready()
+            await asyncio.gather(meshes.directory_client.ready(), self._table.refresh_vitals())
         return {"meshes": meshes.rows()}
 
     async def events(self, link: Link, params: Any) -> AsyncIterator[Any]:

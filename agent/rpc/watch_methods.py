@@ -42,6 +42,9 @@ class Watchers(set["_Watcher"]):
         self.changed_members = changed_members
         """Members whose rows have changed since the watchers were told."""
 
+    def is_open_since(self, at_s: float) -> bool:
+        return any(watcher.began_s <= at_s for watcher in self)
+
     def changed(self, remotes: Iterable[int] = ()) -> None:
         """Wakes every watcher, because a row or an event has changed. `remotes` are the changed nodes of other
         meshes."""
@@ -91,6 +94,8 @@ class WatchMethods:
                 self._context.events.subscribe(limit_of(params, EVENTS_DEFAULT, "events")) as feed,
             ):
                 await meshes.directory_client.ready()
+                if self._swim.is_calm:
+                    await self._table.refresh_vitals()
                 self._watchers.add(watcher)
                 watcher.changed = dict.fromkeys((self._swim.local.id, *self._swim.members))
                 watcher.remotes.update(member.id for _, member in meshes.remote_nodes())
@@ -267,6 +272,7 @@ class _Watcher(msgspec.Struct, eq=False):
 
     with_missing: bool = False
     """True if it shows missing nodes."""
+    began_s: float = msgspec.field(default_factory=time.monotonic)
     sent_missing: dict[int, object] = msgspec.field(default_factory=dict)
     missing_version: object = None
     wake: asyncio.Event = msgspec.field(default_factory=asyncio.Event)

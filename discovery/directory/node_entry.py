@@ -96,7 +96,7 @@ def entry_of(
         record=member.signed,
         state=member.state,
         since_ms=_age_ms(now, member.since),
-        seen_ms=0 if mine else _age_ms(now, member.last_seen),
+        seen_ms=0 if mine else _age_ms(now, member.heard_at),
         received_ms=_age_ms(now, member.received),
         suspect=member.suspect_since is not None and not dead,
         evidence=member.evidence if dead else None,

@@ -63,6 +63,8 @@ class Wire(Protocol):
 
     def write(self, data: bytes | bytearray) -> None: ...
     def unsent(self) -> int: ...
+    def watch_host(self, on: bool) -> None: ...
+    def silent_s(self) -> float: ...
     def close(self, code: str) -> None: ...
     def abort(self) -> None: ...
 
@@ -132,6 +134,14 @@ class Link:
             or self._serving
             or any(not t.closed for t in self._own_tunnels.values())
         )
+
+    def watch_host(self, on: bool) -> None:
+        """Has the kernel send a keepalive each second, which the other kernel answers. That breaks the link no sooner."""
+        self._wire.watch_host(on)
+
+    def silent_s(self) -> float:
+        """Returns the time since the other host has sent anything; infinity if that can't be known, as through a relay."""
+        return self._wire.silent_s()
 
     def on_close(self, callback: Callable[[], None]) -> None:
         """Calls `callback` once when the link closes for any reason; soon, if it is closed already."""

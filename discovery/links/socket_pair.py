@@ -45,6 +45,12 @@ class _SocketWire(asyncio.Protocol):
     def write(self, data: bytes | bytearray) -> None:
         self._transport.write(data)
 
+    def watch_host(self, on: bool) -> None:
+        """Both ends are on this host."""
+
+    def silent_s(self) -> float:
+        return 0.0
+
     def unsent(self) -> int:
         return self._transport.get_write_buffer_size()
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import base64
 import contextlib
 import logging
+import math
 import os
 import socket
+import struct
 from collections.abc import Sequence
 from typing import Any
 
@@ -25,6 +27,9 @@ TCP_KEEPALIVE_S = 60
 """Silence after which the kernel checks the other end. NAT routers and firewalls forget an idle connection after some
 minutes."""
 TCP_KEEPALIVE_AGAIN_S = 10
+WATCH_KEEPALIVE_S = 1
+_LAST_RECEIVED = struct.Struct("52xII")
+"""The milliseconds since the last data and the last acknowledgement, in Linux's `tcp_info`."""
 
 ALGORITHMS: dict[str, Any] = {
     "kex_algs": ["curve25519-sha256", "curve25519-sha256@libssh.org"],
@@ -73,11 +78,15 @@ def set_tcp_options(sock: socket.socket) -> None:
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, seconds in (("TCP_KEEPIDLE", TCP_KEEPALIVE_S), ("TCP_KEEPINTVL", TCP_KEEPALIVE_AGAIN_S)):
-        if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), seconds)
+    _set_keepalive(sock, TCP_KEEPALIVE_S, TCP_KEEPALIVE_AGAIN_S)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+
+
+def _set_keepalive(sock: socket.socket, first_s: int, again_s: int) -> None:
+    for option, seconds in (("TCP_KEEPIDLE", first_s), ("TCP_KEEPINTVL", again_s)):
+        if hasattr(socket, option):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), seconds)
 
 
 def _is_tcp(sock: socket.socket) -> bool:
@@ -134,6 +143,21 @@ class Channel:
         if self._tcp is not None and hasattr(socket, "TCP_CORK"):
             with contextlib.suppress(OSError):
                 self._tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, on)
+
+    def watch_host(self, on: bool) -> None:
+        periods_s = (WATCH_KEEPALIVE_S,) * 2 if on else (TCP_KEEPALIVE_S, TCP_KEEPALIVE_AGAIN_S)
+        if self._tcp is not None:
+            with contextlib.suppress(OSError):
+                _set_keepalive(self._tcp, *periods_s)
+
+    def silent_s(self) -> float:
+        if self._tcp is None or not hasattr(socket, "TCP_INFO"):
+            return math.inf
+        try:
+            facts = self._tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
+            return float(min(_LAST_RECEIVED.unpack(facts))) / 1000
+        except (OSError, struct.error):
+            return math.inf
 
     def unsent(self) -> int:
         return self._chan.get_write_buffer_size()

@@ -165,6 +165,11 @@ class Swim:
         return self.view.udp_unreachable
 
     @property
+    def is_calm(self) -> bool:
+        """True while few probes are sent, so that the loads of members may be old."""
+        return self.view.is_calm
+
+    @property
     def synced(self) -> bool:
         """True once this node has done a push/pull with another one since its start."""
         return self.view.synced
@@ -243,6 +248,20 @@ class Swim:
         self._set_time(now)
         if not self.view.leaving:
             self._detector.on_connect_result(node, incarnation, addr, outcome)
+
+    def set_calm(self, is_calm: bool, now: float) -> None:
+        """Sends few probes while the caller watches the hosts of the sentinels in another way, and calls `probe` for one
+        that is silent. An agent that hangs on a living host is then found later."""
+        if is_calm != self.view.is_calm and not self.view.leaving:
+            self._set_time(now)
+            self.view.is_calm = is_calm
+            self._prober.hurry()
+
+    def probe(self, node: int, now: float) -> None:
+        """Probes a member now, unless a probe of it is open."""
+        self._set_time(now)
+        if not self.view.leaving:
+            self._prober.ensure_probe(node, -inf)
 
     def join(self, addrs: list[Addr], now: float) -> None:
         """Adds seed addresses; hellos go to them until a member answers."""

@@ -126,6 +126,8 @@ class MemberTable:
         self.awareness = 0
         self.mean_rtt_s = 0.0
         """Moving average of round trips to all members. On an overloaded host it is long for every member."""
+        self.is_calm = False
+        """True while the caller watches the hosts of the sentinels, so that few probes are needed."""
         self.synced = False
         self.leaving = False
         self.ring_changed = False
@@ -139,7 +141,7 @@ class MemberTable:
         self.on_member_removed: Callable[[int], None] = lambda node: None
         self._retransmit_limit = retransmit_limit(1, config)
         self._gossiped_at = -inf
-        self._sentinels: tuple[int, ...] = ()
+        self.sentinels: tuple[int, ...] = ()
         self._verified: dict[bytes, tuple[bytes, Record | None]] = {}
         self._verified_before: dict[bytes, tuple[bytes, Record | None]] = {}
 
@@ -556,8 +558,8 @@ class MemberTable:
             if self.leaving or not self.synced
             else tuple((ring[start : start + count] + ring[:count])[:count])
         )
-        if wanted != self._sentinels:
-            self._sentinels = wanted
+        if wanted != self.sentinels:
+            self.sentinels = wanted
             self.effects.append(fx.Sentinels(wanted))
 
     def set_vitals(self, member: Member, vitals: Vitals | None) -> None:

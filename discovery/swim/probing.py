@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
 
 import msgspec
@@ -82,6 +83,7 @@ class Prober:
         self._closed_probes = BoundedDict[int, Probe](_MAX_CLOSED_PROBES)
         self._relays: dict[int, Relay] = {}
         self._probe_order: list[int] = []
+        self._calm_turns = 0
 
     # own probes
 
@@ -89,11 +91,32 @@ class Prober:
         """Probes the next members of the round, and sets the timer of the next probes. A larger pool sends several at a time
         and then waits longer: each member is probed as often, by fewer wake-ups."""
         view = self.view
+        if view.is_calm or not view.ring:
+            view.timers.set("tick", view.now + view.config.calm_mult * view.config.probe_interval_s)
+            self._probe_calmly()
+            return
         count = min(_PROBES_AT_ONCE_MAX, 1 + len(view.ring) // _MEMBERS_FOR_ANOTHER_PROBE)
         interval_s = count * view.scale_timeout(view.config.probe_interval_s)
         view.timers.set("tick", max(due, view.now - 0.1) + interval_s)
         for _ in range(count):
             self._probe_one()
+
+    def _probe_calmly(self) -> None:
+        """Probes the next member by id, so that each one is probed in time by somebody, and every other time one of the
+        round."""
+        view = self.view
+        if not view.ring:
+            return
+        node = view.ring[bisect_right(view.ring, view.id) % len(view.ring)]
+        if view.contacts[node].probe_nonce is None:
+            self.start_probe(node, view.members[node], routine=True)
+        self._calm_turns += 1
+        if self._calm_turns % 2 == 0:
+            self._probe_one()
+
+    def hurry(self) -> None:
+        """Has the next probe follow within one interval."""
+        self.view.timers.set_sooner("tick", self.view.now + self.view.config.probe_interval_s)
 
     def _probe_one(self) -> None:
         """Probes the next member. A new round has a new random order."""
@@ -115,6 +138,7 @@ class Prober:
         because only a node that has had an answer can be a witness when the process exits. In a large pool these first
         probes are spread over a longer time."""
         view = self.view
+        self.hurry()
         self._probe_order.insert(int(view.rng.random() * (len(self._probe_order) + 1)), node)
         view.timers.set(
             ("meet", node),

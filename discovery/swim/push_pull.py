@@ -23,6 +23,7 @@ _RECHECK_SPACING_S = 2.0
 _LINK_OPEN_S = 60.0
 """Time after an answer over a link for which that link is most likely still open."""
 _LINKED_SHARE = 0.9
+_CALM_MULT = 2.0
 _PAGE_BYTES = 900_000
 _EMPTY_ANSWER = b"\x90"
 
@@ -39,10 +40,14 @@ class StateSync:
         """Starts a push/pull with a random member, and sets the timer of the next. Most times it is a member to which a
         link is open, because a new link costs both ends more than the push/pull itself."""
         view = self.view
-        interval_s = view.slowness_factor() * view.config.push_pull_interval_s
+        interval_s = (
+            _CALM_MULT if view.is_calm else view.slowness_factor()
+        ) * view.config.push_pull_interval_s
         view.timers.set("push_pull", view.now + interval_s * (0.9 + view.rng.random() / 5))
         linked = [node for node in view.ring if view.contacts[node].link_answer_at > view.now - _LINK_OPEN_S]
-        nodes = linked if linked and view.rng.random() < _LINKED_SHARE else view.ring
+        if view.is_calm:
+            linked = list(view.sentinels)
+        nodes = linked if linked and (view.is_calm or view.rng.random() < _LINKED_SHARE) else view.ring
         if nodes:
             view.effects.append(fx.PushPull(view.rng.choice(nodes)))
 

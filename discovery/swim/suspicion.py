@@ -146,6 +146,9 @@ class FailureDetector:
             member.id, member.record.incarnation, started, link_ping_share=view.rng.random()
         )
         self.suspicions[member.id] = suspicion
+        if view.is_calm:  # this node has seldom asked, but the member before it would have doubted it earlier
+            config = view.config
+            member.last_seen = max(member.last_seen, started - config.calm_mult * config.probe_interval_s)
         member.suspect_since = view.now
         view.emit_changed(member)
         self._update_timeout(member, suspicion)
@@ -206,6 +209,9 @@ class FailureDetector:
     def _conclude_silent(self, member: Member, suspicion: Suspicion) -> None:
         by = tuple(sorted({*suspicion.accusations, self.view.id}))
         self.view.mark_dead(member, Evidence.SILENT, by, list(suspicion.accusations.values()))
+        if (own := suspicion.accusations.get(self.view.id)) is not None:
+            # A member that has missed it would wait much longer.
+            self.view.broadcast(("accuse", member.id, self.view.id), own)
 
     def _has_enough_refusals(self, suspicion: Suspicion) -> bool:
         refusals = sum(1 for a in suspicion.accusations.values() if a.refused)

@@ -12,6 +12,8 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings with the defaults of a LAN; the other presets list only their differences."""
 
     probe_interval_s: float = 1.0
+    calm_mult: float = 6.0
+    """Probe intervals between two probes of the next member while the pool is calm."""
     probe_timeout_s: float = 0.4
     """Timeout of a direct probe; then other members are asked to probe too."""
     probe_patience_max_s: float = 3.0

@@ -29,6 +29,7 @@ ONE = Identity.from_seed(bytes(31) + b"\1")
 TWO = Identity.from_seed(bytes(31) + b"\2")
 FIXED = frozenset(
     [
+        "watched",
         "pub",
         "mesh",
         "name",

@@ -23,7 +23,8 @@ FOR_S = {
 """The `for` of each built-in alert, as in docs/alerts.md."""
 
 # The times to notice a trouble.
-DEATH_S = 7  # measured.md: a host freezes, in the worst of 25 runs
+DEATH_S = 7  # measured.md: a pulled cable, in the worst run
+HANG_S = 15  # states.md: an agent that hangs on a living host
 LIST_S = 5  # the sender fetches a list this often
 CRASH_S = 35  # a container, or a unit that systemd restarts: the agent looks every 30 s
 DISK_S = 45  # disks.md

@@ -10,6 +10,7 @@ from tests.drills.bounds import (
     CRASH_S,
     DEATH_S,
     DISK_S,
+    HANG_S,
     JOB_HEALTH_S,
     JOB_REBOOT_S,
     LIST_S,
@@ -34,8 +35,8 @@ EACH_MINUTE = s.heartbeat("backup", "* * * * *", "30s", 'timezone = "Europe/Berl
 ONLY_BY_MAIL = '[[alert]]\nname = "check failed"\nto = ["mail"]\n'
 
 
-def host_down(cause: str) -> Rings:
-    return Rings("host down", "host down, web-3", cause, DEATH_S)
+def host_down(cause: str, notice_s: float = DEATH_S) -> Rings:
+    return Rings("host down", "host down, web-3", cause, notice_s)
 
 
 def service_failed(name: str, cause: str, notice_s: float = LIST_S) -> Rings:
@@ -80,7 +81,7 @@ HOST = [
     Drill("plug-pulled", do=unplug("web-3"), cure=boot("web-3"), rings=host_down("no answer"), in_ci=True),
     Drill("cable-pulled", do=s.cable("down"), cure=s.cable("up"), rings=host_down("no answer")),
     Drill("agent-frozen", prepare=s.agent_setting("WatchdogSec=1h"),  # else systemd cures it within a minute
-          do=freeze("quarterdeck"), cure=thaw("quarterdeck"), rings=host_down("no answer")),
+          do=freeze("quarterdeck"), cure=thaw("quarterdeck"), rings=host_down("no answer", HANG_S)),
     Drill("agent-stopped", prepare=s.agent_setting("Environment=QD_BACK_WITHIN=20s"), spec=NGINX,
           do="systemctl stop quarterdeck", cure="systemctl start quarterdeck nginx",
           rings=Rings("host down", "host down, web-3", "still answer", 20),

@@ -34,7 +34,7 @@ from agent.chain.replication.store_upkeep import StoreUpkeep
 from agent.chain.verify import NODE_CHAIN, Head, Link, RecordRun
 from agent.process.event_log import wall_ms
 from agent.process.tasks import PEER_ERRORS, report_failure
-from agent.process.ticker import tick, tick_or_event
+from agent.process.ticker import relaxed, tick, tick_or_event
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
 from discovery.wording import counted
@@ -414,7 +414,7 @@ class Replicator(FeedServer):
                 self._has_work.clear()
                 with contextlib.suppress(Refused):
                     await self.tick()
-                if await tick_or_event(IDLE_TICK_S, self._has_work):
+                if await tick_or_event(relaxed(IDLE_TICK_S), self._has_work):
                     await tick(TICK_S)
         finally:
             await self.stop()

@@ -38,6 +38,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Also the rows that are left out by default."""
     brief: bool = False
     """Only what a node knows at little cost, for callers that ask all day: no use of processor and memory, no causes."""
+    announced: bool = False
+    """With `brief`: hosts announce every change that the caller looks at, so that those without news needn't be asked."""
     refresh: bool = False
     """Has each host read at once what it otherwise reads now and then. Needs the role `operate`."""
     since_ms: Count | None = None

@@ -94,6 +94,14 @@ class FolderTree:
         first = {why: folder for folder, why in sorted(self._cut.copy().items(), reverse=True)}
         return [f"{host_text(folder)}: {why}" for why, folder in first.items()]
 
+    @property
+    def missing_roots(self) -> list[str]:
+        return self._missing
+
+    def has_news(self) -> bool:
+        """Returns False if the kernel watches all folders, and has seen no change."""
+        return not self._is_watched or self._watcher.has_news()
+
     def changed_folders(self) -> set[str] | None:
         """Returns the folders to list again; None for all."""
         found = self._watcher.changed_folders()

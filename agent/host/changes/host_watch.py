@@ -29,6 +29,7 @@ from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes
 from agent.process.event_log import wall_ms
 from agent.process.home import write_private
 from agent.process.host_text import host_text
+from agent.process.system.inotify import FileWatcher
 from agent.process.system.os_info import host_name
 
 FOLDERS = ("/etc", "/usr/lib/systemd/system", "/lib/systemd/system", "/usr/local/lib/systemd/system")
@@ -46,6 +47,15 @@ RPM_FILES = tuple(
     for folder in ("/var/lib/rpm", "/usr/lib/sysimage/rpm")
     for name in ("rpmdb.sqlite", "rpmdb.sqlite-wal", "Packages", "Packages.db")
 )
+PACKAGE_FOLDERS = (
+    "/var/lib/dpkg",
+    DPKG_STEPS,
+    "/var/lib/pacman",
+    "/lib/apk/db",
+    "/var/lib/rpm",
+    "/usr/lib/sysimage/rpm",
+)
+"""One of these changes whenever a package does."""
 RPM_TIMEOUT_S = 60.0
 HISTORY_MS = 30 * 24 * 3_600_000
 """Age of the oldest changes of packages that the first look lists."""
@@ -218,6 +228,9 @@ class HostWatch:
         self._tree = FolderTree(os.path.expanduser(folder) for folder in folders)  # noqa: PTH111
         self._signs = HostSigns()
         self._package_files = self._stamp_packages()
+        self._hints = FileWatcher()
+        """Watches the folders of package managers, and those in which a missing root would appear."""
+        self._has_hints = self._parts_changed = False
         self._clock_ms = _clock_offset_ms()
         self._unsaved: LastState | None = None
 
@@ -230,8 +243,29 @@ class HostWatch:
 
     def news(self) -> News:
         """Returns what may have changed since the last call. Costs some system calls."""
+        self._renew_hints()
         before, self._package_files = self._package_files, self._stamp_packages()
-        return News(self._tree.changed_folders(), before != self._package_files, self._signs.changed())
+        parts, self._parts_changed = self._signs.changed() or self._parts_changed, False
+        return News(self._tree.changed_folders(), before != self._package_files, parts)
+
+    def may_have_news(self) -> bool:
+        """Returns False if the kernel has told of nothing since the last look. Touches no file system that can hang."""
+        self._parts_changed |= self._signs.changed()
+        has_stepped = abs(_clock_offset_ms() - self._clock_ms) >= CLOCK_STEP_MS
+        return (
+            not self._has_hints
+            or self._parts_changed
+            or has_stepped
+            or self._hints.has_news()
+            or self._tree.has_news()
+        )
+
+    def _renew_hints(self) -> None:
+        """A hint counts for two looks, as a package manager may write its log later."""
+        if (had_hint := self._hints.has_changed()) or not self._has_hints:
+            nearest = (next(filter(Path.is_dir, Path(root).parents)) for root in self._tree.missing_roots)
+            folders = [*filter(os.path.isdir, PACKAGE_FOLDERS), *map(str, nearest)]
+            self._has_hints = self._hints.watch(folders) and not had_hint
 
     @staticmethod
     def _stamp_packages() -> list[tuple[int, int] | None]:

@@ -18,7 +18,7 @@ from agent.host.changes.change import CHANGES_KIND, record_bodies
 from agent.host.changes.damper import Damper
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import PathHangs, call_on_path
-from agent.process.ticker import due
+from agent.process.ticker import due, is_calm
 
 if TYPE_CHECKING:
     from agent.host.changes.host_watch import HostWatch
@@ -30,7 +30,7 @@ LOOK_LIMIT_S = 120.0
 STUCK_S = 40.0
 FIRST_CHECK_S = 3.0
 """Delay after the start. By then the node knows the others on its host."""
-CHECK_EVERY_S = 5.0
+CHECK_EVERY_S, CALM_EVERY_S = 5.0, 7.5
 SOONEST = 0.1
 """Minimum distance between two checks, as a share of the period. It is small, so that a late or long check doesn't delay the
 next one: a change has to be in the journal within 10 s."""
@@ -61,10 +61,16 @@ class ChangeTracker:
         await asyncio.sleep(FIRST_CHECK_S)
         clock = asyncio.get_running_loop().time
         while True:
-            next_at = due(clock(), CHECK_EVERY_S, SOONEST)
-            await self.check()
+            next_at = due(clock(), CALM_EVERY_S if is_calm() else CHECK_EVERY_S, SOONEST)
+            if not is_calm() or self._may_have_news():
+                await self.check()
             self._checked_at = time.monotonic()
             await asyncio.sleep(next_at - clock())
+
+    def _may_have_news(self) -> bool:
+        if self._watch is None or self._lock.locked() or self._damper.is_due(wall_ms()):
+            return True
+        return self._images() != self._seen_images or self._watch.may_have_news()
 
     async def check(self) -> None:
         """Writes the changes since the last check to the journal."""

@@ -70,7 +70,7 @@ class FailedServices:
         """Looks for failed services as long as the node runs."""
         while True:
             await self.check(asked=any(not row.one_off for row in self._containers))
-            await self._host_services.note_ports()
+            await self._host_services.note_ports((self._units_changed_ns, self._containers_changed_ns))
             await tick(CHECK_EVERY_S)
 
     async def services(self) -> Report[Service]:

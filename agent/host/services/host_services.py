@@ -200,9 +200,10 @@ class HostServices:
     async def has_silent_engine(self) -> bool:
         return await self._containers.has_silent_engine()
 
-    async def note_ports(self) -> None:
-        """Notes which services listen on the ports of checks, if other sockets do than before."""
-        if len(self.ports.wanted) > 0 and await asyncio.to_thread(self.ports.has_news):
+    async def note_ports(self, starts: object = None) -> None:
+        """Notes which services listen on the ports of checks, if other sockets do than before. `starts` changes when a
+        service starts."""
+        if self.ports.is_due(starts, time.monotonic()) and await asyncio.to_thread(self.ports.has_news):
             scan = await self._processes.sample(cpu=False)
             owners = self.owners(scan)
             await asyncio.to_thread(

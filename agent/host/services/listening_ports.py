@@ -15,6 +15,7 @@ LISTEN = "0A"
 """TCP_LISTEN, as the column `st` of /proc/net/tcp has it."""
 FIRST_RANDOM_PORT = 32768
 """The kernel's default."""
+BINDS_WITHIN_S, CALM_EVERY_S = 25.0, 180.0
 PROXIES = ("docker-proxy", "rootlesskit", "rootlessport", "conmon")
 """Programs that listen for a container, within the unit of its engine. The container itself is judged."""
 
@@ -67,9 +68,22 @@ class PortOwners:
         self.wanted: Collection[int] = ()
         self._sockets: dict[str, int] = {}
         self._owners: dict[int, set[str]] = {}
+        self._stamp: object = None
+        self._changed_s = self._read_s = 0.0
 
     def of(self, service: str) -> list[int]:
         return sorted(port for port, names in self._owners.items() if service in names)
+
+    def is_due(self, starts: object, now_s: float) -> bool:
+        """Returns True if it is time for `has_news`, which has the kernel walk through its whole table of connections: for a
+        while after `wanted` or `starts`, a stamp of the last start of a service, has changed, and else seldom."""
+        if (stamp := (starts, set(self.wanted))) != self._stamp:
+            self._stamp, self._changed_s = stamp, now_s
+        is_due = bool(self.wanted) and (
+            now_s < self._changed_s + BINDS_WITHIN_S or now_s >= self._read_s + CALM_EVERY_S
+        )
+        self._read_s = now_s if is_due else self._read_s
+        return is_due
 
     def has_news(self) -> bool:
         """Returns True if a socket listens on one of the ports that didn't at the last call."""

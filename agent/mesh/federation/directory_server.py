@@ -35,7 +35,7 @@ UPDATE_DELAY_S = 0.03
 LOAD_CHECK_S = 1.0
 """Interval at which loads are compared with the sent ones."""
 LOAD_STEP_PERMILLE = 20
-LOAD_REPEAT_S = 15.0
+LOAD_REPEAT_S = 10.0
 """A load is sent when one of its figures has moved by 2 points, or this long after it was sent last. Members are asked
 for their loads this often."""
 SEEN_EVERY_S = 2.5
@@ -399,5 +399,5 @@ def _row_frames(
 def _encode_last_seen(me: int, members: Iterable[Member], now: float) -> bytes:
     """Returns `[(id, ms since the node was last seen)]` of the present members."""
     return msgspec.msgpack.encode(
-        [(m.id, 0 if m.id == me else max(0, round((now - m.last_seen) * 1000))) for m in members if m.present]
+        [(m.id, 0 if m.id == me else max(0, round((now - m.heard_at) * 1000))) for m in members if m.present]
     )

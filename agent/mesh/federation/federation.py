@@ -99,6 +99,7 @@ class Federation:
         self._flush_handle: asyncio.Handle | None = None
         self._members_changed = False
         self._joined_backbone = False
+        self._may_rest = False
         self._closed = False
 
     @property
@@ -180,6 +181,16 @@ class Federation:
     def mark_synced(self) -> None:
         self.lease.mark_synced(time.monotonic())
         self.flush_soon()
+
+    def set_calm(self, is_calm: bool) -> None:
+        """Lets the lease rest while the mesh is calm, if it has never met another one."""
+        may_rest = is_calm and not (
+            self.directory.meshes or self.directory.remembered or self.backbone.has_readers
+        )
+        if may_rest != self._may_rest:
+            self._may_rest = may_rest
+            self.lease.allow_rest(may_rest, time.monotonic())
+            self.flush_soon()
 
     def members_changed(self) -> None:
         """Updates the lease's candidates and the summary after members have changed. All changes in one turn of the

@@ -24,7 +24,7 @@ from agent.mesh.network.peer_cache import PeerCache
 from agent.process.home import RunEntry, read_private, read_secret
 from agent.process.system import addresses
 from agent.process.tasks import PEER_ERRORS, Tasks
-from agent.process.ticker import tick
+from agent.process.ticker import relaxed, tick
 from discovery.directory import Directory
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
@@ -64,6 +64,7 @@ class Owner(Protocol):
     def receive_summary(self, signed: SignedSummary, age_s: float, addr: Addr | None) -> bool: ...
     def remove_departed(self, node: int) -> None: ...
     def backbone_changed(self) -> None: ...
+    def set_calm(self, is_calm: bool) -> None: ...
 
 
 class NodeBackbone:
@@ -94,6 +95,7 @@ class NodeBackbone:
         self._pool_connections: ConnectionPool | None = None
         self._nats: NatsBackbone | None = None
         self._nats_up = False
+        self._found: list[Addr] = []
         self._starts = 0
         self._problem = ""
         self._counters: Counter[str] = Counter()
@@ -111,6 +113,12 @@ class NodeBackbone:
         if self._pool is None:
             return None
         return "pool (nats away)" if self._urls else "pool"
+
+    @property
+    def has_readers(self) -> bool:
+        """True if another mesh is on the backbone, or the settings name a backbone on which one may be."""
+        members = self._pool.members.values() if self._pool is not None else ()
+        return bool(self._hosts or self._urls) or any(m.record.mesh != self._context.mesh for m in members)
 
     @property
     def healthy(self) -> bool:
@@ -181,6 +189,7 @@ class NodeBackbone:
         )
         self._pool_connections = self._mesh_connections.for_pool(self._pool.pool, "backbone")
         self._pool.start()
+        self.greet(self._found)
         self._greet_task = self._node_tasks.keep_running(self._greet_possible_members)
 
     async def _stop_pool(self) -> None:
@@ -209,6 +218,7 @@ class NodeBackbone:
                 self._tasks.spawn(self._push_pull(node))
             case Joined() if self._pool is not None:
                 self._peer_cache.schedule_write(self._pool.swim)
+                self._federation.set_calm(False)  # its summary is too old for the newcomer
             case Evicted(id=node, evidence=Evidence.LEFT):
                 self._federation.remove_departed(node)
 
@@ -252,6 +262,11 @@ class NodeBackbone:
             if others:
                 self._pool.join(others)
 
+    def greet_found(self, addrs: list[Addr]) -> None:
+        """Greets a node of another mesh on the LAN, also later: a host browses only for a while, and may stand in then."""
+        self._found = [*self._found, *addrs][-INTRODUCED_MAX:]
+        self.greet(addrs)
+
     def introduce(self, addrs: list[Addr]) -> None:
         """Greets nodes of other meshes, and stores their addresses: this node may publish its mesh later."""
         known = list(dict.fromkeys([*addrs, *self._introduced()]))[:INTRODUCED_MAX]
@@ -275,7 +290,7 @@ class NodeBackbone:
             self.greet([a for a in addrs if a not in member_addrs])
             greeted_at = time.monotonic()
             while self._pool is not None and time.monotonic() - greeted_at < GREET_EVERY_S:
-                await tick(POLL_S if addrs else LONE_POLL_S)
+                await tick(POLL_S if addrs else relaxed(LONE_POLL_S))
                 if not any(m.present for m in self._pool.members.values()) or self._has_new_candidate():
                     break
 

@@ -189,6 +189,11 @@ class ConnectionPool:
         self._sentinels = nodes
         self._update_kept()
 
+    def sentinel_links(self) -> dict[int, Link] | None:
+        """Returns a link to each sentinel; None if one has none."""
+        found = {node: link for node in self._sentinels if (link := self.open_link(node)) is not None}
+        return found if len(found) == len(self._sentinels) else None
+
     def keep_outside_links(self, nodes: tuple[int, ...]) -> None:
         """Sets the public hosts to which links are kept, as to sentinels."""
         self._outside = nodes

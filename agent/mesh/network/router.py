@@ -329,12 +329,17 @@ class Router:
     def _plan_routes(self, target: Member) -> _RoutePlan:
         if target.addr is None or is_behind_nat(target):
             return _RoutePlan(self._direct_allowed(target), "at once")
-        if time.monotonic() < self._relays_retry_at.get((target.id, target.record.incarnation), 0.0):
+        retry_at = self._relays_retry_at.get((target.id, target.record.incarnation), 0.0)
+        if time.monotonic() < retry_at or self._is_slow_after_start(target):
             return _RoutePlan(True, "never")
         # A node that has answered directly is more likely slow than out of reach.
         return (
             _RoutePlan(True, "in the end") if self._direct_allowed(target) else _RoutePlan(False, "at once")
         )
+
+    def _is_slow_after_start(self, target: Member) -> bool:
+        """Returns True for a node that has just come, and took too long: it is busy with the logins of all others."""
+        return time.monotonic() < target.since + RELAYS_RETRY_S and not self._direct_allowed(target)
 
     async def _connect_once(self, target: Member) -> tuple[Link, Via]:
         name = target.record.name
@@ -372,7 +377,8 @@ class Router:
                 )
             except AllFailed as none:
                 errors.extend(none.errors)
-                if further_relays != "in the end" or target.suspect_since is not None:
+                is_hopeless = target.suspect_since is not None or self._is_slow_after_start(target)
+                if further_relays != "in the end" or is_hopeless:
                     raise describe_failure(errors) from none
             return await self._dial_by_relays(self._further_relays(target), target, tried), "relay"
 

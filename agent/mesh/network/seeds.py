@@ -16,11 +16,15 @@ from agent.mesh.network.advertise import AdvertisedAddrs
 from agent.mesh.network.peer_cache import PeerCache
 from agent.process.system import addresses
 from agent.process.tasks import Tasks
+from agent.process.ticker import tick_or_event
 from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
+from discovery.lease_claim import TIERS
 from discovery.member import Addr
 
 KNOWN_MAX = 64
+BROWSE_S = 15.0
+"""Least time for which a node browses by mDNS after its start, or a change of its addresses."""
 ALONE_S = 2.0
 """A node that gets no answer for this long becomes alive by itself."""
 
@@ -140,6 +144,7 @@ class Seeds:
         while True:
             advertised.changed.clear()
             async with contextlib.AsyncExitStack() as stack:
+                running = []
                 for interface, addrs in self._mdns_interfaces().items():
                     mdns = Mdns(
                         mesh=self._context.mesh,
@@ -152,7 +157,18 @@ class Seeds:
                     )
                     stack.push_async_callback(mdns.close)
                     await mdns.start()
-                await advertised.changed.wait()
+                    running.append(mdns)
+                while not await tick_or_event(BROWSE_S, advertised.changed):
+                    advertised.changed.clear()
+                    for mdns in running:
+                        await mdns.browse(self._looks_for_others())
+
+    def _looks_for_others(self) -> bool:
+        """Returns False for a host that knows its mesh: a newcomer finds it. Gateways and consoles look for other meshes."""
+        swim = self._pool.swim
+        return self._context.settings.kind in TIERS or not any(
+            m.record.is_host for m in swim.present.values()
+        )
 
     def _mdns_interfaces(self) -> dict[str | None, list[Addr]]:
         """Returns the addresses to announce, by the interface to which `bind` keeps them; None stands for any."""
@@ -164,10 +180,11 @@ class Seeds:
         return found
 
     def _on_mdns_found(self, mesh: str, node: int, addrs: list[Addr]) -> None:
-        """Greets a node on the LAN if it is of this mesh. The backbone gets its address in any case."""
+        """Greets a node on the LAN if it is of this mesh, else has the backbone do that."""
         if mesh == self._context.mesh:
             self._greet(addrs)
-        self._context.topics.lan_addrs_found.publish(addrs)
+        else:
+            self._context.topics.lan_addrs_found.publish(addrs)
 
     def _on_mdns_problem(self, text: str) -> None:
         self._context.events.emit("mdns.problem", reason=text)

@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import functools
 import os
+import select
 import struct
 from collections.abc import Iterable
 
@@ -57,6 +58,13 @@ class FileWatcher:
             return True
         except (AttributeError, OSError):
             return False
+
+    def has_news(self) -> bool:
+        """Returns True if a change waits to be read."""
+        poll = select.poll()
+        if self._fd >= 0:
+            poll.register(self._fd, select.POLLIN)
+        return bool(poll.poll(0))
 
     def has_changed(self) -> bool:
         """Returns True if something changed since the last call."""

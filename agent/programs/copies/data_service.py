@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from agent.process.tasks import Tasks
-from agent.process.ticker import tick
+from agent.process.ticker import relaxed, tick
 from agent.programs.copies.artifact_copies import ArtifactCopies
 from agent.programs.copies.artifact_requests import ArtifactRequests
 from agent.programs.copies.blob_server import BlobServer
@@ -333,7 +333,7 @@ class DataService:
 
     async def _update_periodically(self) -> None:
         while True:
-            await tick(UPDATE_INTERVAL_S if self.holdings.in_use else IDLE_INTERVAL_S)
+            await tick(UPDATE_INTERVAL_S if self.holdings.in_use else relaxed(IDLE_INTERVAL_S))
             try:
                 changed, self._changed_names = self._changed_names, set()
                 self._single_copies.update(changed)

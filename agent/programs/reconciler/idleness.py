@@ -7,8 +7,8 @@ from agent.programs.reconciler.state import EngineState
 from discovery.lifecycle import State
 
 
-def is_idle(state: EngineState) -> bool:
-    """Returns True if the ticks of the next seconds have nothing to do unless an event arrives."""
+def is_idle(state: EngineState, every_ms: float) -> bool:
+    """Returns True if the next two ticks with this interval have nothing to do unless an event arrives."""
     life, loop, work = state.life, state.own_health.loop, state.work
     if (
         life.state not in (State.ALIVE, State.DEGRADED)
@@ -17,7 +17,7 @@ def is_idle(state: EngineState) -> bool:
         return False
     if work.daemons or work.all_daemons or work.chains or state.own_health.late or loop.on or loop.streak:
         return False
-    soon_ms = state.last_tick_ms + 2 * state.config.idle_tick_interval_ms
+    soon_ms = state.last_tick_ms + 2 * every_ms
     if state.timers and state.timers[0][0] <= soon_ms:
         return False
     return all(entry.until_ms > soon_ms for entry in state.avoid.values())

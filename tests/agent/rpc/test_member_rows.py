@@ -98,7 +98,17 @@ class ReadFields:
 
 def test_every_field_of_a_record_is_in_the_row_or_only_for_nodes() -> None:
     """A value that nodes publish and no row has is seen by nobody."""
-    only_for_nodes = {"pub", "version", "state", "host", "keeps", "holds", "tells", "back_within_s"}
+    only_for_nodes = {
+        "pub",
+        "version",
+        "state",
+        "host",
+        "keeps",
+        "holds",
+        "tells",
+        "back_within_s",
+        "watched",
+    }
     only_for_nodes |= {"limit", "limited_and_cordoned"}  # rows have them through `max_role` and `has_cordon`
     seen = member()
     seen.record = noted = ReadFields(seen.record)  # type: ignore[assignment]

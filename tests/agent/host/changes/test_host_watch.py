@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import time
 from collections.abc import Iterator
@@ -59,6 +60,26 @@ def test_changed_files_are_found_in_new_folders_too(host: Host) -> None:
     (host.etc / "a").rename(host.etc.parent / "elsewhere")
     assert host.look() == [("file", "a/b/new.conf")]
     assert host.look(ALL) == []
+
+
+def test_kernel_tells_if_a_look_is_worth_it_also_for_a_root_that_appears(host: Host) -> None:
+    def is_quiet() -> bool:
+        for _ in range(2):
+            host.look()
+        return not host.watch.may_have_news()
+
+    host.look(ALL)
+    assert is_quiet()
+    (host.etc / "new.conf").write_text("1")
+    assert host.watch.may_have_news()
+    assert host.look() == [("file", "new.conf")]
+    host.watch.close()
+    shutil.rmtree(host.etc)
+    host.watch = host.start()
+    host.look(ALL)
+    assert is_quiet()
+    host.etc.mkdir()
+    assert host.watch.may_have_news()
 
 
 def test_moved_folder_is_watched_at_its_new_place(host: Host) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -126,13 +127,18 @@ def test_member_that_was_too_slow_for_every_route_gets_no_more_connections_from_
         async with network("alpha-node", "alpha-between", "alpha-far") as (w, caller, between, target):
             w.part(("alpha-node", "alpha-far"), ("alpha-between", "alpha-far"))
             known = target.member
-            known.addr = target.addr
+            known.addr, known.since = target.addr, time.monotonic()
+            with pytest.raises(Unreachable):
+                await caller.reach.call(known, "who", {}, 60.0)
+            assert not between.relay.counters, "it has just started"
+            known.since -= reach.RELAYS_RETRY_S
+            known.record = replace(known.record, incarnation=2)
             for _ in range(3):
                 with pytest.raises(Unreachable):
                     await caller.reach.call(known, "who", {}, 60.0)
             assert between.relay.counters == {"relay_no_route": 1}
             w.apart.remove(("alpha-between", "alpha-far"))
-            known.record = replace(known.record, incarnation=2)
+            known.record = replace(known.record, incarnation=3)
             assert (await caller.reach.call(known, "who", {}, 60.0))[1] == "relay"
 
     asyncio.run(run())

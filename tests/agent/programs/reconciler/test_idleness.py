@@ -51,7 +51,7 @@ def state_after(*events: Event) -> EngineState:
     ],
 )
 def test_joined_node_with_nothing_due_is_idle(events: tuple[Event, ...]) -> None:
-    assert is_idle(state_after(*JOINED, *events))
+    assert is_idle(state_after(*JOINED, *events), 5000)
 
 
 @pytest.mark.parametrize(
@@ -68,4 +68,4 @@ def test_joined_node_with_nothing_due_is_idle(events: tuple[Event, ...]) -> None
     ids=["joining", "start", "crash", "dead node", "drain", "maintenance", "late"],
 )
 def test_node_with_something_due_is_not_idle(events: tuple[Event, ...]) -> None:
-    assert not is_idle(state_after(*events))
+    assert not is_idle(state_after(*events), 5000)

@@ -1,0 +1,52 @@
+"""Which hosts the sender of alerts has to ask again."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from agent.core.lists.listing import UNREAD
+from agent.core.lists.services import SERVICES
+from agent.rpc.kept_answers import KEPT_S, NEWS_S, KeptAnswers
+
+UNIT = {"name": "a.service", "kind": "unit", "state": "running", "since_ms": 1000}
+WELL = {"rows": [UNIT]}
+NOW = 1000.0
+
+
+def host(number=1, received=0.0):
+    return SimpleNamespace(id=number, change_key=("alive",), received=received)
+
+
+def kept(*answers):
+    found = KeptAnswers(SERVICES)
+    found.keep(answers, NOW)
+    return found
+
+
+def test_only_the_host_with_news_is_asked_and_rows_of_the_other_grow_older():
+    quiet, changed = host(1), host(2)
+    answers = kept((quiet, WELL), (changed, WELL))
+    changed.change_key = ("alive", "a unit has failed")
+    assert answers.take([quiet, changed], NOW + 60) == (
+        [changed],
+        [(quiet, {"rows": [UNIT | {"since_ms": 61_000}]})],
+    )
+
+
+def test_quiet_host_is_asked_after_a_while_all_the_same():
+    assert kept((host(), WELL)).take([host()], NOW + KEPT_S) == ([host()], [])
+
+
+@pytest.mark.parametrize(
+    ("member", "answer"),
+    [
+        (host(), {"rows": [UNIT | {"state": "failed"}]}),
+        (host(), WELL | {UNREAD: [{"source": "docker", "reason": "no answer"}]}),
+        (host(received=NOW - NEWS_S + 1), WELL),
+    ],
+    ids=["trouble", "a source that was not read", "fresh news"],
+)
+def test_answer_that_may_change_unannounced_is_not_kept(member, answer):
+    assert kept((member, answer)).take([member], NOW + 1) == ([member], [])
