@@ -1,0 +1,96 @@
+"""Writes `[[check]]` entries as TOML that can be appended to a spec, for `qd import` and `qd suggest`. Pure."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from agent.core.safe_text import clean
+
+Value: TypeAlias = "str | int | bool | Sequence[Value] | Mapping[str, Value]"
+
+HEADER = """\
+# Add these checks to your spec. Don't apply them alone: `qd apply` removes whatever its file lacks.
+#   qd apply --show >fleet.toml
+#   append this text to fleet.toml
+#   qd apply fleet.toml
+"""
+NAME_MAX = 64
+_ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
+
+
+@dataclass(frozen=True)
+class Entry:
+    """One `[[check]]`. Its texts may come from anywhere."""
+
+    name: str
+    """A name from `Names`."""
+    keys: Mapping[str, Value]
+    """The other keys, in their order. Without any, only the comments are written."""
+    notes: Sequence[str] = ()
+    """Comments above the entry, one line each."""
+    off: str = ""
+    """The reason why the entry is commented out; empty if it is not."""
+
+
+class Names:
+    """Gives out valid names that differ from each other, and from those that are taken already."""
+
+    def __init__(self, taken: Iterable[str] = ()) -> None:
+        self._taken = set(taken)
+
+    def new(self, wish: str) -> str:
+        """Returns `my-shop` for `My Shop`, and `my-shop-2` the next time."""
+        letters = unicodedata.normalize("NFKD", wish[: 4 * NAME_MAX].casefold())
+        plain = "".join(char for char in letters if not unicodedata.combining(char))
+        stem = "-".join(re.findall(r"[a-z0-9._]+", plain)).strip("._-") or "check"
+        name, number = stem[:NAME_MAX], 1
+        while name in self._taken:
+            number += 1
+            name = f"{stem[: NAME_MAX - len(str(number)) - 1]}-{number}"
+        self._taken.add(name)
+        return name
+
+
+def spec_text(entries: Iterable[Entry]) -> str:
+    """Returns the header and all entries, with a line end at the end."""
+    return "\n".join([HEADER, *map(entry_text, entries)])
+
+
+def entry_text(entry: Entry) -> str:
+    """Returns the comments of an entry, and its table. Each key takes one line."""
+    lines = [f"# {clean(note)}" for note in entry.notes]
+    if entry.off:
+        lines.append(f"# {'Commented out' if entry.keys else 'Left out'}: {clean(entry.off)}")
+    if entry.keys:
+        table = ["[[check]]", *_pairs({"name": entry.name, **entry.keys})]
+        lines += [f"# {line}" for line in table] if entry.off else table
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _pairs(table: Mapping[str, Value]) -> list[str]:
+    return [
+        f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _value(key)} = {_value(value)}"
+        for key, value in table.items()
+    ]
+
+
+def _value(value: Value) -> str:
+    if isinstance(value, str):
+        return f'"{"".join(map(_escaped, value))}"'
+    if isinstance(value, int):
+        return str(value).lower()  # also true and false
+    if isinstance(value, Mapping):
+        return f"{{ {', '.join(_pairs(value))} }}"
+    return f"[{', '.join(map(_value, value))}]"
+
+
+def _escaped(char: str) -> str:
+    """Escapes what TOML forbids in a string, and what a terminal would hide or obey."""
+    if char in _ESCAPES or char.isprintable():
+        return _ESCAPES.get(char, char)
+    code = 0xFFFD if unicodedata.category(char) == "Cs" else ord(char)  # TOML can't hold half a character
+    return f"\\u{code:04X}" if code <= 0xFFFF else f"\\U{code:08X}"
