@@ -31,6 +31,7 @@ from agent.spec.spec_file import (
     FleetSpec,
     HealthCheck,
     PatchSpec,
+    Pause,
     Resources,
 )
 from agent.spec.spec_lines import line_of
@@ -54,10 +55,9 @@ TABLES: Mapping[str, type[msgspec.Struct]] = {
     "patch": PatchSpec,
     "check": CheckSpec,
 }
-_INNER: Mapping[str, type[msgspec.Struct]] = {
-    "health": HealthCheck,
-    "control": ControlHooks,
-    "resources": Resources,
+_INNER: Mapping[type[msgspec.Struct], Mapping[str, type[msgspec.Struct]]] = {
+    DaemonSpec: {"health": HealthCheck, "control": ControlHooks, "resources": Resources},
+    CheckSpec: {"pause": Pause},
 }
 PROGRAM_KEYS = ("command", "entry_point", "unit", "container")
 """Keys of which a daemon has exactly one: they say what runs."""
@@ -70,6 +70,14 @@ _T = TypeVar("_T", bound=msgspec.Struct)
 _AT = re.compile(r" - at `\$(.*)`$")
 _LIST_HINT = {"command", "exec", "after", "to", "run"}
 _REQUIRED = {"schedule": '"0 3 * * sun"', "timezone": '"Europe/Berlin"', "on": '"kind=compute"'}
+_CHECK_FORMS = {
+    "status": "not a list of HTTP statuses; write status = [200, 401]",
+    "method": 'not a method that a check can use; write "GET", "HEAD", "POST" or "PUT"',
+    "headers": 'not 32 or fewer headers with values in quotes; write headers = { Accept = "text/html" }',
+    "good": "not a list of exit statuses from 0 to 255; write good = [0, 24]",
+    "token": 'not the name of a secret; write token = "nas-ping", and `qd secrets set nas-ping`',
+    "pause": 'not a schedule with a length; write pause = { schedule = "0 4 * * *", for = "30m", timezone = "UTC" }',
+}
 _WORDS = {"array": "a list", "object": "a table", "str": "text", "int": "a whole number", "float": "a number"}
 _SYNONYMS: Mapping[str, str] = {
     **dict.fromkeys(("args", "run", "exec_start", "program"), "command"),
@@ -84,9 +92,11 @@ _SYNONYMS: Mapping[str, str] = {
     "healthcheck": "health",
     "copies": "replicas",
     **dict.fromkeys(("interval", "interval_s", "period"), "every"),
-    **dict.fromkeys(("keyword", "body", "expect"), "contains"),
+    **dict.fromkeys(("keyword", "expect"), "contains"),
+    **dict.fromkeys(("retries", "maxretries", "max_retries"), "failures"),
+    **dict.fromkeys(("maintenance", "downtime"), "pause"),
+    "duration": "for",
     **dict.fromkeys(("cron", "schedule"), "heartbeat"),
-    "headers": "secrets",
     **dict.fromkeys(("disabled", "disable", "active", "off"), "enabled"),
     **dict.fromkeys(("requests", "requirements"), "resources"),
     **dict.fromkeys(("cpus", "cores"), "cpu"),
@@ -130,6 +140,7 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
         check_complete(alert)
     artifacts = _entries("artifact", ArtifactSpec, tables)
     checks = _entries("check", CheckSpec, tables, text, _check_check)
+    _check_tokens(checks, text)
     patches = _entries("patch", PatchSpec, tables, check=_check_patch)
     spec = FleetSpec(
         daemon=daemons, chain=chains, artifact=artifacts, alert=alerts, check=checks, patch=patches
@@ -224,9 +235,9 @@ def _lower_keys(entry: Mapping[str, Any], legal: Collection[str], what: str) -> 
 
 def _convert(entry: dict[str, Any], form: type[_T], what: str) -> _T:
     _check_keys(entry, form, what, "")
-    for key, inner in _INNER.items():
-        if form is DaemonSpec and isinstance(entry.get(key), dict):
-            entry = {**entry, key: _lower_keys(entry[key], inner.__struct_fields__, what)}
+    for key, inner in _INNER.get(form, {}).items():
+        if isinstance(entry.get(key), dict):
+            entry = {**entry, key: _lower_keys(entry[key], inner.__struct_encode_fields__, what)}
             _check_keys(entry[key], inner, what, f"{key}.")
     if isinstance(health := entry.get("health"), dict) and type(health.get("tcp")) is int:
         entry = {**entry, "health": {**health, "tcp": str(health["tcp"])}}
@@ -254,7 +265,9 @@ def _check_keys(entry: Mapping[str, Any], form: type[msgspec.Struct], what: str,
     for key in entry:
         if key not in legal:
             near = f"{prefix}{_nearest(key, legal)}"
-            raise _WrongKey(f"{what}: no key `{prefix}{printable(key)}`; did you mean `{near}`?", key)
+            raise _WrongKey(
+                f"{what}: no key `{prefix}{printable(key)}`; did you mean `{near}`?", prefix[:-1] or key
+            )
 
 
 def _error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> str:
@@ -282,8 +295,8 @@ def _error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> s
             ("Authorization", "token") if form is CheckSpec else ("DB_PASSWORD", "db"),
         )
         message = f'not the names of secrets; write secrets = {{ {name} = "{secret}" }}, and `qd secrets set {secret}`'
-    elif first == "status":
-        key, message = first, "not a list of HTTP statuses; write status = [200, 401]"
+    elif first in _CHECK_FORMS:
+        key, message = first, _CHECK_FORMS[first]
     elif key == "readiness":
         message += "; use exec, sd_notify or none"
     elif key == "reboot":
@@ -408,6 +421,14 @@ def _check_check(check: CheckSpec) -> None:
 
     for key, rule in check_rules(check):
         _checked(f"check {check.name}", key, rule)
+
+
+def _check_tokens(checks: Iterable[CheckSpec], text: str) -> None:
+    owners: dict[str, str] = {}
+    for number, check in enumerate(checks, 1):
+        if check.token and (owner := owners.setdefault(check.token, check.name)) != check.name:
+            where = f"line {line_of(text, 'check', number, 'token')}: check {check.name}"
+            raise LocalError(f"{where}: `token`: check {owner} has it, too; give each a secret of its own")
 
 
 def _check_health(what: str, health: HealthCheck) -> HealthCheck:

@@ -80,6 +80,10 @@ def read_selector(text: str) -> Selector:
     """Parses a selector; raises LocalError(`why; what to do`) if `text` is none."""
     if not text.strip():
         return Selector()
+    if "=" not in text and (names := ",".join(text.replace(",", " ").split())):
+        raise LocalError(
+            f'{text!r} is not a term; write it as kind=compute, tag.zone=a, or for hosts on = "node={names}"'
+        )
     terms: dict[str, tuple[str, ...]] = {}
     key = ""
     for part in (part.strip() for part in text.split(",")):

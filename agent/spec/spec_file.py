@@ -245,6 +245,17 @@ class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Time for which each service that was started has to run before the next host begins."""
 
 
+class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"for_": "for"}):
+    """The times in which a check may fail."""
+
+    schedule: Annotated[str, Meta(max_length=256)]
+    """When a pause begins, as in a crontab: `"0 4 * * *"`."""
+    for_: str | int | float
+    """Its length: `"30m"`."""
+    timezone: Annotated[str, Meta(max_length=64)] | None = None
+    """The time zone of the schedule: `"Europe/Berlin"`. Default: the check's `timezone`, or UTC."""
+
+
 class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One `[[check]]`: an address that several hosts probe, or a job that has to report. Give one of `url` and
     `heartbeat`. See [Checks](checks.md)."""
@@ -256,10 +267,23 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     login."""
     contains: Annotated[str, Meta(min_length=1, max_length=4096)] | None = None
     """A text that has to be in the first MiB of the answer; for `dns://` one of the addresses."""
+    absent: Annotated[str, Meta(min_length=1, max_length=4096)] | None = None
+    """A text that must not be in the first MiB of the answer."""
     status: (
         Annotated[list[Annotated[int, Meta(ge=100, le=599)]], Meta(min_length=1, max_length=500)] | None
     ) = None
-    """The good HTTP statuses. Default: 200 to 399, after at most 5 redirects."""
+    """The good HTTP statuses. Default: 200 to 399."""
+    method: Literal["GET", "HEAD", "POST", "PUT"] | None = None
+    """The method of the request. Default: `"GET"`."""
+    body: str | None = None
+    """The body of the request; 8 KiB at most."""
+    headers: Annotated[dict[str, str], Meta(max_length=32)] = {}
+    """Headers of the request, which every node can read: `{ Accept = "text/html" }`. `Authorization` and `Cookie` belong in
+    `secrets`."""
+    redirects: Annotated[int, Meta(ge=0, le=10)] | None = None
+    """Number of redirects that are followed, up to 10. With 0 the first answer is judged. Default: 5."""
+    failures: Annotated[int, Meta(ge=1, le=1000)] | None = None
+    """Failures in a row until a host counts as failing. Default: 2."""
     every: str | int | float | None = None
     """Time between two probes of a host, from `"2s"`. Default: `"1m"`."""
     timeout: str | int | float | None = None
@@ -272,13 +296,23 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Headers that get the value of a [secret](programs.md#secrets): `{ Authorization = "shop-token" }`. They are sent to
     the URL's own origin only."""
     verify: bool = True
-    """`false` accepts any certificate."""
+    """`false` accepts any certificate, and old versions of TLS."""
     heartbeat: str | int | float | None = None
     """When a job is due: as in a crontab (`"0 3 * * *"`), or a duration from `"5s"`, such as `"1d"`."""
     grace: str | int | float | None = None
     """Time after it was due within which a good run has to end. Default: `"1h"`."""
     timezone: str | None = None
-    """The time zone of the schedule, such as `"Europe/Berlin"`. Default: that of the host that reported last."""
+    """The time zone of the schedule, such as `"Europe/Berlin"`. Default: that of the host that reported last; with
+    `token` UTC."""
+    good: Annotated[list[Annotated[int, Meta(ge=0, le=255)]], Meta(min_length=1, max_length=256)] | None = (
+        None
+    )
+    """The exit statuses of a job that count as success. Default: `[0]`."""
+    token: SecretName | None = None
+    """The name of a [secret](programs.md#secrets). With its value in a URL, a job reports from anywhere. Not with `on`."""
+    pause: Pause | None = None
+    """Times in which no alert begins, and which don't count for uptime:
+    `{ schedule = "0 4 * * *", for = "30m", timezone = "Europe/Berlin" }`."""
 
 
 class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

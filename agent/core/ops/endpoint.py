@@ -95,6 +95,11 @@ def check_header_name(name: str) -> None:
         raise LocalError(f"a check sets the header {name} by itself; leave it out")
 
 
+def is_header_value(value: bytes) -> bool:
+    """Returns True for one line without control characters. Blanks and line breaks around it are not sent."""
+    return not re.search(rb"[\x00-\x08\x0a-\x1f\x7f]", value.strip())
+
+
 def _parse(text: str, schemes: tuple[str, ...], forms: str, text_max: int = TEXT_MAX) -> Endpoint:
     shown = _without_login(text)
     if not text or len(text) > text_max or not text.isprintable() or " " in text:

@@ -7,6 +7,7 @@ import pytest
 from agent.checks.probers import Host
 from agent.spec.check_rules import check_warnings, every_ms, grace_ms, period_ms, timeout_ms
 from agent.spec.compat import unsupported_keys
+from agent.spec.compat_0_4 import newer_parts
 from agent.spec.parser import read_spec
 from discovery.errors import LocalError
 
@@ -62,13 +63,65 @@ def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) 
         ('heartbeat = "4s"', 7, "5s at least"),
         ('heartbeat = "1d"\ntimezone = "Mars/Base"', 8, "no time zone"),
         ('heartbeat = "1d"\nevery = "1m"', 8, "only for a check with a `url`"),
+        (URL + 'on = "web-2"', 8, 'on = "node=web-2"'),
+        (URL + 'method = "DELETE"', 8, '"GET", "HEAD", "POST" or "PUT"'),
+        (URL + f'method = "PUT"\nbody = "{"ü" * 4097}"', 9, "8194 bytes"),
+        (URL + 'method = "HEAD"\nabsent = "x"', 9, "with HEAD"),
+        (URL + 'contains = "not ok"\nabsent = "ok"', 9, "no answer could be good"),
+        (URL + 'headers = { authorization = "hunter2" }', 8, "write secrets = { authorization ="),
+        (URL + 'headers = { Cookie = "hunter2" }', 8, "every node could read"),
+        (URL + 'headers = { X-A = "a\\nb" }', 8, "one line"),
+        (URL + "headers = { X-A = 1 }", 8, "values in quotes"),
+        (URL + 'headers = { Content-Length = "1" }', 8, "by itself"),
+        (URL + 'headers = { X-A = "1" }\nsecrets = { x-a = "a" }', 8, "in `secrets`, too"),
+        (URL + "redirects = 11", 8, "<= 10"),
+        (URL + "failures = 0", 8, ">= 1"),
+        (URL + "retries = 3", 8, "did you mean `failures`"),
+        ('url = "tcp://db:1"\nredirects = 0', 8, "means nothing for tcp://"),
+        (URL + 'pause = "0 4 * * *"', 8, "write pause = {"),
+        (URL + 'pause = { schedule = "0 4 * * *" }', 8, "write pause = {"),
+        (URL + 'pause = { schedule = "0 4 * * *", duration = "1h" }', 8, "did you mean `pause.for`"),
+        (URL + 'pause = { schedule = "4:00", for = "1h" }', 8, "as in a crontab"),
+        (URL + 'pause = { schedule = "@daily", for = 0 }', 8, "too short"),
+        (URL + 'pause = { schedule = "@daily", for = "1h", timezone = "Mars" }', 8, "no time zone"),
+        (URL + "good = [0]", 8, "only for a check with `heartbeat`"),
+        ('heartbeat = "1d"\nfailures = 3', 8, "only for a check with a `url`"),
+        ('heartbeat = "1d"\ngood = [256]', 8, "good = [0, 24]"),
+        ('heartbeat = "1d"\ntoken = "a hunter2"', 8, "not the name of a secret"),
+        ('heartbeat = "1d"\ntoken = "nas"\non = "node=a"', 9, "belongs to no host"),
     ],
+    ids=lambda value: str(value)[-40:],
 )
 def test_wrong_check_is_refused_with_its_line(keys: str, line: int, words: str) -> None:
     with pytest.raises(LocalError) as refusal:
         read_spec(second(keys))
     text = str(refusal.value)
     assert text.startswith(f"line {line}: check shop: ") and words in text and "hunter2" not in text
+
+
+def test_two_heartbeats_cannot_share_a_token() -> None:
+    with pytest.raises(LocalError, match=r"^line 8: check b: `token`: check a has it, too"):
+        read_spec("".join(f'[[check]]\nname = "{name}"\nheartbeat = "1d"\ntoken = "t"\n' for name in "ab"))
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        URL + 'method = "GET"',
+        URL + f'body = "{"x" * 8192}"',
+        URL + 'headers = { Host = "shop", Content-Type = "application/json" }',
+        URL + 'absent = "maintenance"',
+        URL + "redirects = 0",
+        URL + "failures = 2",
+        URL + 'pause = { schedule = "0 4 * * *", for = "30m", timezone = "Europe/Berlin" }',
+        'heartbeat = "1d"\ngood = [0, 24]',
+        'heartbeat = "1d"\ntoken = "nas-ping"',
+    ],
+    ids=lambda keys: keys.split("\n")[1].split()[0],
+)
+def test_new_key_is_read_and_named_as_too_new_for_0_4_0(keys: str) -> None:
+    key = keys.split("\n")[1].split()[0]
+    assert list(newer_parts(read_spec(second(keys)))) == [f"`{key}` of a check"]
 
 
 def test_second_use_of_a_name_and_check_number_1001_are_refused_with_their_lines() -> None:
