@@ -312,6 +312,8 @@ class ViewRows:
     def _matches(self, alert: RuleMatcher, row: Any, due: MatchGroups, now: Now) -> bool:
         """Returns True if a row matches, or if its alert fires and its figure has not yet got clear of the threshold."""
         key, matches = (alert.name, row.id), alert.matches(row, now.s)
+        if matches and not isinstance(row, NodeRow) and troubles_of(row, now.s)[0].is_paused:
+            matches = due.is_firing(due.group_of(key))
         if not matches and alert.is_near(row, now.s) and due.is_firing(key):
             return now.s - self._near_since_s.setdefault(key, now.s) < NEAR_THRESHOLD_S
         self._near_since_s.pop(key, None)

@@ -20,7 +20,8 @@ from agent.checks.outbox import News, Outbox
 from agent.checks.probers import Host, Target, is_within
 from agent.checks.reports import Runs
 from agent.context.node_context import NodeContext
-from agent.core.ops.probe_result import REDIRECTS_MAX, Expectation, ProbeResult
+from agent.core.ops.endpoint import is_header_value
+from agent.core.ops.probe_result import Expectation, ProbeResult
 from agent.core.planned_work import is_planned
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
@@ -28,7 +29,7 @@ from agent.process.event_log import wall_ms
 from agent.process.system.interfaces import interface_networks
 from agent.process.system.small_files import write_file
 from agent.process.tasks import Tasks
-from agent.spec.check_rules import timeout_ms
+from agent.spec.check_rules import REDIRECTS, timeout_ms
 from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
 from discovery.levels import CHECKS, supports
@@ -225,14 +226,21 @@ class CheckLoop:
         for header, secret in check.secrets.items():
             if (value := secrets.secret(secret)) is None:
                 return ProbeResult(result="unable", detail=secrets.why_missing(secret))
+            if not is_header_value(value):
+                why = f"secret {secret} can't be sent as a header; set it to one line with `qd secrets set {secret}`"
+                return ProbeResult(result="unable", detail=why)
             headers.append((header, value))
         expected = Expectation(
             statuses=tuple(check.status or ()),
             contains=check.contains or "",
-            headers=tuple(headers),
+            absent=check.absent or "",
+            method=check.method or "GET",
+            body=(check.body or "").encode(),
+            headers=tuple(check.headers.items()),
+            secrets=tuple(headers),
             verify=check.verify,
             if_untrusted="if that is intended, set verify = false",
-            redirects=REDIRECTS_MAX,
+            redirects=REDIRECTS if check.redirects is None else check.redirects,
         )
         return await probe(target.endpoint, timeout_ms(check) / 1000, expected)
 

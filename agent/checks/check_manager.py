@@ -13,7 +13,7 @@ from agent.checks.pages import ask_pages, page_of
 from agent.context.node_context import NodeContext
 from agent.core.lists.checks import CHECKS, NO_KEEPER, UP, ListedCheck
 from agent.core.lists.listing import Listing, Note, Query, Unread
-from agent.core.ops.endpoint import parse_check_url
+from agent.core.ops.endpoint import means_own_host, parse_check_url
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.tasks import Tasks
@@ -208,4 +208,17 @@ class CheckManager:
         async def probe_checks(link: Link, params: Any) -> Any:
             return await self._require().probe_now(params)
 
-        return {each.__name__: each for each in (check_news, kept_checks, own_checks, probe_checks)}
+        async def own_ping_port(link: Link, params: Any) -> Any:
+            """Returns `{"open"}`: true if other machines can report to this node with a token."""
+            me = self._context
+            is_open = me.settings.metrics is not None and not means_own_host(me.settings.metrics[0])
+            return {"open": is_open and self._swim.local.record.is_host and me.place.secrets.holder}
+
+        async def ping_port(link: Link, params: Any) -> Any:
+            """Returns the same for any node of this mesh that answers."""
+            answers = await self._fanout.ask(self._fanout.live_members(), "own_ping_port", {}, needs=None)
+            given = [await own_ping_port(link, params), *(answer for _, answer in answers.given)]
+            return {"open": any(answer.get("open") is True for answer in given)}
+
+        served = check_news, kept_checks, own_checks, probe_checks, own_ping_port, ping_port
+        return {each.__name__: each for each in served}

@@ -72,7 +72,10 @@ class CheckMethods:
             return None
         certificates = {name: each.history.certificate for name, each in keeper.standings.items()}
         return (
-            [(each.verdict.state, each.verdict.hosts, each.answer) for each in keeper.standings.values()],
+            [
+                (each.verdict.state, each.verdict.hosts, each.answer, each.pause.is_on)
+                for each in keeper.standings.values()
+            ],
             [name for name, each in certificates.items() if each and now_ms >= each.expiring_at_ms],
             self.loop.node.excused_checks(now().s),
             line_down(keeper) is None,

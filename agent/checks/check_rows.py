@@ -42,7 +42,9 @@ def check_rows(
         history, verdict = standing.history, standing.verdict
         certificate = history.certificate
         is_expiring = certificate is not None and now.ms >= certificate.expiring_at_ms
-        is_calm = verdict.state == UP and not is_expiring and now.s - standing.since_s > NEWS_S
+        is_calm = (
+            verdict.state == UP and not (is_expiring or verdict.reason) and now.s - standing.since_s > NEWS_S
+        )
         if query.name not in (None, name) or (query.brief and is_calm):
             continue
         results = _results(keeper, standing, now)
@@ -90,6 +92,8 @@ def check_rows(
                 and bool(history.state)
                 and not is_planned
                 and verdict.reason != WAITING,
+                failures=None if standing.target is None else standing.target.failures,
+                paused=standing.pause.is_on,
                 last_lines=_last_lines(keeper, standing),
                 history=history.listed(now.ms) if query.name else None,
             )
@@ -235,4 +239,7 @@ def line_down(keeper: Keeper) -> LineDown | None:
     present = sorted((hosts[key].name, key) for key in found if key in hosts and hosts[key].present)
     if not present:
         return None
-    return LineDown([CheckHost(*each) for each in present], names, details.most_common(1)[0][0])
+    paused = all(keeper.standings[name].pause.is_on for name in names)
+    return LineDown(
+        [CheckHost(*each) for each in present], names, details.most_common(1)[0][0], paused=paused
+    )

@@ -40,6 +40,8 @@ from agent.process.home.host_home import GROUP
 from agent.process.system.os_info import timezone_name
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
+from agent.spec.check_rules import good_statuses
+from agent.spec.spec_file import CheckSpec
 from discovery.errors import Refused
 
 CLIENTS_MAX = 64
@@ -55,7 +57,7 @@ UNKNOWN_KEPT_S = 86_400
 class RunStore(NamedTuple):
     """The calls that keep the runs of this host. `require` raises Refused for a heartbeat that it may not report."""
 
-    require: Callable[[str], object]
+    require: Callable[[str], CheckSpec]
     get: Callable[[str], Runs]
     put: Callable[[str, Runs], None]
 
@@ -179,10 +181,11 @@ class HeartbeatInbox:
 
     def _store_all(self, name: str, reports: Iterable[Report]) -> Refused | None:
         try:
-            self._store.require(name)
+            check = self._store.require(name)
             runs = before = self._store.get(name)
             for report in reports:
-                runs = with_report(runs, report, wall_ms(), with_lines=self._with_lines)
+                good = (0,) if report.took_ms is None else good_statuses(check)
+                runs = with_report(runs, report, wall_ms(), with_lines=self._with_lines, good=good)
             if runs != before:
                 self._store.put(name, msgspec.structs.replace(runs, timezone=timezone_name()))
         except Refused as why:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 
 from msgspec.structs import replace
 
@@ -14,10 +15,13 @@ from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
 _COLOURS = re.compile(r"\x1b\[[0-9;?]*[a-zA-Z]")
 
 
-def with_report(runs: Runs, report: Report, now_ms: int, *, with_lines: bool = True) -> Runs:
+def with_report(
+    runs: Runs, report: Report, now_ms: int, *, with_lines: bool = True, good: Container[int] = (0,)
+) -> Runs:
     """Returns the runs after a report. Reports may come late, twice and in any order: the run that ended last counts.
 
-    A time after `now_ms` is from a clock that was set back since, and gives way to any report."""
+    A time after `now_ms` is from a clock that was set back since, and gives way to any report. `good`: the statuses that
+    count as success."""
 
     def newest(stored_ms: int | None, reported_ms: int) -> int:
         return max(
@@ -27,7 +31,7 @@ def with_report(runs: Runs, report: Report, now_ms: int, *, with_lines: bool = T
     runs = replace(runs, started_at_ms=newest(runs.started_at_ms, report.started_at_ms))
     if report.ended_at_ms is None:
         return runs
-    if report.status == 0:
+    if is_good := report.status in good:
         runs = replace(runs, good_at_ms=newest(runs.good_at_ms, report.ended_at_ms))
     ended_at_ms = min(report.ended_at_ms, now_ms)
     if newest(runs.ended_at_ms, ended_at_ms) > ended_at_ms:
@@ -37,12 +41,13 @@ def with_report(runs: Runs, report: Report, now_ms: int, *, with_lines: bool = T
     detail = (
         f"exit status {report.status}" if report.status >= 0 else f"killed by {signal_text(-report.status)}"
     )
-    detail += f": {lines[-1].strip()}" if report.status and lines else ""
+    detail += f": {lines[-1].strip()}" if not is_good and lines else ""
     return replace(
         runs,
         ended_at_ms=ended_at_ms,
-        ok=report.status == 0,
+        ok=is_good,
         took_ms=report.took_ms,
         detail=detail,
         lines=lines,
+        unended_ms=report.unended_ms,
     )

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from agent.checks.reports import Runs, Verdict
 from agent.core.lists.checks import DOWN, PENDING, UNKNOWN, UP
+from agent.process.home.host_home import GROUP
 from agent.spec.check_rules import grace_ms, period_ms
 from agent.spec.schedule import check_timezone, local_text, next_time
 from agent.spec.spec_file import CheckSpec
@@ -18,6 +19,18 @@ ZONE_OFFSETS_MS = range(-12 * 3_600_000, 14 * 3_600_000 + 1, 1_800_000)
 NEVER_MS = 2**53
 REASONS_MAX = 3
 WORST_FIRST = (DOWN, UNKNOWN, PENDING, UP)
+NEVER_REPORTED = "no run was ever reported"
+GROUP_HINT = f"if the job doesn't run as root, its user has to be in the group {GROUP}"
+
+
+class Past(NamedTuple):
+    """The facts of a heartbeat's history that its verdict depends on."""
+
+    known_ms: int
+    """Time since which the mesh has the check."""
+    moved_ms: int = 0
+    """Time at which it got its present times and hosts, if it had others before."""
+    was_down: bool = False
 
 
 class _Standing(NamedTuple):
@@ -33,25 +46,30 @@ def judge_heartbeat(
     runs: Mapping[str, Runs],
     names: Mapping[str, str],
     required: Mapping[str, int],
-    known_ms: int,
+    past: Past,
     now_ms: int,
 ) -> Verdict:
     """Returns the verdict. `runs` and `names` are by node id. Each host in `required` has to report, from the time given
-    there; without any, the last run of any host counts. `known_ms`: time since which the mesh has the check."""
+    there; without any, the last run of any host counts."""
     last = max(sorted(runs), key=lambda host: _last_news(runs[host]), default="")
     last_zone = runs[last].timezone if runs else ""
     standings = {}
-    for host, from_ms in sorted(required.items()) or [(last, known_ms)]:
+    for host, from_ms in sorted(required.items()) or [(last, 0)]:
         own = runs.get(host, Runs())
-        zone = check.timezone or _known_zone(own.timezone or last_zone)
-        standings[host] = _standing(check, own, zone, max(known_ms, from_ms), now_ms)
+        zone = check.timezone or ("UTC" if check.token else _known_zone(own.timezone or last_zone))
+        standings[host] = _standing(
+            check, own, zone, past._replace(known_ms=max(past.known_ms, from_ms)), now_ms
+        )
     state = min((each.state for each in standings.values()), key=WORST_FIRST.index)
     worst = {host: each.reason for host, each in standings.items() if each.state == state}
     until_ms = min(each.until_ms for each in standings.values())
     hosts = worst if state == DOWN else required or runs
-    return Verdict(
-        state, _reason(worst, names), tuple(filter(None, hosts)), until_ms if until_ms < NEVER_MS else None
-    )
+    reason = _reason(worst, names)
+    if check.token:  # the host that took the report isn't that of the job
+        reason, hosts = worst[last], {}
+    elif NEVER_REPORTED in worst.values():
+        reason += f"; {GROUP_HINT}"
+    return Verdict(state, reason, tuple(filter(None, hosts)), until_ms if until_ms < NEVER_MS else None)
 
 
 def _last_news(runs: Runs) -> tuple[int, bool, int]:
@@ -59,25 +77,34 @@ def _last_news(runs: Runs) -> tuple[int, bool, int]:
     return runs.ended_at_ms or 0, not runs.ok, runs.started_at_ms or 0
 
 
-def _standing(check: CheckSpec, runs: Runs, zone: str, from_ms: int, now_ms: int) -> _Standing:
+def _standing(check: CheckSpec, runs: Runs, zone: str, past: Past, now_ms: int) -> _Standing:
     if runs.ended_at_ms is not None and not runs.ok:
         return _Standing(DOWN, runs.detail or "the last run has failed")
-    due_ms = _due_ms(check, zone, from_ms if runs.good_at_ms is None else runs.good_at_ms)
+    from_ms = max(past.moved_ms, past.known_ms if runs.good_at_ms is None else runs.good_at_ms)
+    due_ms = _due_ms(check, zone, from_ms)
     late_ms = due_ms + grace_ms(check)
     unfinished = runs.started_at_ms is not None and runs.started_at_ms > (runs.ended_at_ms or 0)
-    began = (
-        f"the run of {local_text(runs.started_at_ms or 0, zone or 'UTC')} has not ended" if unfinished else ""
-    )
+    began = _not_ended(runs.started_at_ms if unfinished else None, zone)
     if now_ms >= late_ms:
         if runs.good_at_ms is None:
-            return _Standing(DOWN, began or "no run was ever reported")
+            return _Standing(DOWN, began or NEVER_REPORTED)
         return _Standing(DOWN, began or f"no run since {local_text(runs.good_at_ms, zone or 'UTC')}")
     if runs.good_at_ms is not None:
-        return _Standing(UP, "", late_ms)
+        if past.was_down and now_ms >= _due_ms(check, zone, runs.good_at_ms) + grace_ms(check):
+            return _Standing(PENDING, "no run since the check was changed", late_ms)  # a change is no cure
+        return _Standing(UP, _not_ended(runs.unended_ms, zone), late_ms)
     period_ends_ms = min(late_ms, from_ms + _period_after(check, zone, due_ms))
     if unfinished or now_ms < period_ends_ms:
         return _Standing(PENDING, began or "no report yet", late_ms if unfinished else period_ends_ms)
     return _Standing(UNKNOWN, "no report yet, and its grace time runs", late_ms)
+
+
+def _not_ended(started_at_ms: int | None, zone: str) -> str:
+    return (
+        ""
+        if started_at_ms is None
+        else f"the run of {local_text(started_at_ms, zone or 'UTC')} has not ended"
+    )
 
 
 def _due_ms(check: CheckSpec, zone: str, after_ms: int) -> int:

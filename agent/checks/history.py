@@ -74,6 +74,8 @@ class History(msgspec.Struct, omit_defaults=True):
     days: Summaries = msgspec.field(default_factory=Summaries)
     required: dict[str, UnixMs] = {}
     """Time since which each host has to report a heartbeat, by its id. One that joins later gets a whole period."""
+    moves: dict[int, UnixMs] = {}
+    """Time at which a heartbeat got other times or hosts, by the checksum of these keys."""
 
     @property
     def state(self) -> str:
@@ -121,6 +123,7 @@ class History(msgspec.Struct, omit_defaults=True):
             self.known_ms = min(self.known_ms, other.known_ms)
             self.certificate = self.certificate or other.certificate
         self.required |= {key: min(ms, self.required.get(key, ms)) for key, ms in other.required.items()}
+        self.moves |= {key: min(ms, self.moves.get(key, ms)) for key, ms in other.moves.items()}
         merged: list[StateChange] = []
         theirs = (
             each for each in other.changes if each.at_ms <= now_ms + HALF_HOUR_MS and each.state in JUDGED

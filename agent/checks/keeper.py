@@ -10,8 +10,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.checks.heartbeat_verdict import judge_heartbeat
+from agent.checks.heartbeat_verdict import Past, judge_heartbeat
 from agent.checks.history import JUDGED, History
+from agent.checks.pauses import PauseSpan, pause_at
 from agent.checks.probers import Roster, Target
 from agent.checks.reports import Probed, Runs, Verdict
 from agent.checks.verdict import FRESH_PERIODS, judge_results
@@ -66,6 +67,7 @@ class Standing:
     """The way in which it answers although it fails, and since when."""
     due_s: float = -inf
     """Time at which it has to be judged again."""
+    pause: PauseSpan = field(default_factory=PauseSpan)
 
     @property
     def kind(self) -> str:
@@ -104,6 +106,8 @@ class Keeper:
             history = old.history if old is not None else History(stamp, now.ms)
             if history.stamp != stamp:
                 history.stamp, history.known_ms, history.certificate = stamp, now.ms, None
+            if old is not None and check.url is None and _timing(old.check) != _timing(check):
+                history.moves = {_timing(check): now.ms}
             target = None if check.url is None else Target.of(check)
             self.standings[check.name] = Standing(check, target, history, now.s, now.s)
             self._note_change(check.name)
@@ -176,13 +180,16 @@ class Keeper:
         """Brings the summaries of a check up to date. They include a state that has begun at this very moment."""
         passed_ms = max(1, int(min(now.s - standing.counted_s, 2 * SWEEP_S) * 1000))
         standing.counted_s = now.s
-        standing.history.spend(
-            standing.verdict.state, passed_ms, standing.took_ms, len(standing.heard), now.ms
-        )
+        if not standing.pause.is_on:
+            standing.history.spend(
+                standing.verdict.state, passed_ms, standing.took_ms, len(standing.heard), now.ms
+            )
 
     def _judge(self, standing: Standing, now: Now) -> None:
         target = standing.target
         standing.due_s = self.settled_s if now.s < self.settled_s else (now.s // SWEEP_S + 1) * SWEEP_S
+        if standing.check.pause is not None:
+            self._follow_pause(standing, now)
         verdict = self._of_runs(standing, now) if target is None else self._of_probes(standing, target, now)
         if verdict.state != standing.verdict.state or now.s - standing.counted_s >= SWEEP_S / 2:
             self.count_time(standing, now)
@@ -192,6 +199,12 @@ class Keeper:
         passing_ms = 0 if target is None else 2000 * target.every_s
         if standing.history.record(verdict.state, verdict.reason, now.ms, passing_ms):
             self._note_change(standing.check.name)
+
+    def _follow_pause(self, standing: Standing, now: Now) -> None:
+        if not standing.pause.from_ms <= now.ms < standing.pause.until_ms:
+            self.count_time(standing, now)
+            standing.pause = pause_at(standing.check, now.ms)
+        standing.due_s = min(standing.due_s, now.s + max(0.05, (standing.pause.until_ms - now.ms) / 1000))
 
     def _note_change(self, name: str) -> None:
         self.unsaved.add(name)
@@ -255,7 +268,9 @@ class Keeper:
         required = {host.key: known.setdefault(host.key, now.ms) for host in matching}
         runs = self.runs_of(check)
         names = {key: hosts[key].name for key in (*runs, *required)}
-        verdict = judge_heartbeat(check, runs, names, required, standing.history.known_ms, now.ms)
+        history = standing.history
+        past = Past(history.known_ms, history.moves.get(_timing(check), 0), history.state == DOWN)
+        verdict = judge_heartbeat(check, runs, names, required, past, now.ms)
         times = [each.took_ms for each in runs.values() if each.ok and each.took_ms is not None]
         standing.took_ms = _median(times)
         if verdict.until_ms is not None:
@@ -267,12 +282,23 @@ class Keeper:
         return verdict
 
     def runs_of(self, check: CheckSpec) -> dict[str, Runs]:
-        """Returns the runs of the hosts that may report a heartbeat, by their ids."""
+        """Returns the runs of the hosts that may report a heartbeat, by their ids. Any host takes the reports for a `token`,
+        so these are folded into the runs of the one that took the last end."""
         held = self.runs.get(check.name, {})
         allowed = (
             {host.key for host in self.roster.matching(check.on)} if check.on.strip() else self.roster.hosts
         )
-        return {key: runs for key, runs in held.items() if key in allowed}
+        found = {key: runs for key, runs in held.items() if key in allowed}
+        if not check.token or not found:
+            return found
+        last = max(sorted(found), key=lambda key: (found[key].ended_at_ms or 0, not found[key].ok))
+        starts = filter(None, (runs.started_at_ms for runs in found.values()))
+        return {last: replace(found[last], started_at_ms=max(starts, default=None))}
+
+
+def _timing(check: CheckSpec) -> int:
+    """Returns a checksum of the keys that say when and where a job is due."""
+    return zlib.crc32(f"{check.heartbeat} {check.timezone} {check.on} {bool(check.token)}".encode())
 
 
 def _prune(

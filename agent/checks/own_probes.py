@@ -14,7 +14,7 @@ from math import inf
 from msgspec.structs import replace
 
 from agent.checks.probers import Target
-from agent.checks.reports import FAILING_FROM, Certificate, HostView, Probed
+from agent.checks.reports import Certificate, HostView, Probed
 from agent.core.lists.checks import ANSWERED, CONNECT, NAME, REFUSED, TLS
 from agent.core.ops.probe_result import ProbeResult
 from discovery.nat import is_public
@@ -24,6 +24,8 @@ RUNNING_MAX = 200
 BATCH, BATCH_EVERY_S = 10, 0.5
 """New checks begin in batches, which they keep: a process that wakes up once for ten probes costs less."""
 WITNESS_EVERY_S = 5.0
+SILENT_FROM = 2
+"""Failures in a row after which another probe of a target can't tell more about the line."""
 TOGETHER_S = 5.0
 """Checks with such a period fail together as it is."""
 CERTIFICATE_PROBES = 3
@@ -55,6 +57,12 @@ class _Duty:
     certificate_missed: int = 0
     early_s: dict[bool, float] = field(default_factory=dict)
     """Time before which it isn't probed early again: for a recovery (True), and for a failure."""
+
+    @property
+    def needs_proof(self) -> bool:
+        """True if its failures would count, but the line may be their cause."""
+        is_silent = self.silent >= min(SILENT_FROM, self.target.failures)
+        return is_silent and not self.is_proven and self.last is not None and self.last.is_failing
 
 
 class OwnProbes:
@@ -155,14 +163,16 @@ class OwnProbes:
         if before is not None and before.line_down and not result.ok:
             before = None  # failures that the line has caused don't count towards two in a row
         duty.is_proven = duty.silent > 0 and (duty.is_proven or duty.began_with_line)
+        is_undecided = before is None or (before.is_first and before.failures > 0)
         if duty.silent == 1:
-            duty.silent_since_s = now_s
-            duty.was_first = before is None or (before.is_first and before.failures > 0)
+            duty.silent_since_s, duty.was_first = now_s, is_undecided
+        failures = 0 if result.ok else 1 + (before.failures if before else 0)
         duty.last_s = now_s
         duty.last = Probed(
             stamp=target.stamp,
-            failures=0 if result.ok else 1 + (before.failures if before else 0),
-            is_first=before is None,
+            failures=failures,
+            failing_from=target.failures,
+            is_first=before is None if result.ok else is_undecided and failures < target.failures,
             took_ms=result.took_ms,
             detail=result.detail or "",
             address=result.address or "",
@@ -197,14 +207,12 @@ class OwnProbes:
         public = [duty for duty in outward if duty.public and not (duty.last and duty.last.unable)]
         before = self._can_tell, self.is_line_down
         self._can_tell = len({duty.public for duty in public}) > 1
-        held = [
-            duty for duty in outward if self._can_tell and duty.silent >= FAILING_FROM and not duty.is_proven
-        ]
+        held = [duty for duty in outward if self._can_tell and duty.needs_proof]
         unexplained = [duty.silent_since_s for duty in held if duty.silent_since_s > self._answered_s]
         wanted = [duty for duty in held if duty.silent_since_s <= self._answered_s and duty.began_s is None]
         self._is_in_doubt = bool(unexplained)
         if unexplained:
-            untried = sorted((duty for duty in public if duty.silent < FAILING_FROM), key=lambda d: d.silent)
+            untried = sorted((duty for duty in public if duty.silent < SILENT_FROM), key=lambda d: d.silent)
             wanted += untried[: 2 * (len(public) - len(untried)) + 2]
             has_asked = self._no_witness_s >= min(unexplained)
             self._witness_due_s = self._no_witness_s + WITNESS_EVERY_S if has_asked else now_s
@@ -229,7 +237,11 @@ class OwnProbes:
         if duty.silent and self.is_line_down:
             result = replace(result, line_down=True)
         elif duty.silent and self._can_tell and not duty.is_proven:
-            result = replace(result, failures=max(1, result.failures - duty.silent), is_first=duty.was_first)
+            proven = result.failures - duty.silent
+            failing_from = result.failing_from if proven else max(2, result.failing_from)
+            result = replace(
+                result, failures=max(1, proven), failing_from=failing_from, is_first=duty.was_first
+            )
         name = duty.target.check.name
         before = self.results.get(name)
         if before != (result, duty.last_s):
@@ -240,7 +252,8 @@ class OwnProbes:
 
 def _gist(result: Probed) -> tuple[object, ...]:
     return (
-        min(result.failures, FAILING_FROM),
+        bool(result.failures),
+        result.is_failing,
         result.is_first,
         result.counts,
         result.stamp,

@@ -17,7 +17,7 @@ import msgspec
 
 from agent.checks.reports import HostView
 from agent.core.ops.endpoint import Endpoint, parse_check_url
-from agent.spec.check_rules import COUNT, every_ms
+from agent.spec.check_rules import COUNT, FAILURES, every_ms
 from agent.spec.selector import CONSOLE, read_selector
 from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
@@ -75,8 +75,17 @@ class Target(NamedTuple):
         endpoint = parse_check_url(check.url or "")
         host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
         keys = check.url, check.contains, check.status, check.secrets, check.verify
-        stamp = zlib.crc32(msgspec.json.encode(keys))
+        newer = check.method, check.body, check.headers or None, check.absent, check.redirects, check.failures
+        # without the newer keys it is the checksum of version 0.4.0, whose hosts may probe or keep the check
+        stamp = zlib.crc32(
+            msgspec.json.encode(keys + newer if any(each is not None for each in newer) else keys)
+        )
         return cls(check, endpoint, host, bool(host) and _ip(host) is None, every_ms(check) / 1000, stamp)
+
+    @property
+    def failures(self) -> int:
+        """Failures in a row from which a host counts as failing."""
+        return self.check.failures or FAILURES
 
     def addresses(self, view: HostView | None) -> tuple[str, ...]:
         """Returns the addresses of the target on a host, as they were last known there."""

@@ -7,10 +7,10 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from agent.spec.check_rules import FAILURES
+
 UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
 NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
-FAILING_FROM = 2
-"""Failures in a row from which a host counts as failing."""
 
 
 class Runs(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -29,6 +29,8 @@ class Runs(msgspec.Struct, frozen=True, omit_defaults=True):
     good_at_ms: int | None = None
     """End of the last good run."""
     timezone: str = ""
+    unended_ms: UnixMs | None = None
+    """Start of an earlier run that still went on when the last one ended."""
 
 
 class Certificate(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -48,6 +50,7 @@ class Probed(msgspec.Struct, frozen=True, array_like=True):
     failures: int
     """Failures in a row; 0 if this probe succeeded."""
     is_first: bool
+    """True for the first probe, and for those that fail after it until the host counts as failing."""
     took_ms: Annotated[float, Meta(ge=0, le=2**53)]
     detail: str = ""
     address: str = ""
@@ -60,6 +63,8 @@ class Probed(msgspec.Struct, frozen=True, array_like=True):
     """The step at which the probe has failed, if that was before any request was sent."""
     answer: str = ""
     """ANSWERED or REFUSED, if it has failed in such a way."""
+    failing_from: Annotated[int, Meta(ge=1)] = FAILURES
+    """Failures in a row from which the host counts as failing."""
 
     @property
     def counts(self) -> bool:
@@ -68,7 +73,7 @@ class Probed(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_failing(self) -> bool:
-        return self.failures >= FAILING_FROM
+        return self.failures >= self.failing_from
 
 
 class HostView(msgspec.Struct, frozen=True):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 
 from agent.core.ops.endpoint import Endpoint, check_header_name, is_header_value, parse_check_url
 from agent.core.quantities import duration_ms, duration_text
 from agent.spec.schedule import check_schedule, check_timezone
-from agent.spec.selector import Matched, read_selector
+from agent.spec.selector import read_selector
 from agent.spec.spec_file import CheckSpec, Pause
 
 EVERY_MS, EVERY_MIN_MS = 60_000, 2_000
@@ -74,7 +75,7 @@ def check_rules(check: CheckSpec) -> Iterator[tuple[str, Callable[[], object]]]:
         if check.timezone is not None:
             yield "timezone", partial(check_timezone, check.timezone)
         return
-    yield "url", partial(parse_check_url, check.url)
+    yield "url", partial(_check_url, check.url)
     yield "every", lambda: _at_least(every_ms(check), EVERY_MIN_MS)
     yield "timeout", lambda: _at_least(timeout_ms(check), TIMEOUT_MIN_MS)
     endpoint = parse_check_url(check.url)
@@ -109,6 +110,15 @@ def _one_kind(check: CheckSpec) -> None:
 def _at_least(ms: int, least_ms: int) -> None:
     if ms < least_ms:
         raise ValueError(f"too short; give {duration_text(least_ms)} at least")
+
+
+def _check_url(url: str) -> None:
+    if re.match(r"(?i)https?://[^/?#]*@", url):
+        raise ValueError(
+            'leave out user and password, as every node could read them; write secrets = { Authorization = "login" }, '
+            """and run: echo "Basic $(printf %s 'USER:PASSWORD' | base64 | tr -d '\\n')" | qd secrets set login"""
+        )
+    parse_check_url(url)
 
 
 def _check_on(check: CheckSpec) -> None:
@@ -162,16 +172,3 @@ def _check_names(names: Collection[str], allowed: str = "") -> None:
             check_header_name(name)
     if len({name.lower() for name in names}) < len(names):
         raise ValueError("a header appears twice, in upper and lower case; keep one of them")
-
-
-def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[Matched] = ()) -> Iterator[str]:
-    """Yields a sentence for each check that none of these nodes may do, or whose secrets others could read on their way."""
-    for check in checks:
-        if nodes and check.on.strip() and not any(map(read_selector(check.on).matches, nodes)):
-            yield f'check {check.name}: no host matches on = "{check.on}"; `qd nodes` lists them'
-        if not check.secrets or check.url is None:
-            continue
-        if not parse_check_url(check.url).uses_tls:
-            yield f"check {check.name}: its `secrets` are sent unencrypted over http://; use https://"
-        elif not check.verify:
-            yield f"check {check.name}: with `verify = false` its `secrets` go to any server that answers at that address"

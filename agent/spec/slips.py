@@ -56,6 +56,10 @@ def find_slips(spec: FleetSpec) -> Iterator[Slip]:
     for check in spec.check:
         if has_seconds(str(check.heartbeat)):
             yield Slip(check, f"check {check.name}: `heartbeat`: {SIX_FIELDS}; {FIVE_FIELDS}")
+        if check.pause is not None and has_seconds(check.pause.schedule):
+            yield Slip(check, f"check {check.name}: `pause.schedule`: {SIX_FIELDS}; {FIVE_FIELDS}")
+        if check.pause is not None and _lacks_unit(value := str(check.pause.for_)):
+            yield Slip(check, f"check {check.name}: `pause.for`: {_in_seconds(value)}")
     for table, keys in TIME_KEYS.items():
         for each, key in ((each, key) for each in getattr(spec, table) for key in keys):
             if _lacks_unit(value := str(getattr(each, key))):

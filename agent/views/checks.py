@@ -30,6 +30,7 @@ STATES = States(
     {DOWN: "dead", PARTIAL: "degraded", UNKNOWN: "unseen", PENDING: "joining", UP: "alive"},
     counted=(DOWN, PARTIAL, UNKNOWN, PENDING),
 )
+IN_PAUSE = "in its pause, so no alert begins"
 _LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
 """Height and colour of each letter of a bar. The height alone tells them apart, too."""
 
@@ -61,7 +62,9 @@ class CheckRow(ReportedRow):
         has_expired = check.cert_left_ms is not None and check.cert_left_ms <= 0
         if has_expired and self.state in (DOWN, PARTIAL):
             return self.reason  # mostly that is the reason, and the column `CERT` has it, too
-        return "; ".join(filter(None, (self.reason, expiry_text(check) * check.expiring)))
+        return "; ".join(
+            filter(None, (self.reason, expiry_text(check) * check.expiring, IN_PAUSE * check.paused))
+        )
 
     def paragraph(self, now: float) -> str:
         check, why = self.fields, self.detail(now)

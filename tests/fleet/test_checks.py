@@ -80,6 +80,9 @@ def test_check_with_secret_waits_for_it_and_sends_it_as_header(watched: Watched)
     assert "! check api: its `secrets` are sent unencrypted over http://" in watched.applied
     wait_for(lambda: "secret token is missing" in (watched.row("api")["reason"] or ""), "the reason")
     assert watched.row("api")["state"] == "unknown" and not watched.site.requests["/api"]
+    assert set_secret(watched.fleet, "token", b"Basic two\nlines").returncode == 0
+    wait_for(lambda: "token can't be sent as a header" in (watched.row("api")["reason"] or ""), "the reason")
+    assert watched.row("api")["state"] == "unknown"
     assert set_secret(watched.fleet, "token", b"Bearer s3cret\n").returncode == 0
     wait_for(lambda: watched.site.authorizations.get("/api") == "Bearer s3cret", "the header")
     assert watched.site.authorizations["/shop"] is None

@@ -5,7 +5,9 @@ from __future__ import annotations
 import signal
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,6 +22,7 @@ SPEC = """
 [[check]]
 name = "backup"
 heartbeat = "1d"
+good = [24]
 
 [[check]]
 name = "dump"
@@ -104,6 +107,37 @@ def test_failed_run_alerts_with_its_lines_until_a_good_one(site: Site) -> None:
     assert site.fleet.qd("heartbeat", "backup", "--via", "a").returncode == 0
     site.wait("backup", "up")
     site.receiver.wait("backup", "over")
+
+
+def test_run_that_hangs_stays_named_after_a_good_one(site: Site, tmp_path: Path) -> None:
+    def reason_after_good_run() -> str:
+        assert (
+            site.fleet.qd("heartbeat", "backup", "--via", "a", "--", "sh", "-c", "exit 24").returncode == 24
+        )
+        return site.wait("backup", "up")["reason"] or ""
+
+    began, over = tmp_path / "began", tmp_path / "over"
+    job = f"touch {began}; until [ -e {over} ]; do sleep 0.1; done; exit 24"
+    with ThreadPoolExecutor() as pool:
+        pool.submit(site.fleet.qd, "heartbeat", "backup", "--via", "a", "--", "sh", "-c", job)
+        try:
+            wait_for(began.exists, "the job runs")
+            wait_for(lambda: reason_after_good_run().endswith("has not ended"), "it is named")
+            assert "has not ended" in site.fleet.qd("status").stdout
+        finally:
+            over.touch()
+    wait_for(lambda: not site.wait("backup", "up")["reason"], "its end is known")
+
+
+def test_token_gives_a_warning_while_the_port_is_closed_or_the_secret_missing(tmp_path: Path) -> None:
+    spec = tmp_path / "spec.toml"
+    spec.write_text('[[check]]\nname = "nas"\nheartbeat = "1d"\ntoken = "nas-ping"\n')
+    with Fleet(tmp_path / "home") as fleet:
+        fleet.init()
+        fleet.boot("a", flags=("--metrics", "0"))
+        said = fleet.qd("apply", str(spec), "--dry-run")
+        assert "! check nas: no host that answers has the port of --metrics open" in said.stdout + said.stderr
+        assert "`qd secrets set nas-ping`" in said.stdout + said.stderr
 
 
 def test_report_waits_for_an_agent_that_hangs_or_is_gone(site: Site) -> None:

@@ -6,12 +6,13 @@ import random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from agent.checks.probers import POOL
 from agent.checks.reports import Runs
 from agent.core.lists.checks import Fault
 from agent.core.lists.listing import Query
-from agent.spec.spec_file import CheckSpec
+from agent.spec.spec_file import CheckSpec, Pause
 from tests.sim.checks.world import World
 
 HOME = {"nas": "192.168.1.2", "pi": "192.168.1.3", "tv": "192.168.1.4"}
@@ -193,6 +194,85 @@ def test_host_whose_disk_has_missed_a_good_run_does_not_bring_the_failure_back()
     world.run(20)
     assert {world.rows(keeper)["backup"].state for keeper in world.keepers()} == {"up"}
     assert report(Runs(ended_at_ms=world.now.ms - 86_400_000)) == "down"  # its clock was set back
+
+
+@pytest.mark.parametrize("address", ["192.168.1.1", "203.0.113.1"])
+@pytest.mark.parametrize("failures", [1, 5])
+def test_check_is_down_after_its_number_of_failures(failures: int, address: str) -> None:
+    world = started(
+        HOME, check("shop", address, every="10s", failures=failures), check("other", "203.0.113.2")
+    )
+    world.run(20 - world.now_s % 10 + 5)  # between two probes
+    world.statuses[address], states = 502, []
+    world.run(70, lambda: states.append(world.rows()["shop"].state))
+    assert states[-1] == "down" and failures - 1 <= states.index("down") / 20 <= failures + 0.5
+
+
+def test_check_that_has_never_worked_is_not_up_before_its_failures_count() -> None:
+    world, states = World(HOME, [check("shop", "192.168.1.1", failures=6)]), set()
+    world.statuses["192.168.1.1"] = 502
+    world.start()
+    world.run(45, lambda: states.add(world.rows()["shop"].state))
+    assert states == {"pending", "down"}
+
+
+@pytest.mark.parametrize("failures", [1, 5])
+def test_lost_line_makes_no_check_down_whatever_its_failures(failures: int) -> None:
+    world, states = (
+        started(HOME, *(check(f"c{at}", f"203.0.113.{at}", failures=failures) for at in (1, 2))),
+        set(),
+    )
+    world.lost_lines.add("192.168.1")
+    world.run(60, lambda: states.update(row.state for row in world.rows().values()))
+    assert world.cut_off_hosts() == sorted(HOME)
+    world.lost_lines.clear()
+    world.run(30, lambda: states.update(row.state for row in world.rows().values()))
+    assert "down" not in states and {row.state for row in world.rows().values()} == {"up"}
+
+
+def test_pause_shows_the_state_and_does_not_count_for_uptime() -> None:
+    pause = Pause(schedule="18 9 * * *", for_="2m", timezone="Europe/Berlin")  # 68 s after `started`
+    world = started(HOME, check("shop", "192.168.1.1", pause=pause))
+    world.run(67)
+    assert not world.rows()["shop"].paused
+    world.statuses["192.168.1.1"] = 502
+    world.run(100)
+    assert (world.rows()["shop"].state, world.rows()["shop"].paused) == ("down", True)
+    world.statuses.clear()
+    world.run(22)
+    assert (world.rows()["shop"].paused, world.rows()["shop"].uptime) == (False, 1.0)
+
+
+@pytest.mark.parametrize("change", [{"heartbeat": "15 8 * * *"}, {"timezone": "Asia/Dubai"}])
+def test_moved_job_stays_up_also_for_keepers_that_restart_or_come_later(change: dict[str, str]) -> None:
+    job = CheckSpec(name="backup", heartbeat="15 7,12 * * *", timezone="UTC", grace="5s")  # it is 08:16 there
+    world, states = World(HOME, [job]), set()
+    world.start("nas")
+    world.run(10)
+    node, ended_ms = world.machines["nas"].node, world.now.ms - 3_600_000
+    assert node is not None
+    node.put_own_runs("backup", Runs(ended_at_ms=ended_ms, good_at_ms=ended_ms, ok=True), world.now)
+    assert world.rows()["backup"].state == "up"
+    world.checks = [replace(job, **change)]
+    node.set_checks(world.checks, world.now)
+    world.kill("nas")
+    world.start()
+    world.run(30, lambda: states.update(world.rows(keeper)["backup"].state for keeper in world.keepers()))
+    assert "down" not in states and world.rows()["backup"].state == "up"
+
+
+def test_reports_for_a_token_count_together_whichever_hosts_take_them() -> None:
+    world = started(HOME, CheckSpec(name="backup", heartbeat="5s", grace="1s", token="t"))
+    ms = world.now.ms
+    taken = Runs(ended_at_ms=ms - 9), Runs(ended_at_ms=ms, good_at_ms=ms, ok=True), Runs(started_at_ms=ms + 1)
+    for machine, runs in zip(world.running(), taken, strict=True):
+        assert machine.node is not None
+        machine.node.put_own_runs("backup", runs, world.now)
+        machine.next_s = 0.0
+    world.run(10)
+    row = world.rows()["backup"]
+    assert (row.state, row.hosts, [each.ok for each in row.results]) == ("down", [], [True])
+    assert str(row.reason).startswith("the run of ")
 
 
 def test_only_checks_that_get_no_connection_name_the_others_of_their_address() -> None:

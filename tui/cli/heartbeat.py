@@ -13,6 +13,7 @@ from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
 from agent.process.host_text import host_text
 from tui.cli.watched_job import WatchedJob, end_as
 from tui.client.heartbeat_agents import deliver, find_agents
+from tui.client.heartbeat_marks import RunMarks
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 
 
@@ -51,14 +52,17 @@ def heartbeat(name: str, job: tuple[str, ...], **agent: Any) -> int:
       qd heartbeat backup -- restic backup /srv
     """
     name, now_ms = host_text(name), time.time_ns() // 10**6
+    marks = RunMarks(name, agent["home"], agent["mesh"], agent["via"])
     if job:
-        _run(Report(name=name, started_at_ms=now_ms), job, agent)
-    if lost := _report(Report(name=name, started_at_ms=now_ms, ended_at_ms=now_ms), **agent):
+        with marks.running(now_ms):
+            _run(Report(name=name, started_at_ms=now_ms), job, agent, marks)
+    end = Report(name=name, started_at_ms=now_ms, ended_at_ms=now_ms, unended_ms=marks.oldest_before(now_ms))
+    if lost := _report(end, **agent):
         raise lost
     return OK
 
 
-def _run(start: Report, words: tuple[str, ...], agent: dict[str, Any]) -> NoReturn:
+def _run(start: Report, words: tuple[str, ...], agent: dict[str, Any], marks: RunMarks) -> NoReturn:
     """Runs the job, and ends as it does. If this raises an error the job hasn't started, and `tui.cli.main` runs it."""
     began = time.monotonic()
     job, status = WatchedJob(words), FAILED
@@ -71,6 +75,7 @@ def _run(start: Report, words: tuple[str, ...], agent: dict[str, Any]) -> NoRetu
             ended_at_ms=time.time_ns() // 10**6,
             status=status,
             lines=last_lines(job.tail()),
+            unended_ms=marks.oldest_before(start.started_at_ms),
         )
         if lost := _report(end, **agent):
             os.write(2, f"{error_line(str(lost), lost.status, 'heartbeat')}\n".encode())

@@ -10,7 +10,7 @@ from agent.core import formatting
 from agent.core.formatting import mappings
 from agent.core.lists.checks import HostResult, ListedCheck, Period, expiry_text, validity
 from agent.core.safe_text import elide, pad, shorten, width, wrap
-from agent.views.checks import STATES, CheckRow, state_bar, took_text, uptime_text
+from agent.views.checks import IN_PAUSE, STATES, CheckRow, state_bar, took_text, uptime_text
 from agent.views.glyphs import UNICODE, Glyphs, spark
 from agent.views.spans import Line, Span, line_width
 from agent.views.table import CellContext
@@ -38,6 +38,7 @@ def check_page(data: Mapping[str, Any], passed_ms: float, cells: int, glyphs: Gl
     if check.cert_expires_at_ms is not None:
         ends = expiry_text(check) if check.cert_name else validity(check)
         lines += fact("certificate", ends, cells, "hot" if check.expiring else "text")
+    lines += fact("now", IN_PAUSE, cells) if check.paused else []
     if check.hosts:
         lines += fact("belongs to", ", ".join(host.node for host in check.hosts), cells)
     past = check.history

@@ -226,7 +226,7 @@ def _candidate(row: Row, now: CurrentSpec) -> Any:
 async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, text: str) -> list[str]:
     """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants."""
     from agent.spec.builtin_alerts import BUILTIN
-    from agent.spec.check_rules import check_warnings
+    from agent.spec.check_warnings import check_warnings
     from agent.spec.command_warnings import command_warnings
     from agent.spec.slips import find_slips
 
@@ -238,7 +238,7 @@ async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, tex
     )
     slips = (*(slip.text for slip in find_slips(spec)), *_dead_alerts(spec))
     lines = (*slips, *command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)
-    lines += tuple(await _security_warnings(goal, now, spec))
+    lines += tuple(await _security_warnings(goal, now, spec)) + tuple(await _token_warnings(goal, spec))
     return [
         *(f"! {line}" for line in lines),
         *await _receiver_warnings(goal, spec, text),
@@ -263,6 +263,29 @@ async def _security_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec
         f"patch {entry.name}: `security = true` installs nothing on {names}, where no source marks security fixes"
         for entry in entries
         if (names := some_names(sorted(node.name for node in nodes if selects(entry, node))))
+    ]
+
+
+async def _token_warnings(goal: SpecTarget, spec: FleetSpec) -> list[str]:
+    """Returns a line for each thing that keeps reports by URL from arriving. None where the mesh can't say."""
+    from agent.core.lists.secrets import SECRETS
+
+    tokens = {check.name: check.token for check in spec.check if check.token}
+    if not tokens or goal.client.mesh != goal.mesh:
+        return []
+    try:
+        port = await goal.client.ask("ping_port")
+        stored = {row["name"] for row in (await goal.client.fetch(SECRETS)).rows}
+    except QuarterdeckError:
+        return []
+    closed = (
+        f"check {some_names(tokens)}: no host that answers has the port of --metrics open to others, so only a proxy "
+        "on a host can pass on reports with `token`; open one with `qd deploy HOST --metrics 0.0.0.0:9420`"
+    )
+    return [closed] * (not port.get("open")) + [
+        f"check {name}: secret {secret} is missing; set it with `qd secrets set {secret}`"
+        for name, secret in tokens.items()
+        if secret not in stored
     ]
 
 

@@ -114,6 +114,8 @@ class LineDown(msgspec.Struct, frozen=True):
     detail: str = ""
     """The most frequent failure."""
     mesh: str = ""
+    paused: bool = False
+    """True if all these checks are in their pause."""
 
 
 class ListedCheck(Listed, frozen=True, kw_only=True):
@@ -179,6 +181,8 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     cert_name: Annotated[
         str | None, Doc("the certificate that ends first, if it is one of an authority, or behind a redirect")
     ] = None
+    failures: Annotated[int | None, Doc("failures in a row until a host counts as failing")] = None
+    paused: Annotated[bool, Doc("true during its `pause`")] = False
     last_lines: Annotated[list[str] | None, Doc("the last output of a heartbeat's job", "operate")] = None
     history: Annotated[
         CheckHistory | None,
@@ -208,13 +212,14 @@ def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
     words = "partly down" if state == PARTIAL else state
     why = reason.removeprefix(f"{words} ")
     node, node_id = (host.node, host.node_id) if host else (None, None)
-    found = Trouble(name, node, node_id, _RANKS.get(state, Rank.WELL), words, why)
+    rank = Rank.NOTE if state == UP and reason else _RANKS.get(state, Rank.WELL)
+    found = Trouble(name, node, node_id, rank, words, why, is_paused=check.paused)
     if check.kind == LINE:
         yield found._replace(title=f"{name} is down", text=reason, more="qd checks", state=LINE_STATE)
         return
     named = name if check.kind == "heartbeat" else f"{name} ({shorten(check.target, 200)})"
     found = found._replace(title=name, more=f"qd check {name}", is_current=state not in (PENDING, UNKNOWN))
-    lag_ms, left_ms = LAG_PERIODS * (check.every_ms or 0), check.cert_left_ms
+    lag_ms, left_ms = max(LAG_PERIODS, (check.failures or 0) + 1) * (check.every_ms or 0), check.cert_left_ms
     same_certificate = (same_row("checks", EXPIRING, str(check.cert_expires_at_ms)),)
     has_expired = left_ms is not None and left_ms <= 0
     causes, others = _same_port(check)
@@ -314,6 +319,7 @@ def _line_rows(more: Mapping[str, Any]) -> list[Row]:
         "mesh": line.mesh,
         "target": "",
         "state": DOWN,
+        "paused": line.paused,
     }
     return [{**row, "reason": reason, "hosts": msgspec.to_builtins(line.hosts)}]
 

@@ -114,6 +114,8 @@ class Trouble(NamedTuple):
     moves: bool = False
     """True if the same subject may turn up in another row, as a daemon on another node."""
     may_ring: bool = True
+    is_paused: bool = False
+    """True while no alert may begin by it. One that fires goes on, and ends as ever."""
     wait_s: float | None = 0.0
     """Time for which it has to be seen before it counts, as it may be well soon. None: the time that it has to start."""
     worse: tuple[str, ...] = ()

@@ -95,6 +95,14 @@ def check_header_name(name: str) -> None:
         raise LocalError(f"a check sets the header {name} by itself; leave it out")
 
 
+def means_own_host(host: str) -> bool:
+    """Returns True for a name or address by which each machine reaches itself, and no other."""
+    name = host.lower().rstrip(".")
+    if _is_address(name):
+        return ipaddress.ip_address(name).is_loopback
+    return name in ("localhost", "localhost.localdomain", "ip6-localhost") or name.endswith(".localhost")
+
+
 def is_header_value(value: bytes) -> bool:
     """Returns True for one line without control characters. Blanks and line breaks around it are not sent."""
     return not re.search(rb"[\x00-\x08\x0a-\x1f\x7f]", value.strip())

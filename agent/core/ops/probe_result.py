@@ -6,10 +6,9 @@ from typing import Literal
 
 import msgspec
 
-REDIRECTS_MAX = 5
 Result = Literal["open", "refused", "timeout", "unreachable", "no_name", "tls", "http", "content", "unable"]
-"""`open`, or the step that failed. `content`: the answer lacks `contains`. `unable`: this host can't make the probe, which
-says nothing about the target."""
+"""`open`, or the step that failed. `content`: the answer lacks `contains`, or has `absent`. `unable`: this host can't
+make the probe, which says nothing about the target."""
 
 
 class Expectation(msgspec.Struct, frozen=True, kw_only=True):
@@ -19,11 +18,17 @@ class Expectation(msgspec.Struct, frozen=True, kw_only=True):
     """Good statuses of HTTP; without any, 200 to 399. A redirect whose status stands here is not followed."""
     contains: str = ""
     """Text in the first MiB of the body; for `dns` one of the addresses."""
-    headers: tuple[tuple[str, str | bytes], ...] = ()
-    """Sent to the origin of the first URL only."""
+    absent: str = ""
+    """Text that must not be in the first MiB of the body."""
+    method: str = "GET"
+    body: bytes = b""
+    headers: tuple[tuple[str, str], ...] = ()
+    """Sent after redirects, too; `Host` only to the host of the first URL."""
+    secrets: tuple[tuple[str, bytes], ...] = ()
+    """Headers that are sent to the origin of the first URL only."""
     verify: bool = True
     if_untrusted: str = ""
-    """Advice that follows the detail if this host doesn't trust the certificate's issuer."""
+    """Advice that follows the detail if this host doesn't trust the certificate's issuer, or the server's TLS is too old."""
     redirects: int = 0
     """Number of redirects that are followed; one more is a failure. With 0 the first answer is judged."""
 

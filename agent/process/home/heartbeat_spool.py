@@ -43,6 +43,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     status: Annotated[int, Meta(ge=-255, le=255)] = 0
     """The exit status, or minus the number of the signal."""
     lines: tuple[str, ...] = ()
+    unended_ms: UnixMs | None = None
+    """The start of an earlier run that still goes on."""
 
     @property
     def file_name(self) -> str:

@@ -51,6 +51,19 @@ def test_check_that_is_down_is_one_message_that_only_a_verdict_ends() -> None:
     assert mesh.messages() == [("a", "over", "shop is up after 62 s")]
 
 
+def test_pause_lets_no_alert_begin_and_ends_none() -> None:
+    mesh = watched()
+    mesh.checks = [check("down", paused=True)]
+    assert mesh.titles(300) == []
+    mesh.checks = [check("down", since_ms=300_000)]
+    assert mesh.titles(5) == ["a: check failed: shop"]
+    mesh.checks = [check("down", paused=True)]
+    mesh.restart()
+    assert mesh.titles(300) == []
+    mesh.checks = [check("up", paused=True)]
+    assert mesh.titles(5) == ["a: over: check failed: shop"]
+
+
 def test_end_says_that_a_check_works_again_before_the_last_host_has_probed() -> None:
     mesh = watched()
     mesh.checks = [check("down")]

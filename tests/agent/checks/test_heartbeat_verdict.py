@@ -11,12 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.checks.heartbeat_runs import with_report
-from agent.checks.heartbeat_verdict import judge_heartbeat
+from agent.checks.heartbeat_verdict import Past, judge_heartbeat
 from agent.checks.reports import Runs, Verdict
 from agent.process.home.heartbeat_spool import Report
 from agent.spec.spec_file import CheckSpec
 
 NIGHTLY = "0 3 * * *"
+NEVER = (
+    "no run was ever reported; if the job doesn't run as root, its user has to be in the group quarterdeck"
+)
 
 
 def at(text: str) -> int:
@@ -30,11 +33,15 @@ def ran(ended: str, status: int = 0, *lines: str, zone: str = "UTC", before: Run
 
 
 def judged(
-    now: str, runs: Mapping[str, Runs], required: Mapping[str, int] | None = None, **keys: Any
+    now: str,
+    runs: Mapping[str, Runs],
+    required: Mapping[str, int] | None = None,
+    past: Past | None = None,
+    **keys: Any,
 ) -> Verdict:
     check = CheckSpec(name="b", **{"heartbeat": NIGHTLY, **keys})
     names = {host: host.upper() for host in "abcde"}
-    return judge_heartbeat(check, runs, names, required or {}, at("10 12:00"), at(now))
+    return judge_heartbeat(check, runs, names, required or {}, past or Past(at("10 12:00")), at(now))
 
 
 @pytest.mark.parametrize(
@@ -69,7 +76,7 @@ def test_without_a_report_it_is_pending_for_one_period_and_down_after_the_grace(
         "down",
     ]
     assert [judged(now, {}, timezone="UTC").state for now in ("11 03:59", "11 04:00")] == ["pending", "down"]
-    assert judged("12 00:00", {}) == Verdict("down", "no run was ever reported", (), None)
+    assert judged("12 00:00", {}) == Verdict("down", NEVER, (), None)
 
 
 def test_zone_that_nobody_has_told_yet_raises_no_alert() -> None:
@@ -97,12 +104,40 @@ def test_run_that_hangs_is_named() -> None:
     )
 
 
+def test_moved_job_is_due_from_the_change_but_that_cures_nothing() -> None:
+    runs, moved = {"a": ran("11 03:20")}, Past(0, moved_ms=at("11 12:00"))
+    assert judged("11 12:00", runs, past=moved, heartbeat="0 5 * * *") == Verdict(
+        "up", "", ("a",), at("12 06:00")
+    )
+    assert judged("12 06:00", runs, past=moved, heartbeat="0 5 * * *").state == "down"
+    assert judged("11 12:00", runs, past=moved._replace(was_down=True), heartbeat="1h").state == "pending"
+    assert judged("11 12:00", {"a": ran("11 03:20", 1)}, past=moved).state == "down"
+
+
+def test_good_statuses_count_as_success() -> None:
+    reports = (
+        Report(name="b", started_at_ms=1, ended_at_ms=2, status=each, lines=("x",)) for each in (24, 0)
+    )
+    runs = [with_report(Runs(), report, 2, good=(24,)) for report in reports]
+    assert [(each.ok, each.good_at_ms, each.detail) for each in runs] == [
+        (True, 2, "exit status 24"),
+        (False, None, "exit status 0: x"),
+    ]
+
+
+def test_heartbeat_with_token_belongs_to_no_host_and_is_read_in_utc() -> None:
+    runs = {"a": ran("11 03:20", zone="America/New_York")}
+    assert judged("11 03:30", runs, token="t") == Verdict("up", "", (), at("12 04:00"))
+    assert judged("12 04:00", runs, token="t") == Verdict("down", "no run since Wed 2026-03-11 03:20 UTC")
+    assert judged("11 04:00", {}, token="t") == Verdict("down", "no run was ever reported")
+
+
 def test_last_run_of_any_host_counts_unless_each_has_to_report() -> None:
     runs = {"a": ran("11 03:01", 1), "b": ran("11 03:02"), "c": Runs(started_at_ms=at("11 03:03"))}
     assert judged("11 03:30", runs)[:3] == ("up", "", ("a", "b", "c"))
     assert judged("11 03:30", runs, {"a": 0, "b": 0})[:3] == ("down", "on A: exit status 1", ("a",))
     down = judged("11 04:00", runs, dict.fromkeys("bde", 0))
-    assert down[:3] == ("down", "on D, E: no run was ever reported", ("d", "e"))
+    assert down[:3] == ("down", f"on D, E: {NEVER}", ("d", "e"))
     assert judged("11 04:00", runs, {"b": 0, "d": at("11 03:30")}).state == "pending", "d has only just come"
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
 
 from agent.checks.probers import Host
-from agent.spec.check_rules import check_warnings, every_ms, grace_ms, period_ms, timeout_ms
+from agent.spec.check_rules import every_ms, grace_ms, period_ms, timeout_ms
+from agent.spec.check_warnings import check_warnings
 from agent.spec.compat import unsupported_keys
 from agent.spec.compat_0_4 import newer_parts
 from agent.spec.parser import read_spec
+from agent.spec.slips import find_slips
 from discovery.errors import LocalError
 
 FIRST = '[[check]]\nname = "first"\nurl = "tcp://db:5432"\n\n'
@@ -144,6 +148,47 @@ def test_secrets_that_others_could_read_give_a_warning(keys: str, words: str) ->
 def test_on_that_matches_no_host_gives_a_warning(on: str, count: int) -> None:
     spec = read_spec(second(f'heartbeat = "1d"\non = "{on}"'))
     assert len(list(check_warnings(spec.check, [Host(id=1, name="web-1")]))) == count
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [
+        *(
+            (f'url = "{url}"', 'on = "node=web-1"')
+            for url in (
+                "http://LocalHost:81/",
+                "tcp://127.0.1.1:22",
+                "tls://[::1]:1",
+                "dns://127.0.0.53/a.lan",
+                "http://0.0.0.0/",
+            )
+        ),
+        ('url = "http://localhost/"\non = "node=web-1"', ""),
+        ('url = "http://localhost.example/"', ""),
+        (URL + 'body = "x"', "sent with GET"),
+        (URL + 'body = "x"\nmethod = "GET"', ""),
+        (URL + 'pause = { schedule = "@daily", for = "1h" }', "read in UTC"),
+        (URL + 'pause = { schedule = "@daily", for = 30, timezone = "UTC" }', "30 means 30 seconds"),
+        (URL + 'pause = { schedule = "0 4 * * * *", for = "1h", timezone = "UTC" }', "six fields"),
+    ],
+)
+def test_likely_mistake_gives_a_warning(keys: str, words: str) -> None:
+    spec = read_spec(second(keys))
+    lines = [
+        *check_warnings(spec.check, [Host(id=1, name="web-1")]),
+        *(each.text for each in find_slips(spec)),
+    ]
+    assert [words in line for line in lines] == [True] * bool(words)
+
+
+def test_refusal_of_a_login_shows_a_command_that_makes_one_line() -> None:
+    with pytest.raises(LocalError) as refusal:
+        read_spec(second('url = "https://me:hunter2@shop.example/"'))
+    command, _, rest = str(refusal.value).partition("run: ")[2].rpartition(" | ")
+    header = subprocess.check_output(
+        command.replace("USER:PASSWORD", "me:" + "x%$" * 30), shell=True, text=True
+    )
+    assert (header, rest) == ("Basic bWU6" + "eCUk" * 30 + "\n", "qd secrets set login")
 
 
 def test_older_versions_are_asked_about_a_spec_with_checks() -> None:

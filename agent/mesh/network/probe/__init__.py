@@ -1,8 +1,8 @@
 """Probes an address from this host, for checks, `qd reach` and the health of daemons. Import it only when there is work."""
 
-from agent.core.ops.probe_result import REDIRECTS_MAX, Expectation, ProbeResult
+from agent.core.ops.probe_result import Expectation, ProbeResult
 from agent.mesh.network.probe.failure import ProbeFailed
 from agent.mesh.network.probe.name_lookup import look_up, resolve
 from agent.mesh.network.probe.prober import probe
 
-__all__ = ["REDIRECTS_MAX", "Expectation", "ProbeFailed", "ProbeResult", "look_up", "probe", "resolve"]
+__all__ = ["Expectation", "ProbeFailed", "ProbeResult", "look_up", "probe", "resolve"]

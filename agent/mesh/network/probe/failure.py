@@ -24,7 +24,7 @@ class ProbeFailed(QuarterdeckError):
 
 
 class Untrusted(ProbeFailed):
-    """Raised for a certificate that is signed by no authority which this host trusts."""
+    """Raised for a certificate that is signed by no authority which this host trusts, and for TLS that is too old."""
 
 
 def socket_failure(why: OSError) -> ProbeFailed:

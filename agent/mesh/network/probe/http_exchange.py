@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import zlib
-from collections.abc import Iterable
+from functools import cached_property
 from http import HTTPStatus
 
 import h11
@@ -13,25 +13,29 @@ import h11
 from agent.core.ops.endpoint import Endpoint
 from agent.mesh.network.probe.connection import Connection
 from agent.mesh.network.probe.failure import ProbeFailed
+from agent.mesh.network.probe.visit import Request
 
 BODY_MAX = 2**20
 HEAD_MAX = 100 * 1024
 """Bytes before the body, those of answers with a status of 1xx included. curl allows as much for one header."""
+META_MAX = 4096
+"""Bytes of a body within which it may name its character set."""
 NO_HTTP = "answers, but not in HTTP"
 _HEAD_END = re.compile(rb"\n\r?\n")
 _NEEDED_HEADER = re.compile(
     rb"(?im)^(?:location:|content-length:|transfer-encoding:(?=[ \t]*chunked\s*$))[^\n]*\n"
 )
 """The headers that h11 gets. It refuses an answer for any odd header, and curl and browsers don't."""
-_GZIP = re.compile(rb"(?im)^content-encoding:[ \t]*(?:x-)?gzip\s*$")
-_CHARSET = re.compile(
-    rb'(?im)^content-type:[^\n]*?charset="?'
-    rb"(iso-8859-\d\d?|windows-125\d|koi8-[ru]|shift_jis|euc-jp|euc-kr|gbk|gb2312|gb18030|big5)\b"
-)
+_SET_COOKIE = re.compile(rb"(?im)^set-cookie:([^\n]*)")
+_ZIPPED = re.compile(rb"(?im)^content-encoding:[ \t]*(?:(?:x-)?gzip|deflate)\s*$")
+_UNREADABLE = re.compile(rb"(?im)^content-encoding:[ \t]*(br|zstd)\s*$")
+_CHARSETS = rb"""["']?(iso-8859-\d\d?|latin-?1|windows-125\d|koi8-[ru]|shift_jis|euc-jp|euc-kr|gbk|gb2312|gb18030|big5)\b"""
+_CHARSET = re.compile(rb"(?im)^content-type:[^\n]*?charset=" + _CHARSETS)
+_META_CHARSET = re.compile(rb"(?i)<(?:meta|\?xml)\s[^<>]{0,200}?(?:charset|encoding)=" + _CHARSETS)
 
 
 class Exchange:
-    """Sends a GET, and reads as much of the answer as the caller asks for. Its methods raise ProbeFailed."""
+    """Sends a request, and reads as much of the answer as the caller asks for. Its methods raise ProbeFailed."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -40,13 +44,11 @@ class Exchange:
         self._head = b""
         self._received = 0
 
-    async def ask(
-        self, endpoint: Endpoint, headers: Iterable[tuple[str, str | bytes]]
-    ) -> tuple[int, bytes | None]:
+    async def ask(self, endpoint: Endpoint, request: Request) -> tuple[int, bytes | None]:
         """Returns the status of the final answer, and its `Location`."""
-        request = self._request(endpoint, headers)
+        encoded = self._encoded(endpoint, request)
         try:
-            await self._connection.send(request)
+            await self._connection.send(encoded)
         except OSError:
             pass  # a server may answer and close before it has read the request
         while True:
@@ -60,47 +62,73 @@ class Exchange:
             if isinstance(event, h11.Response):
                 return event.status_code, dict(event.headers).get(b"location")
 
-    async def body_contains(self, text: str) -> bool:
-        """Returns True as soon as the first MiB of the body has shown this text. Some servers compress unasked."""
-        left, tail, wanted = BODY_MAX, b"", _encodings(text, self._head)
-        unzip = zlib.decompressobj(16 + zlib.MAX_WBITS) if _GZIP.search(self._head) else None
-        if self._unread:
-            self._parser.receive_data(self._unread)
+    def cookies(self) -> list[bytes]:
+        """Returns the values of the answer's `Set-Cookie` headers."""
+        return _SET_COOKIE.findall(self._head)
+
+    async def fault_in_body(self, contains: str, absent: str) -> str:
+        """Returns why the first MiB of the body is bad; empty if it is good. Reads no more than that takes."""
+        if not contains and not absent:
+            return ""
+        if packing := _UNREADABLE.search(self._head):
+            return f"compressed with {packing[1].decode().lower()}, which a check can't read"
+        named = _CHARSET.search(self._head)
+        size, tail, is_missing = 0, b"", bool(contains)
+        while data := await self._next_data(BODY_MAX - size):
+            # the start stays until it may have named a character set; no character has more than 4 bytes
+            tail = (tail if size < META_MAX else tail[-4 * max(len(contains), len(absent)) :]) + data
+            named = named or (_META_CHARSET.search(tail) if size < META_MAX else None)
+            size += len(data)
+            if absent and _has_text(tail, absent, named):
+                return "with the text that must be absent"
+            is_missing = is_missing and not _has_text(tail, contains, named)
+            if not is_missing and not absent:
+                break
+        if not is_missing:
+            return ""
+        if size >= BODY_MAX or self._received >= BODY_MAX + HEAD_MAX:
+            return "without the expected text in its first MiB; no more is read"
+        hint = "; the page may write its letters in another way, so try a text in ASCII"
+        return "without the expected text" + hint * (not contains.isascii())
+
+    async def _next_data(self, left: int) -> bytes:
+        """Returns up to so many further bytes of the body; none at its end. Some servers compress unasked."""
         while left > 0:
             try:
                 event = self._parser.next_event()
-                if unzip and isinstance(event, h11.Data):
-                    event = h11.Data(data=unzip.decompress(event.data, left))
+                if isinstance(event, h11.Data):
+                    data = self._unzip.decompress(event.data, left) if self._unzip else event.data
+                    if data:
+                        return bytes(data[:left])
+                    continue
             except (h11.RemoteProtocolError, zlib.error) as why:
                 raise ProbeFailed("http", "the answer is cut off or damaged") from why
-            if isinstance(event, h11.Data):
-                tail = tail[-max(map(len, wanted)) :] + event.data[:left]
-                left -= len(event.data)
-                if any(each in tail for each in wanted):
-                    return True
-            elif event is h11.NEED_DATA and self._received < BODY_MAX + HEAD_MAX:
-                self._parser.receive_data(await self._receive())
-            else:
+            if event is not h11.NEED_DATA or self._received >= BODY_MAX + HEAD_MAX:
                 break
-        return False
+            unread, self._unread = self._unread, b""
+            self._parser.receive_data(unread or await self._receive())
+        return b""
 
-    def _request(self, endpoint: Endpoint, headers: Iterable[tuple[str, str | bytes]]) -> bytes:
+    @cached_property
+    def _unzip(self) -> zlib._Decompress | None:
+        return zlib.decompressobj(32 + zlib.MAX_WBITS) if _ZIPPED.search(self._head) else None
+
+    def _encoded(self, endpoint: Endpoint, request: Request) -> bytes:
         own = {
             "Host": endpoint.host_header,
             "User-Agent": "quarterdeck",
             "Accept": "*/*",
             "Connection": "close",
         }
-        lines = {name.lower(): (name, value) for name, value in (*own.items(), *headers)}
+        if request.body or request.method in ("POST", "PUT"):
+            own["Content-Length"] = str(len(request.body))
+        given = (*((name, value.encode()) for name, value in own.items()), *request.headers)
+        lines = {name.lower(): (name.encode(), value.strip()) for name, value in given}
         try:
-            sent = [
-                (name.encode(), (value.encode() if isinstance(value, str) else value).strip())
-                for name, value in lines.values()
-            ]
-            request = h11.Request(method="GET", target=endpoint.path, headers=sent)
-            return self._parser.send(request) + self._parser.send(h11.EndOfMessage())
-        except (h11.LocalProtocolError, UnicodeError):
-            raise ProbeFailed("http", "a secret can't be sent as a header; it has to be one line") from None
+            head = h11.Request(method=request.method, target=endpoint.path, headers=list(lines.values()))
+            return self._parser.send(head) + self._parser.send(h11.Data(data=request.body))
+        except h11.LocalProtocolError:
+            raise ProbeFailed("unable", "a header can't be sent; it has to be one line") from None
 
     async def _next_head(self) -> bytes:
         """Returns the status line and the headers of the next answer."""
@@ -134,13 +162,12 @@ class Exchange:
         return data
 
 
-def _encodings(text: str, head: bytes) -> set[bytes]:
-    """Returns a text in UTF-8, and in the character set that the headers of an answer name."""
-    found = {text.encode()}
-    if named := _CHARSET.search(head):
-        with contextlib.suppress(LookupError, UnicodeError):
-            found.add(text.encode(named[1].decode()))
-    return found
+def _has_text(data: bytes, text: str, charset: re.Match[bytes] | None) -> bool:
+    """Returns True if the data has this text in UTF-8, or in the character set that the answer names."""
+    with contextlib.suppress(LookupError, UnicodeError):
+        if charset and text.encode(charset[1].decode()) in data:
+            return True
+    return text.encode() in data
 
 
 def status_text(status: int) -> str:

@@ -17,7 +17,9 @@ from agent.mesh.network.probe.certificates import Lifetime
 from agent.mesh.network.probe.connection import Connection, at_any, connect
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.mesh.network.probe.name_lookup import look_up
+from agent.mesh.network.probe.visit import Visit
 from agent.process.event_log import plain
+from discovery.wording import counted
 
 DETAIL_MAX = 200
 ADDRESSES_SHOWN = 32
@@ -44,6 +46,7 @@ class _Probe:
         self._passed_over: list[str] = []
         self._has_connected = False
         self._redirects = 0
+        self._visit = Visit(endpoint, expected)
         self._status: int | None = None
         self._lifetimes: list[Lifetime] = []
 
@@ -121,21 +124,22 @@ class _Probe:
 
         expected, exchange = self._expected, Exchange(connection)
         self._if_late = "timeout", "connected, but no answer to the HTTP request"
-        headers = expected.headers if endpoint.origin == self._endpoint.origin else ()
-        status, location = await exchange.ask(endpoint, headers)
+        status, location = await exchange.ask(endpoint, self._visit.request(endpoint))
         self._status, text = status, status_text(status)
         if expected.redirects and location and status in REDIRECTS and status not in expected.statuses:
             if self._redirects >= expected.redirects:
-                raise ProbeFailed("http", f"more than {expected.redirects} redirects")
+                raise ProbeFailed("http", f"more than {counted(expected.redirects, 'redirect')}")
             if (target := redirect_target(endpoint, location)) is None:
                 raise ProbeFailed("http", f"{text}, to an address that can't be checked")
+            self._visit.redirected(endpoint, status, exchange.cookies())
             return target
         if status not in (expected.statuses or GOOD_STATUSES):
             wanted = " or ".join(map(str, expected.statuses))
             raise ProbeFailed("http", f"{text}, not {wanted}" if status in GOOD_STATUSES else text)
-        self._if_late = "timeout", f"{text}, but the expected text didn't come in time"
-        if expected.contains and not await exchange.body_contains(expected.contains):
-            raise ProbeFailed("content", f"{text}, but without the expected text")
+        awaited = "rest of the answer" if expected.absent else "expected text"
+        self._if_late = "timeout", f"{text}, but the {awaited} didn't come in time"
+        if fault := await exchange.fault_in_body(expected.contains, expected.absent):
+            raise ProbeFailed("content", f"{text}, but {fault}")
         return text
 
     async def _dns(self) -> str:

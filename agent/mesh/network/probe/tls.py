@@ -21,6 +21,15 @@ ROOTS_FRESH_S = 2.0
 CERTIFICATES_KEPT = 512
 EXPIRED, SELF_SIGNED, SELF_SIGNED_ROOT, UNKNOWN_ISSUER = 10, 18, 19, 20
 """OpenSSL's codes for a chain that fails."""
+TOO_OLD = (
+    "UNSUPPORTED_PROTOCOL",
+    "TLSV1_ALERT_PROTOCOL_VERSION",
+    "UNSAFE_LEGACY_RENEGOTIATION_DISABLED",
+    "DH_KEY_TOO_SMALL",
+)
+"""OpenSSL's reasons for a handshake that only `verify = false` allows."""
+LEGACY_SERVER_CONNECT = 0x4
+"""Accepts servers from before RFC 5746. Python names this option from 3.12 on."""
 
 
 class _Roots:
@@ -70,6 +79,8 @@ def _new_context(mode: ssl.VerifyMode) -> ssl.SSLContext:
 def _trusting_context() -> ssl.SSLContext:
     context = _new_context(ssl.CERT_NONE)
     context.set_ciphers("DEFAULT:@SECLEVEL=0")  # else a short key would be refused
+    context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
+    context.options |= LEGACY_SERVER_CONNECT
     return context
 
 
@@ -89,6 +100,8 @@ async def shake_hands(
         lifetimes += _lifetimes(sent, is_redirected)
         raise _refusal(why, _lifetimes(sent, is_redirected=False)) from why
     except (OSError, ValueError) as why:
+        if verify and getattr(why, "reason", None) in TOO_OLD:
+            raise Untrusted("tls", f"its TLS is too old ({_handshake_text(why)})") from why
         raise ProbeFailed("tls", _handshake_text(why)) from why
     chain = _chain(secured, verified=verify)
     lifetimes += _lifetimes(chain, is_redirected)

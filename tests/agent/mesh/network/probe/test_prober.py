@@ -6,17 +6,19 @@ import asyncio
 import contextlib
 import gzip
 import itertools
+import re
 import socket
 import subprocess
 import sys
 import threading
+import zlib
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from agent.core.ops.endpoint import parse_check_url, parse_endpoint
-from agent.mesh.network.probe import REDIRECTS_MAX, Expectation, ProbeResult, ping, probe, resolve
+from agent.mesh.network.probe import Expectation, ProbeResult, ping, probe, resolve
 from tests.agent.mesh.network.probe.servers import OK, probed, served
 from tests.needs import needs
 
@@ -114,7 +116,7 @@ def test_text_is_found_in_the_character_set_of_the_answer(named: str, used: str,
 def test_named_statuses_replace_the_default() -> None:
     assert probed(HTTP, b"HTTP/1.1 401 x\r\n\r\n", statuses=(401,)).ok
     assert probed(HTTP, OK, statuses=(204, 401)).detail == "200 OK, not 204 or 401"
-    assert probed(HTTP, moved("/", 301), statuses=(301,), redirects=REDIRECTS_MAX).ok
+    assert probed(HTTP, moved("/", 301), statuses=(301,), redirects=5).ok
 
 
 @pytest.mark.parametrize(("hops", "detail"), [(5, "200 OK"), (6, "more than 5 redirects")])
@@ -123,11 +125,11 @@ def test_five_redirects_are_followed(hops: int, detail: str) -> None:
         left = int(request.split()[1][1:])
         yield moved(str(left - 1)) if left else OK
 
-    assert probed(f"{HTTP}{hops}", answer, redirects=REDIRECTS_MAX).detail == detail
+    assert probed(f"{HTTP}{hops}", answer, redirects=5).detail == detail
 
 
 def test_redirect_that_leads_nowhere_is_not_quoted() -> None:
-    found = probed(HTTP, moved("ftp://secret/"), redirects=REDIRECTS_MAX)
+    found = probed(HTTP, moved("ftp://secret/"), redirects=5)
     assert found.detail == "302 Found, to an address that can't be checked"
 
 
@@ -142,13 +144,130 @@ def test_secrets_go_only_to_their_own_origin() -> None:
                 yield moved(HTTP.format(other) if b"/next" in request else "/next")
 
             async with served(own) as port:
-                expected = Expectation(headers=(("Authorization", "Bearer ü"),), redirects=REDIRECTS_MAX)
+                expected = Expectation(secrets=(("Authorization", "Bearer ü".encode()),), redirects=5)
                 return await probe(parse_check_url(HTTP.format(port)), 30, expected)
 
     assert asyncio.run(run()).ok
     assert ["Authorization: Bearer ü\r\n" in each.decode() for each in requests] == [True, True, False]
-    found = probed(HTTP, OK, headers=(("Authorization", "two\nlines"),))
-    assert found.detail == "a secret can't be sent as a header; it has to be one line"
+    assert probed(HTTP, OK, secrets=(("Authorization", b"two\nlines"),)).result == "unable"
+
+
+def requests_for(*answers: bytes, **expected: Any) -> list[bytes]:
+    """Returns the requests of a good probe that gets these answers, and then 200."""
+    requests, left = list[bytes](), iter(answers)
+    found = probed(
+        HTTP, lambda request: [requests.append(request) or next(left, OK)], redirects=5, **expected
+    )
+    assert found.ok, found.detail
+    return requests
+
+
+@pytest.mark.parametrize(
+    ("method", "status", "then"),
+    [
+        ("POST", 302, "GET"),
+        ("POST", 307, "POST"),
+        ("PUT", 301, "PUT"),
+        ("PUT", 303, "GET"),
+        ("GET", 308, "GET"),
+    ],
+)
+def test_method_body_and_headers_follow_a_redirect_as_in_browsers(
+    method: str, status: int, then: str
+) -> None:
+    headers = (("Content-Type", "text/plain"), ("host", "shop"), ("User-Agent", "mine"))
+    first, second = requests_for(moved("/b", status), method=method, body="ü".encode(), headers=headers)
+    assert first.decode() == (
+        f"{method} / HTTP/1.1\r\nhost: shop\r\nUser-Agent: mine\r\nAccept: */*\r\nConnection: close\r\n"
+        "Content-Length: 2\r\nContent-Type: text/plain\r\n\r\nü"
+    )
+    assert second.startswith(f"{then} /b HTTP/1.1\r\nhost: shop\r\nUser-Agent: mine".encode())
+    assert (b"Content-" in second) == second.endswith("ü".encode()) == (then == method)
+
+
+def test_head_waits_for_no_body_and_empty_post_has_a_length() -> None:
+    assert probed(HTTP, lambda _: [b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n", None], method="HEAD").ok
+    assert b"Content-Length: 0\r\n" in requests_for(method="POST")[0]
+
+
+def setting(*cookies: str, to: str = "/") -> bytes:
+    return moved("\r\n".join([to, *(f"set-cookie: {each}" for each in cookies)]))
+
+
+def test_cookies_are_sent_back_until_they_are_replaced_or_deleted() -> None:
+    requests = requests_for(
+        setting(
+            "a=1; Path=/; Expires=Fri, 01 Jan 2100 00:00:00 GMT",
+            "b=2",
+            "c=3",
+            "odd=\x01",
+            "long=" + "x" * 5000,
+        ),
+        setting("a=4", "b=; Max-Age=0", "c=x; expires=Thu, 01-Jan-1970 00:00:01 GMT", "old=new"),
+        secrets=(("cookie", b"login=me; old=old"),),
+    )
+    assert [re.findall(rb"(?i)cookie: (.*)\r", each) for each in requests] == [
+        [b"login=me; old=old"],
+        [b"login=me; old=old; a=1; b=2; c=3"],
+        [b"login=me; a=4; old=new"],
+    ]
+
+
+def test_cookies_and_host_header_stay_with_their_site() -> None:
+    requests: list[bytes] = []
+
+    async def run() -> ProbeResult:
+        async with (
+            served(lambda request: [requests.append(request) or OK]) as other,
+            served(setting("a=1", to=f"http://localhost:{other}/")) as port,
+        ):
+            expected = Expectation(headers=(("Host", "shop"), ("X-A", "b")), redirects=1)
+            return await probe(parse_check_url(HTTP.format(port)), 30, expected)
+
+    assert asyncio.run(run()).ok
+    assert [word in requests[0] for word in (b"a=1", b"shop", b"X-A: b")] == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("answer", "detail"),
+    [
+        (OPEN_END + b"well", "200 OK"),
+        (OPEN_END + b"well" + b"x" * MIB + b"closed", "200 OK"),
+        (OPEN_END + b"well" + b"x" * 99_999 + b"closed", "with the text that must be absent"),
+        (lambda _: [OPEN_END + b"well clo", b"sed", None], "with the text that must be absent"),
+        (ZIPPED + gzip.compress(b"well closed"), "with the text that must be absent"),
+        (
+            ZIPPED.replace(b"gzip", b"deflate") + zlib.compress(b"well closed"),
+            "with the text that must be absent",
+        ),
+        (ZIPPED.replace(b"gzip", b"br") + b"well", "compressed with br, which a check can't read"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwell", "cut off or damaged"),
+        (OPEN_END, "without the expected text"),
+        (OPEN_END + b"x" * MIB + b"well", "without the expected text in its first MiB; no more is read"),
+    ],
+    ids=itertools.count(),
+)
+def test_absent_text_needs_the_whole_first_mib(answer: Any, detail: str) -> None:
+    found = probed(HTTP, answer, contains="well", absent="closed")
+    assert str(found.detail).endswith(detail) and found.ok == (detail == "200 OK")
+
+
+def test_page_that_stalls_does_not_prove_that_a_text_is_absent() -> None:
+    assert probed(HTTP, lambda _: [OPEN_END, None], limit_s=0.1, absent="x").result == "timeout"
+
+
+@pytest.mark.parametrize(
+    "named",
+    [
+        "<META CHARSET='latin1'>",
+        '<meta http-equiv="Content-Type" content="text/html; charset=windows-1252">',
+        '<?xml version="1.0" encoding="iso-8859-15"?>',
+    ],
+)
+def test_character_set_may_be_named_in_the_page(named: str) -> None:
+    page = OPEN_END + f"<title>Grüße</title>{named}".encode("latin-1")
+    assert probed(HTTP, page, contains="Grüße").ok and not probed(HTTP, page, absent="Grüße").ok
+    assert "try a text in ASCII" in str(probed(HTTP, OPEN_END + b"Gr&uuml;&szlig;e", contains="Grüße").detail)
 
 
 @pytest.mark.parametrize(

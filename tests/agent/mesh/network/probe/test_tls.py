@@ -25,6 +25,7 @@ from agent.programs.supervisor.health_checks import check_once
 from agent.spec.spec_file import HealthCheck
 from tests.agent.mesh.network.probe.servers import OK, probed, served
 from tests.agent.programs.supervisor.supervisor_fixture import spec
+from tests.fleet.web_site import WebSite
 from tests.needs import needs
 
 DAY_S = 86_400
@@ -216,6 +217,18 @@ def test_roots_are_loaded_once_and_again_when_their_file_changes(
             assert await check_once(health, spec("true"), {}) == ""
 
     asyncio.run(run())
+
+
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion")
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1, ssl.TLSVersion.TLSv1_1])
+def test_old_tls_is_accepted_only_without_verify(version: ssl.TLSVersion, trusted: Path) -> None:
+    server = server_with(trusted.parent, ALONE)
+    server.set_ciphers("DEFAULT:@SECLEVEL=0")
+    server.minimum_version = server.maximum_version = version
+    with WebSite(server) as site:
+        assert probed(site.url, None, verify=False).ok
+        detail = str(probed(site.url, None, if_untrusted="advice").detail)
+    assert detail.startswith("its TLS is too old") and detail.endswith("; advice")
 
 
 def test_server_without_tls_is_named_so(trusted: Path) -> None:

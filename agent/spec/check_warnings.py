@@ -1,0 +1,35 @@
+"""Finds the checks of a valid spec that may not do what their author wants. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+
+from agent.core.ops.endpoint import means_own_host, parse_check_url
+from agent.spec.selector import Matched, read_selector
+from agent.spec.spec_file import CheckSpec
+
+
+def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[Matched] = ()) -> Iterator[str]:
+    """Yields a sentence for each warning. `nodes`: those of the mesh, if they are known."""
+    hosts = sorted(node.name for node in filter(read_selector("").matches, nodes))
+    for check in checks:
+        if nodes and check.on.strip() and not any(map(read_selector(check.on).matches, nodes)):
+            yield f'check {check.name}: no host matches on = "{check.on}"; `qd nodes` lists them'
+        if check.pause is not None and not (check.pause.timezone or check.timezone):
+            yield f'check {check.name}: its `pause` is read in UTC; give it a zone, such as timezone = "Europe/Berlin"'
+        if check.url is not None:
+            yield from (f"check {check.name}: {why}" for why in _of_url(check, hosts))
+
+
+def _of_url(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
+    endpoint = parse_check_url(check.url or "")
+    host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
+    if (means_own_host(host) or host in ("0.0.0.0", "::")) and not check.on.strip():
+        line = f'on = "node={hosts[0] if hosts else "NAME"}"'
+        yield f"{host} is another machine on each host that probes; name the one that you mean, as in {line}"
+    if check.body and check.method is None:
+        yield 'its `body` is sent with GET; add method = "POST", or method = "GET" if you mean that'
+    if check.secrets and not endpoint.uses_tls:
+        yield "its `secrets` are sent unencrypted over http://; use https://"
+    elif check.secrets and not check.verify:
+        yield "with `verify = false` its `secrets` go to any server that answers at that address"
