@@ -53,7 +53,7 @@ def _belongs(row: Row, service: str, error: str) -> bool:
 
 def _counts_for_ms(row: Row, service: str, error: str) -> int:
     """Returns how long before trouble a change may be its cause, although they have nothing in common; -1: never."""
-    is_of_another = bool(service) and row["kind"] in ("unit", "image")
+    is_of_another = bool(service) and row["kind"] in ("unit", "image", "agent")
     if is_of_another or FOR_PEOPLE.match(str(row.get("subject"))) or NEEDS_NO_CHANGE.search(error):
         return -1
     return OTHER_FILE_MS if service and row["kind"] == "file" else JUST_BEFORE_MS

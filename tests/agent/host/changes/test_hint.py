@@ -42,6 +42,7 @@ def change(subject: str, before_s: int, kind: str = "file") -> dict[str, Any]:
         ("shop.service", "lost connection", change("/etc/profile.d/alias.sh", 5), False),
         ("dump.service", "No space left on device", change("/etc/nginx/conf.d/x.conf", 5), False),
         ("nginx.service", "", change("billing.service", 2, "unit"), False),
+        ("nginx.service", "", change("quarterdeck 0.5.0", 40, "agent"), False),
         ("nginx.service", "", change("/etc/hosts", -3), False),
         *(
             ("nginx.service", "", change(path, 5), False)
