@@ -12,6 +12,7 @@ from pathlib import Path
 
 from bench.figures import Figure
 from bench.fleet import Hangar
+from tests.certificates import self_signed
 from tests.hosts.downloads import receiver_programs
 from tests.hosts.nspawn_hosts import HostNetwork, SshHost
 from tests.hosts.operator_machine import Operator
@@ -23,6 +24,8 @@ NAMES = ("web-1", "web-2", "web-3", "web-4")
 """The first sends the alerts, and the second stands by."""
 CHECKS, READ_EVERY_S = 10, 15
 REST_S, WINDOW_S = 300, 360
+NOT_DEGRADED = "[Service]\nEnvironment=QD_CPU_BUDGET=100\n"
+"""The hosts see the load of the whole machine."""
 BAR_SENDER, BAR_OTHERS = 1.0, 0.7
 
 
@@ -36,14 +39,16 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
         hosts = network.up(*NAMES)
         laptop, last = operator.machine, hosts[-1]
         shutil.copy(receiver_programs() / "ntfy", laptop.root / "usr/local/bin")
+        self_signed(laptop.root / "srv", laptop.name)
         laptop.output(f"systemd-run {NTFY},{','.join(host.addr for host in hosts)}")
         shutil.copy(str(shutil.which(EXPORTER)), last.root / "usr/local/bin")
         last.output(f"systemd-run --unit exporter /usr/local/bin/{EXPORTER}")
         ask = f"exec 3<>/dev/tcp/{last.addr}/9100; printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3"
         laptop.write("srv/scrape", f"while sleep {READ_EVERY_S}; do ({ask}) >/dev/null; done")
         laptop.output("systemd-run bash /srv/scrape")
-        for name in NAMES:
-            operator.deploy(f"root@{name}", "--mesh", "lab")
+        for host in hosts:
+            host.write("etc/systemd/system/quarterdeck.service.d/bench.conf", NOT_DEGRADED)
+            operator.make_mesh(host.name)
         operator.output("qd contacts add phone ntfy://laptop:8090/bench")
         checks = (
             f'[[check]]\nname = "c{k}"\nurl = "http://laptop:8090/v1/health?{k}"\n' for k in range(CHECKS)

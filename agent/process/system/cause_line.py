@@ -48,7 +48,9 @@ def cause_line(lines: Iterable[tuple[float | None, str]]) -> str:
     end_ms = told[-1][0]
     last = [(at_ms, text) for at_ms, text in told if not (end_ms and at_ms) or end_ms - at_ms <= LAST_MS]
     best = (max((text for _, text in some), key=_weight) for some in (last, told))
-    return next(filter(_weight, best), told[-1][1]).strip()
+    final = told[-1][1].strip()
+    cause = next(filter(_weight, best), final).strip()
+    return final if cause in final else cause  # a program's last words may repeat an error, and say more
 
 
 def names_a_fault(line: str) -> bool:
