@@ -79,7 +79,7 @@ def commands_of_pages() -> list[str]:
     found = []
     for page in PAGES:
         found += re.findall(r"^    (qd\b.*)", page.read_text(encoding="utf-8"), re.MULTILINE)
-    return sorted({re.split(r"\s+# ", line)[0] for line in found})
+    return sorted({re.split(r"\s+(?:# |>>)", line)[0] for line in found})
 
 
 @pytest.mark.parametrize("line", commands_of_pages())

@@ -53,6 +53,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "hardware": ("tui.cli.lists:hardware", "List drives, RAID arrays, pools and sensors, with a verdict."),
     "heartbeat": ("tui.cli.heartbeat:heartbeat", "Run a scheduled job, and report how it went."),
     "history": ("tui.cli.history:history", "Show the load and traffic of a host over time."),
+    "import": (
+        "tui.cli.import_checks:import_",
+        "Turn the monitors of Uptime Kuma, Gatus or Healthchecks into checks.",
+    ),
     "incident": ("tui.cli.incident:incident", "Save what happened in the fleet to a file, and open one."),
     "init": ("tui.cli.home_commands:init", "Create a mesh on this machine."),
     "invalidate-placement": (
@@ -134,7 +138,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         "connect",
     ),
     "Services, containers and daemons": ("start", "stop", "restart"),
-    "Alerts": ("contacts", "ack", "silence", "heartbeat"),
+    "Alerts": ("contacts", "ack", "silence", "heartbeat", "import"),
     "Nodes": (
         *(
             "drain",

@@ -1,0 +1,33 @@
+"""Tests of `qd import` with a real agent: its secrets are stored, and its checks work once they are in the spec."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.fleet.harness import Fleet, wait_for
+from tests.fleet.test_secrets import set_secret
+from tests.fleet.web_site import WebSite
+from tests.tui.model.importing.imported import SHOP, backup, checks
+
+pytestmark = pytest.mark.fleet
+
+
+def test_imported_checks_join_the_spec_and_send_their_stored_secrets(fleet: Fleet, tmp_path: Path) -> None:
+    fleet.boot("a")
+    spec, monitors = tmp_path / "fleet.toml", tmp_path / "backup.json"
+    spec.write_text('[[check]]\nname = "shop"\nheartbeat = "1d"')
+    assert fleet.qd("apply", str(spec)).returncode == 0
+    assert set_secret(fleet, "api-authorization", b"the present one").returncode == 0
+    login = {"authMethod": "bearer", "bearer_token": "hunter2", "interval": 2}
+    monitors.write_text(backup(login, {**login, "name": "API", "url": f"{SHOP}api"}))
+    done = fleet.qd("import", str(monitors), "--store-secrets")
+    assert done.returncode == 0 and list(checks(done.stdout)) == ["shop-2", "api"], done.stderr
+    assert "shop-authorization: stored" in done.stderr and "api-authorization: exists already" in done.stderr
+    assert "hunter2" not in done.stdout + done.stderr
+    with WebSite() as site:
+        spec.write_text(fleet.qd("apply", "--show").stdout + done.stdout.replace(SHOP, f"{site.url}/"))
+        assert fleet.qd("apply", str(spec)).returncode == 0
+        wait_for(lambda: len(site.authorizations) == 2, "both checks were probed")
+    assert site.authorizations == {"/": "Bearer hunter2", "/api": "the present one"}

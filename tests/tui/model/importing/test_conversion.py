@@ -1,0 +1,109 @@
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.spec.parser import read_spec
+from discovery.errors import LocalError
+from tests.tui.model.importing.imported import SHOP, assert_commented_out, backup, checks, imported, values
+from tui.model.importing.conversion import convert
+from tui.model.importing.documents import read_document
+
+WITH_KEY = {"headers": '{"X-Key": "hunter2"}'}
+
+
+@pytest.mark.parametrize(
+    "host",
+    ["localhost", "127.0.0.1", "[::1]", "nextcloud", "host.docker.internal", "172.17.0.1", "db.prod.svc"],
+)
+def test_target_that_only_the_old_monitor_reaches_is_commented_out(host):
+    assert_commented_out(imported(backup({"url": f"http://{host}:8080/"})), "only where the old monitor runs")
+
+
+@pytest.mark.parametrize(
+    "monitor",
+    [
+        {"url": f"{SHOP}?token=hunter2", "name": f"{SHOP}?token=hunter2"},
+        {"url": "https://ops:hunter2@shop.example.org/"},
+        {"method": "POST", "body": '{"password":"hunter2"}'},
+    ],
+)
+def test_password_in_url_or_body_is_printed_nowhere(monitor):
+    conversion = imported(backup(monitor))
+    assert_commented_out(conversion, "seems to hold a password")
+    assert "hunter2" not in conversion.text + " ".join(conversion.remarks) and "•••" in conversion.text
+
+
+def test_monitor_without_a_latin_letter_is_known_by_its_title():
+    conversion = imported(backup({"name": "商店", "active": False}))
+    assert "# From: 商店\n" in conversion.text and conversion.remarks[0].startswith("商店: commented out")
+
+
+def test_second_import_has_new_names_of_checks_and_the_same_of_secrets():
+    in_force = read_spec(imported(backup(WITH_KEY)).text).check
+    again = convert(read_document(backup(WITH_KEY)), in_force)
+    assert checks(again.text) == {"shop-2": {"url": SHOP, "secrets": {"X-Key": "shop-x-key"}}}
+
+
+def test_secret_of_another_target_is_never_named():
+    in_force = read_spec(imported(backup(WITH_KEY)).text).check
+    other = convert(read_document(backup({**WITH_KEY, "url": "https://example.net/"})), in_force)
+    assert values(other) == {"shop-x-key-2": b"hunter2"}
+
+
+def test_many_monitors_fit_into_a_spec_and_too_many_are_refused():
+    usual = {"accepted_statuscodes": ["200-299"]}
+    conversion = imported(backup(*({**usual, "name": f"m{at}"} for at in range(500))))
+    assert len(checks(conversion.text)) == 500 and "To fit into a spec" in conversion.remarks[-1]
+    with pytest.raises(LocalError, match="more than 1000 monitors"):
+        imported(backup(*[usual] * 1001))
+
+
+ODD = (
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats()
+    | st.text()
+    | st.sampled_from(["\ud800", '"\n[[daemon]]'])
+)
+FIELDS = (
+    *(
+        "name",
+        "url",
+        "hostname",
+        "port",
+        "interval",
+        "timeout",
+        "maxretries",
+        "body",
+        "keyword",
+        "method",
+        "headers",
+    ),
+    *(
+        "pushToken",
+        "authMethod",
+        "basic_auth_user",
+        "conditions",
+        "client",
+        "dns",
+        "grace",
+        "schedule",
+        "tz",
+        "uuid",
+    ),
+)
+
+
+@given(
+    st.dictionaries(st.sampled_from(FIELDS), ODD | st.lists(ODD, max_size=2), max_size=3),
+    st.sampled_from(["keyword", "port", "dns", "push", "mqtt"]),
+)
+def test_any_values_give_a_valid_spec_with_one_check_at_most(fields, kind):
+    row = {"name": "a", "type": kind, "url": SHOP, "grace": 60, "timeout": 60, **fields}
+    for key in ("monitorList", "endpoints", "checks"):
+        conversion = imported(json.dumps({key: [row]}))
+        assert len(checks(conversion.text)) == conversion.carried <= 1
+        assert "\n[[daemon]]" not in conversion.text

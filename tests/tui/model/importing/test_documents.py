@@ -1,0 +1,33 @@
+import pytest
+
+from discovery.errors import LocalError
+from tui.model.importing.documents import TAKES, read_document
+
+ALIASES = "a0: &a0 {x: y}\n" + "".join(
+    f"a{at + 1}: &a{at + 1} {{<<: [*a{at}, *a{at}, *a{at}, *a{at}]}}\n" for at in range(12)
+)
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("", "no monitors"),
+        ("services:\n  web: {image: nginx}", "no monitors"),
+        ('{"error": "wrong api key"}', "no monitors"),
+        ('{"checks": [\n{"uuid": hunter2', "line 2 is not valid JSON"),
+        ("endpoints:\n- token: hunter2: x", "line 2 is not valid YAML"),
+        ("endpoints: \0", "not valid YAML"),
+        ("endpoints: hunter2", "`endpoints`"),
+        ("endpoints: []\nendpoints: []", "a key twice"),
+        ("endpoints: !!python/name:os.getcwd", "tag"),
+        ("endpoints: &a [*a]", "nested too deeply"),
+        pytest.param("[" * 100_000, "nested too deeply", id="deep JSON"),
+        pytest.param("endpoints:\n" + "- " * 5000, "nested too deeply", id="deep YAML"),
+        pytest.param(ALIASES, "aliases", id="aliases"),
+        pytest.param("#" * (2 << 20), "1 MiB", id="large"),
+    ],
+)
+def test_other_file_is_refused_with_what_is_taken(text, why):
+    with pytest.raises(LocalError, match=why) as refusal:
+        read_document(text)
+    assert TAKES in str(refusal.value) and "hunter2" not in str(refusal.value)

@@ -1,0 +1,132 @@
+"""`qd import`: prints the monitors of another tool as checks, and stores their secrets if it is asked to."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.core.lists.listing import Query
+from agent.core.lists.secrets import SECRETS
+from discovery.errors import LocalError, QuarterdeckError
+from discovery.wording import counted
+from tui.cli.common import STDIN, json_out, read_input, run, scoped
+from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.send_op import print_failure
+from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from agent.spec.spec_file import CheckSpec
+    from tui.model.importing.conversion import Secret
+    from tui.model.importing.monitor import Source
+
+MESH_WAIT_S = 10
+
+
+@click.command("import")
+@click.argument("file")
+@click.option(
+    "--store-secrets",
+    is_flag=True,
+    help="Store the passwords and tokens of the file in the mesh. A secret that exists is never replaced.",
+)
+@scoped("timeout", reach=("home", "via", "mesh", "operator_key"))
+def import_(scope: Scope, file: str, store_secrets: bool) -> int:
+    """Print the monitors of Uptime Kuma, Gatus or Healthchecks as checks, to be added to your spec. It needs no mesh,
+    applies nothing, and prints no password.
+
+    FILE: Uptime Kuma's kuma.db or JSON backup, a Gatus configuration, or the answer of Healthchecks' /api/v3/checks/;
+    - reads standard input. What can't be carried over is a comment in its place, and a line on stderr.
+
+    \b
+    Example:
+      qd import kuma.db --store-secrets
+    """
+    from tui.model.importing.conversion import convert
+
+    source = _read(file)
+    try:
+        conversion = convert(source, run(_checks_in_force(scope)))
+    except LocalError as why:
+        raise Fail(USAGE, f"{file}: {why}") from why
+    if store_secrets and (status := run(_store(scope, conversion.secrets))):
+        return status
+    stdout = json_out()  # a spec is UTF-8, too
+    stdout.write(conversion.text)
+    stdout.flush()
+    for remark in conversion.remarks:
+        say(remark)
+    for secret in conversion.secrets:
+        by_hand = f"run `qd secrets set {secret.name}`"
+        if secret.value is None:
+            say(f"secret {secret.name}: the file has no usable value for {secret.meaning}; {by_hand}")
+        elif not store_secrets:
+            say(f"secret {secret.name}: not stored; add --store-secrets, or {by_hand}")
+    if not conversion.carried:
+        raise Fail(FAILED, f"{file}: no monitor could be carried over; see the reasons above")
+    say(
+        f"{conversion.carried} of {counted(len(source.monitors), 'monitor')} carried over; nothing was applied"
+    )
+    return OK
+
+
+def _read(file: str) -> Source:
+    from agent.process.system.textfiles import decode_text
+    from tui.client.kuma_database import MAGIC, read_kuma_database
+    from tui.model.importing.documents import JSON_MAX_BYTES, TAKES, read_document
+    from tui.model.importing.kuma import read_database
+
+    try:
+        if file != STDIN and (database := read_kuma_database(Path(file).expanduser())):
+            source = read_database(database)
+        elif (data := read_input(file, JSON_MAX_BYTES, "file", f"; {TAKES}")).startswith(MAGIC):
+            raise LocalError("a database can't be read from a pipe; name its file")
+        else:
+            source = read_document(decode_text(data))
+    except ValueError as why:
+        raise Fail(USAGE, f"{file}: {why} if it is text: {TAKES}") from why
+    except LocalError as why:
+        raise Fail(USAGE, f"{file}: {why}") from why
+    if not source.monitors:
+        raise Fail(FAILED, f"{file}: its list of monitors is empty; is it the file that the tool uses?")
+    return source
+
+
+async def _checks_in_force(scope: Scope) -> Sequence[CheckSpec]:
+    """Returns the checks of the mesh's spec; none if no mesh answers."""
+    from tui.ops.apply_spec import find_target, read_current
+
+    try:
+        async with asyncio.timeout(MESH_WAIT_S), await connect_to_mesh(scope) as client:
+            now = await read_current(await find_target(client, (), client.mesh), MESH_WAIT_S)
+        if now.spec is not None:
+            return now.spec.check
+    except (QuarterdeckError, TimeoutError):
+        if not (scope.via or scope.mesh or scope.home.meshes()):
+            return ()
+    say("the spec in force can't be read now, so it may have checks of the same names")
+    return ()
+
+
+async def _store(scope: Scope, secrets: Sequence[Secret]) -> int:
+    """Stores the secrets that the mesh lacks, up to the first failure. Returns the exit status."""
+    from tui.ops.store_value import store_value
+
+    async with await connect_to_mesh(scope) as client:
+        existing = {row["name"] for row in (await client.fetch(SECRETS, Query(mesh=client.mesh))).rows}
+        for secret in secrets:
+            if secret.name in existing:
+                say(f"secret {secret.name}: exists already, and keeps its value")
+            elif secret.value is not None:
+                signer, fields = await scope.signer(), {"name": secret.name}
+                result = await store_value(
+                    client, signer, "set_secret", fields, secret.value, scope.timeout_s
+                )
+                if status := print_failure("import", f"secret {secret.name}", result):
+                    return status
+                say(f"secret {secret.name}: stored in mesh {client.mesh}")
+    return OK

@@ -1,0 +1,88 @@
+"""Reads Uptime Kuma's SQLite database without writing to it or beside it, also while Kuma runs."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import sqlite3
+import tempfile
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from agent.spec.parser import ENTRIES_MAX
+from discovery.errors import LocalError
+from tui.model.importing.documents import JSON_MAX_BYTES, TAKES
+from tui.model.importing.kuma import Database, Row
+
+MAGIC = b"SQLite format 3\0"
+USES_WAL = slice(18, 20), b"\2\2"
+"""Bytes of the header, and their value in a database with a write-ahead log."""
+WINDOWS_MAX = 10 * ENTRIES_MAX
+STEPS_MAX = 20_000_000
+"""Instructions of SQLite for all queries. The history, which can take gigabytes, is never read."""
+
+
+def read_kuma_database(path: Path) -> Database | None:
+    """Returns None unless the path is the file of an SQLite database. Raises LocalError(`why; what to do`)."""
+    try:
+        if not path.is_file():
+            return None
+        with path.open("rb") as file:
+            header = file.read(100)
+        if not header.startswith(MAGIC):
+            return None
+        with ExitStack() as stack:
+            uri = _uri(path.resolve(), header, stack)
+            return _read(stack.enter_context(closing(sqlite3.connect(uri, uri=True))))
+    except OSError as why:
+        raise LocalError(f"{why.strerror or why}; name a file that you can read") from why
+    except (sqlite3.Error, UnicodeError) as why:
+        cure = "make a copy with `sqlite3 kuma.db '.backup copy.db'`, and import that"
+        raise LocalError(f"the database can't be read ({why}); {cure}") from why
+
+
+def _uri(path: Path, header: bytes, stack: ExitStack) -> str:
+    """Returns the URI under which SQLite sees all changes. With `mode=ro` alone it would make a log and its index, or write
+    to that index."""
+    log, index = Path(f"{path}-wal"), Path(f"{path}-shm")
+    if header[USES_WAL[0]] != USES_WAL[1]:
+        return f"{path.as_uri()}?mode=ro"
+    if not log.exists():
+        return f"{path.as_uri()}?immutable=1"
+    if index.exists():
+        return f"{path.as_uri()}?mode=ro&readonly_shm=1"
+    folder = stack.enter_context(tempfile.TemporaryDirectory())  # no Kuma runs, and the index has to be built
+    for file in (path, log):
+        shutil.copyfile(file, Path(folder, file.name))
+    return Path(folder, path.name).as_uri()
+
+
+def _read(database: sqlite3.Connection) -> Database:
+    database.row_factory = sqlite3.Row
+    database.text_factory = lambda data: data.decode(errors="replace")
+    database.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, JSON_MAX_BYTES)
+    steps = itertools.count(step=1000)
+    database.set_progress_handler(lambda: next(steps) > STEPS_MAX, 1000)
+    database.execute("BEGIN")  # all tables as of one moment
+
+    def rows(query: str, most: int) -> list[Row]:
+        found: list[Row] = []
+        size = 0
+        for row in database.execute(query):
+            found.append(dict(row))
+            size += sum(len(value) for value in row if isinstance(value, str | bytes))
+            if len(found) > most or size > JSON_MAX_BYTES:
+                raise LocalError(f"it is too large; a spec has {ENTRIES_MAX} checks at most")
+        return found
+
+    tables = {row["name"] for row in rows("SELECT name FROM sqlite_master WHERE type = 'table'", 1000)}
+    if "monitor" not in tables:
+        raise LocalError(f"this database has no table of monitors; {TAKES}")
+    windows, zones = [], []
+    if {"maintenance", "monitor_maintenance"} <= tables:
+        query = "SELECT m.*, monitor_id FROM maintenance m JOIN monitor_maintenance ON maintenance_id = m.id"
+        windows = rows(f"{query} ORDER BY m.id", WINDOWS_MAX)
+    if "setting" in tables:
+        zones = rows("SELECT value FROM setting WHERE key = 'serverTimezone' LIMIT 1", 1)
+    zone = str(zones[0]["value"]).strip('"') if zones else "UTC"  # a JSON string
+    return Database(rows("SELECT * FROM monitor", ENTRIES_MAX), windows, zone)

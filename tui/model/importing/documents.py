@@ -1,0 +1,95 @@
+"""Parses the JSON or YAML of another tool within limits, and hands it to that tool's reader."""
+
+from __future__ import annotations
+
+import json
+from typing import ClassVar
+
+import yaml
+
+from discovery.errors import LocalError
+from tui.model.importing import gatus, healthchecks, kuma
+from tui.model.importing.monitor import Source
+
+TAKES = (
+    "`qd import` takes Uptime Kuma's kuma.db or JSON backup, a Gatus configuration, or the answer of Healthchecks' "
+    "/api/v3/checks/"
+)
+JSON_MAX_BYTES = 16 << 20
+YAML_MAX_CHARS = 1 << 20
+DEPTH_MAX = 32
+VALUES_MAX = 200_000
+"""Values of a YAML file with all aliases written out. Their text has the limit of JSON."""
+
+
+class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
+    """Leaves values as text, as Gatus does for its strings. YAML 1.1 would read `23:00` and `010` as other numbers."""
+
+    yaml_implicit_resolvers: ClassVar = {
+        first: [(tag, form) for tag, form in resolvers if tag.endswith((":merge", ":null"))]
+        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    }
+
+
+def read_document(text: str) -> Source:
+    """Raises LocalError(`why; what to do`), which quotes nothing of the text: a wrong line may hold a password."""
+    try:
+        match _json(text) if text.lstrip().startswith(("{", "[")) else _yaml(text):
+            case {"monitorList": list(monitors)}:
+                return kuma.read_backup(monitors)
+            case {"checks": list(checks)}:
+                return healthchecks.read_checks(checks)
+            case dict(document) if any(key in document for key in gatus.LISTS):
+                return gatus.read_config(document)
+    except RecursionError as why:
+        raise LocalError(f"it is nested too deeply; {TAKES}") from why
+    except ValueError as why:
+        raise LocalError(f"{why}; {TAKES}") from why
+    raise LocalError(f"it has no monitors; {TAKES}")
+
+
+def _json(text: str) -> object:
+    try:
+        return json.loads(text)
+    except json.JSONDecodeError as why:
+        raise ValueError(f"line {why.lineno} is not valid JSON") from why
+
+
+def _yaml(text: str) -> object:
+    if len(text) > YAML_MAX_CHARS:
+        raise ValueError("it is not JSON, and YAML may have 1 MiB at most")
+    try:
+        loader = _TextLoader(text)
+        if (root := loader.get_single_node()) is None:
+            return None
+        _check_nodes(root)
+        return loader.construct_document(root)
+    except yaml.YAMLError as why:
+        mark = getattr(why, "problem_mark", None)
+        raise ValueError(f"{f'line {mark.line + 1}' if mark else 'it'} is not valid YAML") from why
+
+
+def _check_nodes(root: yaml.Node) -> None:
+    """Raises ValueError past a limit, for a key that would replace an earlier one, and for a tag."""
+    waiting, values, chars = [(root, 1)], 0, 0
+    while waiting:
+        node, depth = waiting.pop()
+        line = f"line {node.start_mark.line + 1}"
+        if not node.tag.endswith((":str", ":seq", ":map", ":merge", ":null")):
+            raise ValueError(f"{line} has a YAML tag")
+        if isinstance(node, yaml.ScalarNode):
+            chars += len(node.value)
+            children = []
+        elif isinstance(node, yaml.MappingNode):
+            children = [child for pair in node.value for child in pair]
+            keys = [key.value for key, _ in node.value if isinstance(key.value, str) and key.value != "<<"]
+            if len(set(keys)) < len(keys):
+                raise ValueError(f"the mapping that begins in {line} has a key twice")
+        else:
+            children = node.value
+        values += len(children)
+        if depth > DEPTH_MAX:
+            raise ValueError("it is nested too deeply")
+        if values > VALUES_MAX or chars > JSON_MAX_BYTES:
+            raise ValueError("it is too large once its aliases are written out")
+        waiting += [(child, depth + 1) for child in children]

@@ -1,0 +1,276 @@
+"""Reads the endpoints of a Gatus configuration.
+
+The keys and their effects are those of Gatus' `config/endpoint`, `config/maintenance` and `client/config.go`.
+"""
+
+from __future__ import annotations
+
+import json
+import operator
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import partial
+
+import msgspec
+
+from agent.core.quantities import UNIT_MS, duration_text
+from agent.spec.schedule import as_in_crontab
+from tui.model.importing.masks import masked_text
+from tui.model.importing.monitor import ALL_STATUSES, REDIRECTS_MAX, Monitor, Source, place, read_each, typed
+
+Flag = bool | str
+
+LISTS = ("endpoints", "external-endpoints", "suites")
+COMPARISONS = {
+    "==": operator.eq,
+    "!=": operator.ne,
+    "<=": operator.le,
+    ">=": operator.ge,
+    ">": operator.gt,
+    "<": operator.lt,
+}
+CERTIFICATE_ALERT_MS = 14 * UNIT_MS["d"]
+THRESHOLD = 3
+"""Gatus' default for `failure-threshold`."""
+STAYS_BEHIND = (
+    "Gatus' alert providers, status page, labels and history stay behind; `qd contacts add` sets who is told."
+)
+_DURATION = re.compile(r"(\d{1,12}(?:\.\d{1,9})?)(ms|s|m|h)")
+_VARIABLE = re.compile(r"\$(?:\{[^}]{1,100}\}|\w+)")
+
+
+class _Window(msgspec.Struct):
+    enabled: Flag = True
+    start: str = ""
+    duration: str = "0s"
+    timezone: str = "UTC"
+    every: list[str] = []
+
+
+class _Alert(msgspec.Struct, rename="kebab"):
+    type: str = ""
+    enabled: Flag = True
+    failure_threshold: int | None = None
+
+
+class _Query(msgspec.Struct, rename="kebab"):
+    query_name: str
+    query_type: str
+
+
+class _Client(msgspec.Struct, rename="kebab"):
+    insecure: Flag = False
+    ignore_redirect: Flag = False
+    timeout: str = "10s"
+    network: str = "ip"
+
+
+class _Endpoint(msgspec.Struct, rename="kebab"):
+    """An endpoint, an external endpoint or a suite."""
+
+    name: str
+    group: str = ""
+    enabled: Flag = True
+    url: str = ""
+    method: str = "GET"
+    body: str = ""
+    graphql: Flag = False
+    headers: dict[str, str | None] = {}
+    interval: str = "1m"
+    conditions: list[str] = []
+    alerts: list[_Alert] = []
+    maintenance_windows: list[_Window] = []
+    dns: _Query | None = None
+    client: dict[str, object] = {}
+    token: str = ""
+    heartbeat: dict[str, str] = {}
+
+
+class _Config(msgspec.Struct, rename="kebab"):
+    endpoints: list[object] = []
+    external_endpoints: list[object] = []
+    suites: list[object] = []
+    maintenance: _Window | None = None
+    alerting: dict[str, object] = {}
+    remote: object = None
+
+
+@dataclass
+class _Demands:
+    """The limits that the conditions of an endpoint have set so far."""
+
+    statuses: set[int]
+    timeout_ms: int
+
+
+def read_config(document: Mapping[str, object]) -> Source:
+    """Raises ValueError if the top level is not as Gatus takes it."""
+    config = typed(document, _Config)
+    monitors = [
+        *read_each(config.endpoints, _Endpoint, partial(_probe, config)),
+        *read_each(config.external_endpoints, _Endpoint, partial(_heartbeat, config)),
+        *read_each(config.suites, _Endpoint, _suite),
+    ]
+    remote = ["The endpoints of `remote` are in the files of those instances."] if config.remote else []
+    return Source(monitors, [STAYS_BEHIND, *remote])
+
+
+def _monitor(endpoint: _Endpoint) -> Monitor:
+    monitor = Monitor(f"{endpoint.group} {endpoint.name}".strip())
+    if not _is_on(endpoint.enabled):
+        monitor.obstacles.append("it is disabled in Gatus")
+    return monitor
+
+
+def _suite(suite: _Endpoint) -> Monitor:
+    monitor = _monitor(suite)
+    monitor.weaker("run a suite")
+    return monitor
+
+
+def _heartbeat(config: _Config, endpoint: _Endpoint) -> Monitor:
+    monitor = _monitor(endpoint)
+    if not (period_ms := _duration_ms(endpoint.heartbeat.get("interval") or "0s")):
+        monitor.obstacles.append("it has no `heartbeat.interval`, and a heartbeat has to know when it is due")
+        return monitor
+    monitor.keys |= {"heartbeat": duration_text(period_ms), "grace": duration_text(min(period_ms, 60_000))}
+    monitor.token = _literal(endpoint.token)
+    monitor.notes.append("its job has to request /ping/TOKEN or /ping/TOKEN/fail in place of Gatus' address")
+    _read_windows(monitor, config, endpoint)
+    return monitor
+
+
+def _probe(config: _Config, endpoint: _Endpoint) -> Monitor:
+    monitor = _monitor(endpoint)
+    client = typed(endpoint.client, _Client)
+    url = _expanded(monitor, endpoint.url.strip(), "URL")
+    scheme, _, address = ("dns", "", url) if endpoint.dns else url.partition("://")
+    if scheme in ("http", "https", "tcp", "tls"):
+        monitor.keys["url"] = url.replace(" ", "%20")
+    elif scheme == "icmp":
+        monitor.keys["url"] = f"ping://{place(address)}"
+    elif scheme != "dns":
+        monitor.obstacles.append(f"there is no check for {scheme}://" if address else "it has no usable URL")
+        return monitor
+    demands = _Demands(set(ALL_STATUSES), _duration_ms(client.timeout) or 10_000)
+    for condition in endpoint.conditions:
+        if not _read_condition(monitor, demands, scheme, _expanded(monitor, condition, "condition")):
+            monitor.weaker(f"test `{masked_text(condition)}`")
+    if endpoint.dns:
+        server = place(address.removesuffix(":53") if address.count(":") == 1 else address)
+        monitor.set_lookup(server, endpoint.dns.query_name.removesuffix("."), endpoint.dns.query_type)
+    if _is_on(client.insecure) and scheme in ("http", "https", "tls"):
+        monitor.keys["verify"] = False
+    if scheme in ("http", "https"):
+        _read_request(monitor, endpoint)
+        monitor.set_answers(demands.statuses, 0 if _is_on(client.ignore_redirect) else REDIRECTS_MAX)
+    elif endpoint.body:
+        monitor.weaker(f"send a body by {scheme}")
+    for key, value in endpoint.client.items():
+        if value and key not in _Client.__struct_encode_fields__:
+            monitor.weaker(f"use `client.{key}`")
+    if client.network != "ip":
+        monitor.weaker(f"insist on {client.network}")
+    monitor.set_times(_duration_ms(endpoint.interval) or 60_000, demands.timeout_ms)
+    if thresholds := [_threshold(config, alert) for alert in endpoint.alerts if _is_on(alert.enabled)]:
+        monitor.set_failures(min(thresholds))
+    _read_windows(monitor, config, endpoint)
+    return monitor
+
+
+def _read_request(monitor: Monitor, endpoint: _Endpoint) -> None:
+    body = _expanded(monitor, endpoint.body, "body")
+    if placeholder := re.search(r"\[(ENDPOINT_(NAME|GROUP|URL)|RANDOM_STRING_\d+)\]", body):
+        monitor.weaker(f"fill in {placeholder[0]}")
+    headers = {name: _literal(value or "") for name, value in endpoint.headers.items()}
+    if _is_on(endpoint.graphql):
+        body, headers = json.dumps({"query": body}), {"Content-Type": "application/json", **headers}
+    monitor.set_request(endpoint.method, body, headers)
+
+
+def _read_condition(monitor: Monitor, demands: _Demands, scheme: str, condition: str) -> bool:
+    """Returns True if the check now tests this condition, too."""
+    sign = next((sign for sign in COMPARISONS if f" {sign} " in condition), "==")
+    left, _, right = (part.strip() for part in condition.partition(f" {sign} "))
+    uses_http = scheme in ("http", "https")
+    match left.upper(), sign:
+        case "[CONNECTED]", "==" | "!=":
+            return right == ("true" if sign == "==" else "false")
+        case "[DNS_RCODE]", "==":
+            return right == "NOERROR"
+        case "[STATUS]", _ if uses_http and (statuses := _statuses(sign, right)):
+            demands.statuses &= statuses
+        case "[RESPONSE_TIME]", "<" | "<=" if limit_ms := _limit_ms(right):
+            demands.timeout_ms = min(demands.timeout_ms, limit_ms)
+            monitor.notes.append(f"`{condition}` is now the `timeout`, which holds for each host that probes")
+        case "[CERTIFICATE_EXPIRATION]", ">" | ">=" if 0 < _limit_ms(right) <= CERTIFICATE_ALERT_MS:
+            monitor.notes.append(f"in place of `{condition}`, the alert `certificate expires` rings")
+        case "[BODY]", "==" if scheme == "dns" and re.fullmatch(r"[0-9a-fA-F.:]+", right):
+            return monitor.keys.setdefault("contains", right) == right
+        case "[BODY]", "==" | "!=" if uses_http and (text := re.fullmatch(r"pat\(\*([^*?\[\\]+)\*\)", right)):
+            return monitor.keys.setdefault("contains" if sign == "==" else "absent", text[1]) == text[1]
+        case _:
+            return False
+    return True
+
+
+def _statuses(sign: str, value: str) -> set[int]:
+    """Returns the statuses that pass a comparison; none if it can't be read."""
+    if re.fullmatch(r"[0-9]{1,4}", value):
+        return {status for status in ALL_STATUSES if COMPARISONS[sign](status, int(value))}
+    found = re.fullmatch(r"any\(([0-9, ]+)\)|pat\(([0-9*?]{1,4})\)", value)
+    if not found or sign not in ("==", "!="):
+        return set()
+    patterns = set((found[1] or found[2]).replace(" ", "").split(","))
+    named = {status for status in ALL_STATUSES if any(fnmatchcase(str(status), each) for each in patterns)}
+    return named if sign == "==" else set(ALL_STATUSES) - named
+
+
+def _threshold(config: _Config, alert: _Alert) -> int:
+    match config.alerting.get(alert.type):
+        case {"default-alert": dict(default)} if not alert.failure_threshold:
+            return typed(default, _Alert).failure_threshold or THRESHOLD
+    return alert.failure_threshold or THRESHOLD
+
+
+def _read_windows(monitor: Monitor, config: _Config, endpoint: _Endpoint) -> None:
+    for window in (*endpoint.maintenance_windows, config.maintenance):
+        if window is not None and _is_on(window.enabled):
+            hour, _, minute = (part.removeprefix("0") for part in window.start.partition(":"))
+            schedule = as_in_crontab(f"{minute or 0} {hour or 0} * * {','.join(window.every) or '*'}")
+            monitor.add_pause(schedule, _duration_ms(window.duration), window.timezone)
+
+
+def _literal(text: str) -> str | None:
+    """Returns a text as Gatus reads it; None if it has a variable of Gatus' environment."""
+    return None if _VARIABLE.search(text.replace("$$", " ")) else text.replace("$$", "$")
+
+
+def _expanded(monitor: Monitor, text: str, what: str) -> str:
+    if (literal := _literal(text)) is None:
+        monitor.obstacles.append(f"its {what} has a variable of Gatus' environment; write the value in")
+    return text if literal is None else literal
+
+
+def _is_on(flag: Flag) -> bool:
+    """Reads a boolean in all spellings of YAML."""
+    if (word := str(flag).lower()) not in ("true", "yes", "y", "on", "false", "no", "n", "off"):
+        raise ValueError("one of its switches is neither true nor false")
+    return word in ("true", "yes", "y", "on")
+
+
+def _duration_ms(text: str) -> int:
+    """Parses a duration of Go, such as `1h30m`."""
+    if text != "0" and _DURATION.sub("", text):
+        raise ValueError("one of its durations is not written as 30s, 5m or 1h30m")
+    return round(sum(float(number) * UNIT_MS[unit] for number, unit in _DURATION.findall(text)))
+
+
+def _limit_ms(text: str) -> int:
+    """Returns the time in a condition, which is a duration or milliseconds; 0 if it is neither."""
+    try:
+        return _duration_ms(f"{text}ms" if text.isdecimal() else text)
+    except ValueError:
+        return 0

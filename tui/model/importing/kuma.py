@@ -1,0 +1,315 @@
+"""Reads the monitors of Uptime Kuma 1.x and 2.x, from the rows of its database or from its JSON backup.
+
+The fields and their effects are those of Kuma's `server/model/monitor.js`, `maintenance.js` and `server/monitor-types`.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from agent.core.quantities import duration_text
+from tui.model.importing.monitor import Monitor, Source, place, read_each, typed
+
+T = TypeVar("T")
+Row = Mapping[str, object]
+Seconds = Annotated[float, Meta(ge=-1, le=1e10)]
+Count = Annotated[int, Meta(ge=0, le=1_000_000)]
+
+HTTP_TYPES = ("http", "keyword", "json-query", "real-browser")
+NO_CHECK = {
+    **dict.fromkeys(
+        ("postgres", "mysql", "sqlserver", "mongodb", "redis", "mqtt", "smtp"),
+        "no check speaks its protocol; one of tcp://HOST:PORT would try the port",
+    ),
+    "group": "it is a group; its monitors are checks of their own",
+    "docker": "a container needs no check: on a host with an agent, the alert `service failed` watches it",
+    "system-service": "a service needs no check: on a host with an agent, the alert `service failed` watches it",
+}
+CONTENT_TYPES = {
+    "json": "application/json",
+    "form": "application/x-www-form-urlencoded",
+    "xml": "text/xml; charset=utf-8",
+}
+GRACE_MIN_S = 60
+STAYS_BEHIND = (
+    "Kuma's notifications, status pages, tags, descriptions and history stay behind; "
+    "`qd contacts add` sets who is told."
+)
+
+
+class _Row(msgspec.Struct, rename=lambda name: name.replace("_", "")):
+    """A monitor. The database writes `ignore_tls` and the backup `ignoreTls`, so both are read as `ignoretls`."""
+
+    type: str
+    id: int | None = None
+    name: str = ""
+    parent: int | None = None
+    active: bool = True
+    upside_down: bool = False
+    interval: Seconds = 60
+    timeout: Seconds = 0
+    max_retries: Count = 0
+    retry_interval: Seconds = 0
+    resend_interval: Count = 0
+    url: str = ""
+    hostname: str = ""
+    port: int | None = None
+    method: str = "GET"
+    body: str = ""
+    http_body_encoding: str = "json"
+    headers: str = "{}"
+    keyword: str = ""
+    invert_keyword: bool = False
+    ignore_tls: bool = False
+    max_redirects: Count = 10
+    accepted_statuscodes: list[str | int] | None = None
+    accepted_statuscodes_json: str = '["200-299"]'
+    auth_method: str = ""
+    basic_auth_user: str = ""
+    basic_auth_pass: str = ""
+    bearer_token: str = ""
+    proxy_id: int | None = None
+    cache_bust: bool = False
+    ip_family: str = ""
+    expiry_notification: bool = False
+    domain_expiry_notification: bool = False
+    smtp_security: str = ""
+    expected_tls_alert: str = "none"
+    packet_size: int = 56
+    dns_resolve_type: str = "A"
+    dns_resolve_server: str = ""
+    conditions: str | list[object] = "[]"
+    push_token: str | None = None
+
+
+class _Window(msgspec.Struct):
+    """A row of the table `maintenance`, for one of its monitors."""
+
+    monitor_id: int
+    title: str = ""
+    active: bool = True
+    strategy: str = "single"
+    cron: str = ""
+    duration: Seconds = 0
+    timezone: str = "SAME_AS_SERVER"
+    interval_day: int = 1
+    end_date: str = ""
+
+
+@dataclass(frozen=True)
+class Database:
+    """The rows of a `kuma.db` that bear on checks."""
+
+    monitors: Sequence[Row]
+    windows: Sequence[Row]
+    """Rows of `maintenance`, each with a `monitor_id`."""
+    timezone: str
+    """The time zone of the server."""
+
+
+def read_backup(monitors: Sequence[object]) -> Source:
+    """Reads the `monitorList` of a JSON backup."""
+    lacks = "A backup has no maintenance windows; kuma.db has them."
+    return Source(_monitors(monitors, [], "UTC"), [STAYS_BEHIND, lacks])
+
+
+def read_database(database: Database) -> Source:
+    windows, notes = [], [STAYS_BEHIND]
+    for row in database.windows:
+        try:
+            windows.append(typed(row, _Window))
+        except ValueError as why:
+            notes.append(f"A maintenance window can't be read: {why}")
+    return Source(_monitors(database.monitors, windows, database.timezone), list(dict.fromkeys(notes)))
+
+
+def _monitors(written: Sequence[object], windows: Sequence[_Window], timezone: str) -> list[Monitor]:
+    rows = [_with_plain_keys(row) if isinstance(row, dict) else row for row in written]
+    groups = {}
+    for row in rows:
+        with suppress(ValueError):  # `read_each` reports it
+            if (group := typed(row, _Row)).type == "group":
+                groups[group.id] = group
+    return read_each(rows, _Row, partial(_monitor, groups, windows, timezone))
+
+
+def _with_plain_keys(row: Row) -> Row:
+    # Before Kuma had `auth_method`, every login was a basic one.
+    return {"authmethod": "basic"} | {str(key).lower().replace("_", ""): value for key, value in row.items()}
+
+
+def _monitor(
+    groups: Mapping[int | None, _Row], windows: Sequence[_Window], timezone: str, row: _Row
+) -> Monitor:
+    monitor = Monitor(row.name or row.hostname or row.url or row.type)
+    if row.type == "push":
+        _read_push(monitor, row)
+    else:
+        _read_probe(monitor, row)
+    lineage = {each.id: each for each in _lineage(row, groups)}
+    if not all(each.active for each in lineage.values()):
+        monitor.obstacles.append("it is paused in Kuma")
+    if row.upside_down:
+        monitor.obstacles.append("it is upside down: Kuma expects it to fail")
+    if row.resend_interval:
+        monitor.notes.append(
+            "Kuma repeats its notification; for that, give the alert `check failed` an `again`"
+        )
+    if row.domain_expiry_notification:
+        monitor.notes.append("the expiry of its domain is not watched")
+    for window in windows:
+        if window.active and window.monitor_id in lineage:
+            _read_window(monitor, window, timezone)
+    return monitor
+
+
+def _lineage(row: _Row, groups: Mapping[int | None, _Row]) -> Iterator[_Row]:
+    """Yields a monitor and the groups above it, whose pause and maintenance it shares."""
+    seen = {row.id}
+    yield row
+    while row.parent in groups and row.parent not in seen:
+        row = groups[row.parent]
+        seen.add(row.id)
+        yield row
+
+
+def _read_window(monitor: Monitor, window: _Window, server_zone: str) -> None:
+    skips_days = window.strategy == "recurring-interval" and window.interval_day != 1
+    if window.strategy == "manual":
+        monitor.obstacles.append(f"it is paused in Kuma by the maintenance {window.title!r}")
+    elif window.strategy == "single" or window.end_date or skips_days or not window.cron:
+        monitor.notes.append(
+            f"its maintenance {window.title!r} is not carried over: a `pause` recurs as in a crontab, without an end"
+        )
+    else:
+        zone = server_zone if window.timezone == "SAME_AS_SERVER" else window.timezone
+        monitor.add_pause(" ".join(window.cron.split()), round(window.duration * 1000), zone)
+
+
+def _read_push(monitor: Monitor, row: _Row) -> None:
+    grace_s = row.max_retries * (row.retry_interval or row.interval)
+    if grace_s <= 0:
+        grace_s = min(row.interval, GRACE_MIN_S)
+        monitor.notes.append(f"a report may be {grace_s:g} s late; Kuma allows one second")
+    monitor.keys["heartbeat"] = duration_text(round(row.interval * 1000))
+    monitor.keys["grace"] = duration_text(round(grace_s * 1000))
+    monitor.token = row.push_token
+
+
+def _read_probe(monitor: Monitor, row: _Row) -> None:
+    timeout_ms = None
+    if row.type in HTTP_TYPES:
+        _read_http(monitor, row)
+        timeout_ms = round(1000 * (row.timeout if 0 < row.timeout <= row.interval else 0.8 * row.interval))
+    elif row.type == "port":
+        _read_port(monitor, row)
+    elif row.type == "ping":
+        monitor.keys["url"] = f"ping://{place(row.hostname)}"
+        if row.packet_size != 56:
+            monitor.notes.append(f"its packet size of {row.packet_size} bytes is not carried over")
+    elif row.type == "dns":
+        _read_dns(monitor, row)
+    else:
+        monitor.obstacles.append(NO_CHECK.get(row.type, f"there is no check of the type {row.type}"))
+        return
+    monitor.set_times(round(row.interval * 1000), timeout_ms)
+    monitor.set_failures(row.max_retries + 1)
+    if row.max_retries and row.retry_interval not in (0, row.interval):
+        monitor.notes.append(f"retries come every {row.interval:g} s, not every {row.retry_interval:g} s")
+    if row.ip_family:
+        monitor.weaker(f"insist on {row.ip_family}")
+
+
+def _read_http(monitor: Monitor, row: _Row) -> None:
+    monitor.keys["url"] = row.url.strip().replace(" ", "%20")
+    if row.type == "keyword" and row.keyword:
+        monitor.keys["absent" if row.invert_keyword else "contains"] = row.keyword
+    elif row.type == "json-query":
+        monitor.weaker("evaluate a JSON query")
+    elif row.type == "real-browser":
+        monitor.weaker("load the page in a browser")
+    if row.ignore_tls:
+        monitor.keys["verify"] = False
+    if row.proxy_id:
+        monitor.weaker("use a proxy")
+    if row.cache_bust:
+        monitor.weaker("add a random parameter against caches")
+    body = row.body if row.body.strip() else ""
+    headers = {"Content-Type": CONTENT_TYPES.get(row.http_body_encoding, "text/plain")} if body else {}
+    headers |= _login(monitor, row)
+    for name, value in _json(
+        row.headers.strip() or "{}", dict[str, str | int | float | bool], "headers"
+    ).items():
+        headers[name] = value if isinstance(value, str) else json.dumps(value)
+    monitor.set_request(row.method, body, headers)
+    monitor.set_answers(_statuses(row), row.max_redirects)
+
+
+def _login(monitor: Monitor, row: _Row) -> dict[str, str]:
+    """Returns the header with which Kuma logs in, if there is one."""
+    login = f"{row.basic_auth_user}:{row.basic_auth_pass}".encode(errors="replace")
+    if row.auth_method == "bearer":
+        return {"Authorization": f"Bearer {row.bearer_token}"}
+    if row.auth_method == "basic":
+        return {"Authorization": f"Basic {base64.b64encode(login).decode()}"} if login != b":" else {}
+    if row.auth_method not in ("", "null"):
+        monitor.weaker(f"log in by {row.auth_method}")
+    elif login != b":":
+        monitor.notes.append("its stored login is not carried over, because Kuma doesn't send it either")
+    return {}
+
+
+def _statuses(row: _Row) -> set[int]:
+    ranges = row.accepted_statuscodes or _json(row.accepted_statuscodes_json, list[str | int], "statuses")
+    statuses: set[int] = set()
+    for text in set(ranges):
+        if not (found := re.fullmatch(r"([1-5]\d\d)(?:-(\d{3}))?", str(text))):
+            raise ValueError("one of its accepted statuses is none of HTTP")
+        statuses.update(range(int(found[1]), min(int(found[2] or found[1]), 599) + 1))
+    return statuses
+
+
+def _read_port(monitor: Monitor, row: _Row) -> None:
+    security = row.smtp_security if row.expiry_notification else ""
+    monitor.keys["url"] = f"{'tls' if security == 'secure' else 'tcp'}://{place(row.hostname, row.port)}"
+    if security == "starttls":
+        monitor.weaker("see a certificate behind STARTTLS")
+    if row.expected_tls_alert != "none":
+        monitor.weaker("expect a TLS alert")
+
+
+def _read_dns(monitor: Monitor, row: _Row) -> None:
+    match (
+        _json(row.conditions, list[object], "conditions")
+        if isinstance(row.conditions, str)
+        else row.conditions
+    ):
+        case []:
+            pass
+        case [{"variable": "record", "operator": "equals", "value": str(address)}]:
+            monitor.keys["contains"] = address
+        case _:
+            monitor.weaker("test its conditions")
+    server, *others = row.dns_resolve_server.split(",")
+    if others:
+        monitor.notes.append("only the first of its DNS servers is asked")
+    port = None if row.port == 53 or not server else row.port
+    monitor.set_lookup(place(server, port), row.hostname.strip(), row.dns_resolve_type)
+
+
+def _json(text: str, form: type[T], what: str) -> T:
+    """Parses a field that holds JSON."""
+    try:
+        return msgspec.json.decode(text, type=form)
+    except (msgspec.DecodeError, RecursionError, UnicodeError) as why:
+        raise ValueError(f"its {what} are not JSON as Kuma takes it") from why

@@ -1,0 +1,152 @@
+"""A monitor of another tool on its way to a check, and the steps that all readers share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import msgspec
+
+from agent.core.ops.endpoint import OWN_HEADERS
+from agent.core.quantities import duration_ms, duration_text
+from agent.spec.check_rules import EVERY_MIN_MS, EVERY_MS, FAILURES, REDIRECTS, TIMEOUT_MIN_MS, TIMEOUT_MS
+from agent.spec.parser import ENTRIES_MAX
+from agent.spec.schedule import check_schedule, check_timezone
+from discovery.errors import LocalError
+from tui.model.check_entries import Value
+
+T = TypeVar("T")
+
+READABLE_HEADERS = ("accept", "content-type", "host", "user-agent")
+REDIRECTS_MAX = 10
+GOOD_STATUSES = range(200, 400)
+ALL_STATUSES = range(200, 600)
+
+
+@dataclass
+class Monitor:
+    """The check that is closest to a monitor, and how the two differ. Its texts may still hold passwords."""
+
+    title: str
+    keys: dict[str, Value] = field(default_factory=dict)
+    """Keys of the check, without `secrets` and `token`. Without `url` or `heartbeat` the monitor is left out."""
+    secret_headers: dict[str, str | None] = field(default_factory=dict)
+    """Values by header; None where the file doesn't have the value."""
+    token: str | None = None
+    """The token with which a heartbeat's job reports, if the file has it."""
+    notes: list[str] = field(default_factory=list)
+    """Differences with which the check can run."""
+    obstacles: list[str] = field(default_factory=list)
+    """Reasons why it is commented out."""
+
+    def weaker(self, lacking: str) -> None:
+        self.obstacles.append(f"a check can't {lacking}")
+
+    def set_times(self, every_ms: int, timeout_ms: int | None = None) -> None:
+        if every_ms < EVERY_MIN_MS:
+            every_ms = EVERY_MIN_MS
+            self.notes.append(f"it is probed less often than before, every {duration_text(every_ms)}")
+        if every_ms != EVERY_MS:
+            self.keys["every"] = duration_text(every_ms)
+        if timeout_ms is not None and timeout_ms < TIMEOUT_MIN_MS:
+            self.weaker(f"have a time limit of {timeout_ms} ms")
+        elif timeout_ms is not None and timeout_ms != min(TIMEOUT_MS, every_ms):
+            self.keys["timeout"] = duration_text(timeout_ms)
+
+    def set_failures(self, failures: int) -> None:
+        if failures != FAILURES:
+            self.keys["failures"] = failures
+
+    def set_request(self, method: str, body: str, headers: Mapping[str, str | None]) -> None:
+        """Sets what is sent. Of two spellings of a header, the later one counts."""
+        if (method := method.upper()) != "GET":
+            self.keys["method"] = method
+        if method in ("POST", "PUT"):
+            self.keys["count"] = 1  # it may change something, so no more hosts send it than before
+        elif method not in ("GET", "HEAD"):
+            self.weaker(f"send {method}")
+        if body:
+            self.keys["body"] = body
+        readable = {}
+        for name, value in {name.lower(): (name, value) for name, value in headers.items()}.values():
+            if name.lower() in READABLE_HEADERS and value is not None:
+                readable[name] = value
+            elif name.lower() in READABLE_HEADERS:
+                self.obstacles.append(f"the file lacks the value of its header {name}")
+            elif name.lower() in OWN_HEADERS or value == "":
+                self.notes.append(f"its header {name} is not carried over")
+            else:
+                self.secret_headers[name] = value
+        if readable:
+            self.keys["headers"] = readable
+
+    def set_answers(self, statuses: Collection[int], redirects: int) -> None:
+        """Sets which answers are good."""
+        if redirects > REDIRECTS_MAX:
+            self.notes.append(f"it follows {REDIRECTS_MAX} redirects, not {redirects}")
+        if redirects != REDIRECTS:
+            self.keys["redirects"] = min(redirects, REDIRECTS_MAX)
+        if set(statuses) != set(GOOD_STATUSES):
+            self.keys["status"] = sorted(statuses)
+
+    def set_lookup(self, server: str, name: str, record: str) -> None:
+        """Sets the URL of a DNS check. Call it after `contains` is set, which can tell the two kinds of address apart."""
+        self.keys["url"] = f"dns://{server}/{name}" if server else f"dns://{name}"
+        if record != "A" and not (record == "AAAA" and "contains" in self.keys):
+            self.weaker(f"ask for a record of type {record}, only for any address")
+
+    def add_pause(self, schedule: str, for_ms: int, timezone: str) -> None:
+        """Carries over a window of maintenance. Without its window a check only rings more often, so it can run."""
+        try:
+            check_schedule(schedule)
+            check_timezone(timezone)
+            if "pause" in self.keys or duration_ms(f"{for_ms}ms") < 1000:
+                raise ValueError("a check has one pause, of a second at least")
+        except ValueError as why:
+            reason = str(why).partition(";")[0]
+            self.notes.append(f"its maintenance at `{schedule}` is not carried over: {reason}")
+        else:
+            self.keys["pause"] = {"schedule": schedule, "for": duration_text(for_ms), "timezone": timezone}
+
+
+@dataclass(frozen=True)
+class Source:
+    """All that one file holds."""
+
+    monitors: Sequence[Monitor]
+    notes: Sequence[str]
+    """Sentences about the whole file."""
+
+
+def read_each(rows: Sequence[object], form: type[T], read: Callable[[T], Monitor]) -> list[Monitor]:
+    """Returns a monitor for each row. A row that doesn't fit `form`, or for which `read` raises ValueError, is left out
+    with the reason."""
+    if len(rows) > ENTRIES_MAX:
+        raise LocalError(f"it has more than {ENTRIES_MAX} monitors; a spec takes no more checks than that")
+    monitors = []
+    for number, row in enumerate(rows, 1):
+        try:
+            monitors.append(read(typed(row, form)))
+        except ValueError as why:
+            name = row.get("name") if isinstance(row, dict) else None
+            title = name if isinstance(name, str) and name else f"monitor {number}"
+            monitors.append(Monitor(title, obstacles=[f"it can't be read: {why}"]))
+    return monitors
+
+
+def typed(row: object, form: type[T]) -> T:
+    """Converts a row, in which null and an empty text stand for the default. The ValueError quotes no value."""
+    if isinstance(row, dict):
+        row = {key: value for key, value in row.items() if value not in (None, "")}
+    try:
+        return msgspec.convert(row, form, strict=False)
+    except msgspec.ValidationError as why:
+        raise ValueError(str(why).replace("`$.", "`")) from why
+
+
+def place(host: str, port: int | None = None) -> str:
+    """Returns `HOST:PORT` or `HOST` for a URL, with brackets around an IPv6 address."""
+    host = host.strip()
+    host = f"[{host}]" if host.count(":") > 1 and "[" not in host else host
+    return host if port is None else f"{host}:{port}"
