@@ -18,11 +18,11 @@ from agent.core.lists.processes import PROCESSES
 from agent.host.log_query import LogQuery
 from agent.process.system.log_levels import level_of
 from agent.spec.parser import read_spec
+from agent.views.overview import NAMES_MAX, name_list
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.follow import fleet_events
 from tui.client.all_nodes import watch
 from tui.model.incident import Incident, ServiceLog, reported_logs
-from tui.model.overview import NAMES_MAX, name_list
 from tui.model.secrets import remover, secrets_of
 from tui.ops.spec_history import read_history
 

@@ -198,9 +198,9 @@ def _has_arguments(words: list[str]) -> bool:
 
 async def _print_state(scope: Scope) -> None:
     """Prints how many nodes there are and everything that is wrong, worst first."""
+    from agent.views.overview import without_lasting_notes
     from agent.views.plain_text import describe_meshes
     from tui.cli.status import read_status, sentence
-    from tui.model.overview import without_lasting_notes
 
     status = await read_status(scope)
     wrong = list(map(sentence, without_lasting_notes(status.troubles)))

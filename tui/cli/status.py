@@ -13,34 +13,34 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 import msgspec
 
-from agent.core.lists import LISTS, WATCHED
-from agent.core.lists.alerts import ALERTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.unwatched import UNWATCHED
 from agent.views.fleet import Fleet
-from agent.views.plain_text import without_signs
-from agent.views.registry import LIST_VIEWS
-from agent.views.spans import line_text
-from discovery.errors import LinkClosed, QuarterdeckError, Refused
-from discovery.wording import counted
+from agent.views.overview import NOTED, TroubleLine, notice
+from agent.views.status import (
+    STATUS_LISTS,
+    MeshLists,
+    count_hosts,
+    fleet_troubles,
+    gap_notes,
+    plain_sentence,
+    verdict,
+)
+from agent.views.status_lines import out_of_reach
+from discovery.errors import LinkClosed, QuarterdeckError
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.lists import daemons_and_trouble
 from tui.cli.mesh_client import connect_to_mesh, known_meshes
 from tui.client.all_nodes import all_nodes, watch
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK
-from tui.model.overview import NOTED, WAITING, TroubleLine, all_is_well, notice, overview
-from tui.model.status_lines import out_of_reach, ranked_notices
-from tui.model.trouble_text import trouble_sentence
 from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from tui.client.client import Client
 
-SENTENCE_CELLS = 500
-"""Width of the sentence about a trouble; the terminal breaks the line."""
 LINES_MAX = 12
 
 
@@ -48,12 +48,6 @@ class Status(NamedTuple):
     fleet: Fleet
     troubles: list[TroubleLine]
     unwatched: list[Row]
-
-
-class MeshLists(NamedTuple):
-    lists: dict[str, Listing]
-    unknown: list[TroubleLine]
-    """A notice for each list that could not be read."""
 
 
 class Entry(msgspec.Struct):
@@ -78,25 +72,21 @@ def status(scope: Scope) -> int:
     fleet, troubles, unwatched = run(read_status(scope))
     wrong = [trouble for trouble in troubles if not trouble.is_note]
     notes = [trouble for trouble in troubles if trouble.is_note]
-    hosts = sum(row.is_host for row in {**fleet.away, **fleet.rows}.values())
     if scope.json:
         listed = {"trouble": list(_entries(wrong)), "notes": list(_entries(notes)), "unwatched": unwatched}
-        document({"well": not wrong, "hosts": hosts, **msgspec.to_builtins(listed)})
+        document({"well": not wrong, "hosts": count_hosts(fleet), **msgspec.to_builtins(listed)})
     else:
-        count = sum(len(trouble.cases) or 1 for trouble in wrong)
-        lines = [*map(sentence, wrong), *(f"note: {sentence(note)}" for note in notes)]
-        if fleet.alert_gap and not out_of_reach(fleet):
-            lines.append(f"note: {fleet.alert_gap.sentence}")
+        noted = [*map(sentence, notes), *gap_notes(fleet)]
+        lines = [*map(sentence, wrong), *(f"note: {note}" for note in noted)]
         if len(lines) > LINES_MAX:
             lines[LINES_MAX - 1 :] = [f"and {len(lines) - LINES_MAX + 1} more; `qd status --json` lists all"]
-        verdict = counted(count, "problem") if wrong else all_is_well(notes)
-        out("\n  ".join([f"{counted(hosts, 'host')}: {verdict}", *lines]))
+        out("\n  ".join([verdict(fleet, troubles), *lines]))
     return FAILED if wrong else OK
 
 
 @retry_on_lost_link
 async def read_status(scope: Scope) -> Status:
-    """Returns the fleet and its troubles. A list or a running node that gives no answer is a trouble, too."""
+    """Returns the fleet and its troubles."""
     fleet = Fleet()
     async with await scope.attach() as client:
         if scope.mesh is not None:
@@ -104,29 +94,10 @@ async def read_status(scope: Scope) -> Status:
         async with contextlib.aclosing(watch(client, scope.mesh)) as frames:
             first = await anext(frames)
         fleet.fold({**first, "rows": (await all_nodes(client, scope.mesh))["rows"]}, 0.0)
-        running = {row.name: row.mesh for row in fleet.rows.values() if row.is_host and row.present}
-        meshes = await asyncio.gather(
-            *(_read_mesh(scope, client, mesh) for mesh in sorted(set(running.values())))
-        )
-
-    def rows(name: str) -> list[Any]:
-        answers = [mesh.lists[name] for mesh in meshes if name in mesh.lists]
-        given = [row for found in answers for row in (*found.rows, *LISTS[name].more_rows(found.more))]
-        return LIST_VIEWS[name].items(given, 0.0)
-
-    found = [trouble for mesh in meshes for trouble in mesh.unknown]
-    silent = {name for mesh in meshes for name in mesh.lists.get(DAEMONS.name, Listing()).missing.silent}
-    if names := sorted(silent & running.keys()):
-        found.append(TroubleLine(WAITING, "degraded", tuple(names), "did not answer", "nodes"))
-    troubles = overview(
-        [*fleet.rows.values(), *fleet.away.values()],
-        0.0,
-        meshes=fleet.directory.rows,
-        lists={name: rows(name) for name in WATCHED},
-        alerts=rows(ALERTS.name),
-        notes=[*ranked_notices(fleet, time.time() * 1000, "`qd update NODE`"), *found],
-        for_scripts=scope.json or not is_terminal(sys.stdout),
-    )
+        running = {row.mesh for row in fleet.rows.values() if row.is_host and row.present}
+        meshes = await asyncio.gather(*(_read_mesh(scope, client, mesh) for mesh in sorted(running)))
+    for_scripts = scope.json or not is_terminal(sys.stdout)
+    troubles = fleet_troubles(fleet, meshes, time.time() * 1000, for_scripts=for_scripts)
     if alone := out_of_reach(fleet):
         troubles = [alone, *(each for each in troubles if each.view == "fleet" and scope.json)]
     unwatched = (row for mesh in meshes for row in mesh.lists.get(UNWATCHED.name, Listing()).rows)
@@ -145,12 +116,9 @@ async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
         except LinkClosed:
             raise
         except QuarterdeckError as why:
-            rank = NOTED if isinstance(why, Refused) else WAITING  # an older agent, or a key that may not ask
-            found.unknown.append(
-                notice(rank, "", f"{spec.name} of mesh {mesh} are unknown: {why}", spec.name)
-            )
+            found.note_unknown(spec.name, mesh, why)
 
-    specs = [LISTS[name] for name in (*WATCHED, ALERTS.name)]
+    specs = list(STATUS_LISTS)
     async with contextlib.AsyncExitStack() as stack:
         client = attached
         try:
@@ -166,8 +134,7 @@ async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
 
 
 def sentence(trouble: TroubleLine) -> str:
-    text = without_signs(line_text(trouble_sentence(trouble, SENTENCE_CELLS)).replace("…", "..."))
-    return text + "; nothing is sent" * trouble.is_unsent
+    return plain_sentence(trouble) + "; nothing is sent" * trouble.is_unsent
 
 
 def _entries(troubles: list[TroubleLine]) -> Iterator[Entry]:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from agent.core import formatting
 from agent.core.safe_text import clean, elide, shorten, width, wrap
 from agent.views.spans import Line, fit, justify, line_width
+from agent.views.status_lines import alarms, notices, silence_text
 from tui.client.session import JOINING, SILENT_AFTER_S
 from tui.console.keymap import Action, key_sign
-from tui.model.status_lines import alarms, notices, silence_text
 from tui.model.view_tabs import Tab, tab_names, view_tabs
 
 if TYPE_CHECKING:

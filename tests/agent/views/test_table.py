@@ -18,6 +18,7 @@ from agent.views.fleet_columns import FLEET, fleet_facts, node_key
 from agent.views.locator import parse
 from agent.views.registry import VIEWS
 from agent.views.spans import fit, fit_pieces, justify, line_text, line_width
+from agent.views.status_lines import alarms, notices
 from agent.views.table import CellContext, layout
 from tests.tui.console.fake_client import delta, event, events, first_frame, fleet, row
 from tui.cli.text_table import nodes_table
@@ -26,7 +27,6 @@ from tui.model.blast import forecast
 from tui.model.lineedit import LineEdit
 from tui.model.node_page import node_page, node_pane
 from tui.model.op_list import OpEntry, SentOps
-from tui.model.status_lines import alarms, notices
 
 # A shared machine may stop for longer than any example takes.
 settings.register_profile("unhurried", deadline=None)

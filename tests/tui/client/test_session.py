@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from agent.views.fleet import Fleet, node_marks
+from agent.views.status_lines import silence_text
 from tui.client.session import as_seen_here
-from tui.model.status_lines import silence_text
 
 HOST = {"id": "01", "name": "web-1", "mesh": "lab", "kind": "compute", "state": "alive"}
 OWN = {**HOST, "id": "02", "name": "lab.console.02", "kind": "console"}

@@ -7,12 +7,12 @@ import pytest
 from agent.views.events import EventRow
 from agent.views.fleet import NodeRow
 from agent.views.locator import Locator
+from agent.views.overview import overview
 from agent.views.registry import VIEWS
 from discovery.lifecycle import THERE_BEFORE
 from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import first_frame, row
 from tui.cli import text_table
-from tui.model.overview import overview
 
 BUSY = "loop late by 500 ms or more for 15 s, cpu over 95 % for 15 s"
 SEEN = {"kind": "exited", "by": ["web-1", "alpha.console.31aa90"], "text": "process gone: refused to web-1"}

@@ -7,11 +7,11 @@ from typing import Any
 
 from agent.core.lists.checks import CHECKS
 from agent.views.fleet import NodeRow
+from agent.views.overview import all_is_well, overview, without_lasting_notes
 from agent.views.registry import LIST_VIEWS
 from tests.tui.console.console_fixture import NORMAL, console
 from tests.tui.console.fake_client import FakeClient, first_frame, row
 from tui.cli.status import sentence
-from tui.model.overview import all_is_well, overview, without_lasting_notes
 
 ON_NAS = {"node": "nas", "node_id": f"{1:016x}", "mesh": "alpha"}
 

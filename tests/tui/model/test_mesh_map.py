@@ -15,6 +15,7 @@ from agent.views.mesh_columns import MESHES, mesh_facts
 from agent.views.meshes import MeshRow, mesh_rows
 from agent.views.registry import VIEWS, parse_locator
 from agent.views.spans import line_text, line_width
+from agent.views.status_lines import alarms, lease_text, notices
 from agent.views.table import CellContext, layout
 from tests.tui.console.fake_client import (
     delta,
@@ -30,7 +31,6 @@ from tests.tui.fake_agent import CannedAgent, home_with_meshes
 from tui.cli.text_table import meshes_table
 from tui.model import mesh_map
 from tui.model.blast import forecast
-from tui.model.status_lines import alarms, lease_text, notices
 
 # No deadline: a shared machine may pause for longer than any example takes.
 settings.register_profile("unhurried", deadline=None)

@@ -9,6 +9,7 @@ from agent.views import daemon_columns
 from agent.views.daemons import DaemonRow, Daemons, by_state
 from agent.views.locator import Locator
 from agent.views.logs import sources_locator
+from agent.views.overview import name_list
 from agent.views.plumbing import is_plumbing
 from agent.views.spans import Line
 from tui.console import action_labels
@@ -16,7 +17,6 @@ from tui.console.keymap import Action
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 from tui.console.trouble_poll import A_NODE_S, FEW, ServicePoll
-from tui.model.overview import name_list
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -15,17 +15,17 @@ from agent.views import fleet_columns
 from agent.views.fleet import FleetChange, NodeRow
 from agent.views.locator import Locator
 from agent.views.mesh_columns import state_counts
+from agent.views.overview import TroubleLine, all_is_well, overview, recovered, without_lasting_notes
 from agent.views.registry import VIEWS
 from agent.views.spans import Line, fit_pieces, justify, line_width
+from agent.views.status_lines import build_text, host_count, lease_text, out_of_reach, ranked_notices
+from agent.views.trouble_text import trouble_lines
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.tables import WIDE, PanedTable
 from tui.console.trouble_poll import PanePoll, TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.model import node_page
-from tui.model.overview import TroubleLine, all_is_well, overview, recovered, without_lasting_notes
-from tui.model.status_lines import build_text, host_count, lease_text, out_of_reach, ranked_notices
-from tui.model.trouble_text import trouble_lines
 
 if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp

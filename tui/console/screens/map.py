@@ -21,6 +21,7 @@ from agent.views.locator import Locator
 from agent.views.mesh_columns import state_counts
 from agent.views.registry import VIEWS
 from agent.views.spans import Line, justify
+from agent.views.status_lines import host_count
 from tui.console.export import Export
 from tui.console.fleet_poll import Poll
 from tui.console.screens.base_view import ConsoleView
@@ -31,7 +32,6 @@ from tui.console.widgets.scroll_page import PageView, highlight_part
 from tui.model import dependencies
 from tui.model import mesh_map as chart_model
 from tui.model.mesh_map import MeshMap
-from tui.model.status_lines import host_count
 
 if TYPE_CHECKING:
     from agent.views.fleet import NodeRow

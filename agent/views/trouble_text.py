@@ -9,8 +9,8 @@ from dataclasses import replace
 from agent.core import formatting
 from agent.core.safe_text import elide, shorten, shorten_reason, width
 from agent.views.glyphs import RANK, UNICODE, Glyphs
+from agent.views.overview import NAMES_MAX, TroubleLine, name_list
 from agent.views.spans import Line, fit, line_text, line_width
-from tui.model.overview import NAMES_MAX, TroubleLine, name_list
 
 LINES_MAX = 5
 REASON_CELLS_MIN = 8

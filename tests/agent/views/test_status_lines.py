@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from agent.views.fleet import Fleet, node_marks
+from agent.views.status_lines import notices, out_of_reach, reject_text, unconfirmed_texts
 from tests.tui.console.fake_client import first_frame, row
-from tui.model.status_lines import notices, out_of_reach, reject_text, unconfirmed_texts
 
 CLOCK = "clock 1h ahead of the others"
 

@@ -10,10 +10,10 @@ from agent.core.safe_text import clean, elide, width
 from agent.views.fleet import Fleet, NodeRow
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.meshes import MeshRow, impostor_text
+from agent.views.overview import DEAD, EXPIRED, IMPOSTOR, NOTED, TroubleLine, notice
 from agent.views.spans import Line
 from agent.views.table import Table
 from discovery.wording import counted
-from tui.model.overview import DEAD, EXPIRED, IMPOSTOR, NOTED, TroubleLine, notice
 
 NOTICE_MS = 600_000
 """Milliseconds for which an incompatible peer or refused input is shown."""

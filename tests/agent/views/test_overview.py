@@ -8,17 +8,17 @@ import time
 from pathlib import Path
 from typing import Any
 
+from agent.views import overview as model
 from agent.views.alerts import Alerts
 from agent.views.chains import Chains
 from agent.views.daemons import Daemons
 from agent.views.fleet import Fleet, NodeRow
+from agent.views.overview import NOTED, TroubleLine, notice, recovered
 from agent.views.spans import line_text, line_width
+from agent.views.trouble_text import trouble_lines, trouble_words
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.trouble_poll import AWAY_MS, LastSeen
-from tui.model import overview as model
-from tui.model.overview import NOTED, TroubleLine, notice, recovered
-from tui.model.trouble_text import trouble_lines, trouble_words
 
 DEAD: dict[str, Any] = {"state": "dead", "evidence": {"kind": "exited", "by": [], "text": "process gone"}}
 

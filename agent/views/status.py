@@ -1,0 +1,79 @@
+"""Judges and words the state of a fleet, for `qd status` and for reports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from agent.core.lists import LISTS, WATCHED
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.listing import Listing
+from agent.views.fleet import Fleet
+from agent.views.overview import NOTED, WAITING, TroubleLine, all_is_well, notice, overview
+from agent.views.plain_text import without_signs
+from agent.views.registry import LIST_VIEWS
+from agent.views.spans import line_text
+from agent.views.status_lines import out_of_reach, ranked_notices
+from agent.views.trouble_text import trouble_sentence
+from discovery.errors import QuarterdeckError, Refused
+from discovery.wording import counted
+
+STATUS_LISTS = tuple(LISTS[name] for name in (*WATCHED, ALERTS.name))
+SENTENCE_CELLS = 500
+"""Width of the sentence about a trouble; the terminal breaks the line."""
+
+
+class MeshLists(NamedTuple):
+    lists: dict[str, Listing]
+    unknown: list[TroubleLine]
+    """A notice for each list that could not be read."""
+
+    def note_unknown(self, name: str, mesh: str, why: QuarterdeckError) -> None:
+        rank = NOTED if isinstance(why, Refused) else WAITING  # an older agent, or a key that may not ask
+        self.unknown.append(notice(rank, "", f"{name} of mesh {mesh} are unknown: {why}", name))
+
+
+def fleet_troubles(
+    fleet: Fleet, meshes: Sequence[MeshLists], now_ms: float, *, for_scripts: bool = False
+) -> list[TroubleLine]:
+    """Returns all troubles, the worst first. A list or a running node that gave no answer is a trouble, too."""
+
+    def rows(name: str) -> list[Any]:
+        answers = [mesh.lists[name] for mesh in meshes if name in mesh.lists]
+        given = [row for found in answers for row in (*found.rows, *LISTS[name].more_rows(found.more))]
+        return LIST_VIEWS[name].items(given, 0.0)
+
+    found = [trouble for mesh in meshes for trouble in mesh.unknown]
+    silent = {name for mesh in meshes for name in mesh.lists.get(DAEMONS.name, Listing()).missing.silent}
+    if names := sorted(silent & {row.name for row in fleet.rows.values() if row.is_host and row.present}):
+        found.append(TroubleLine(WAITING, "degraded", tuple(names), "did not answer", "nodes"))
+    return overview(
+        [*fleet.rows.values(), *fleet.away.values()],
+        0.0,
+        meshes=fleet.directory.rows,
+        lists={name: rows(name) for name in WATCHED},
+        alerts=rows(ALERTS.name),
+        notes=[*ranked_notices(fleet, now_ms, "`qd update NODE`"), *found],
+        for_scripts=for_scripts,
+    )
+
+
+def count_hosts(fleet: Fleet) -> int:
+    return sum(row.is_host for row in {**fleet.away, **fleet.rows}.values())
+
+
+def verdict(fleet: Fleet, troubles: Sequence[TroubleLine]) -> str:
+    """Returns `3 hosts: all is well` or `3 hosts: 2 problems`."""
+    count = sum(len(trouble.cases) or 1 for trouble in troubles if not trouble.is_note)
+    words = counted(count, "problem") if count else all_is_well(troubles)
+    return f"{counted(count_hosts(fleet), 'host')}: {words}"
+
+
+def gap_notes(fleet: Fleet) -> list[str]:
+    """Returns the sentence that trouble may reach nobody, if that is so."""
+    return [fleet.alert_gap.sentence] if fleet.alert_gap and not out_of_reach(fleet) else []
+
+
+def plain_sentence(trouble: TroubleLine, cells: int = SENTENCE_CELLS) -> str:
+    return without_signs(line_text(trouble_sentence(trouble, cells)).replace("…", "..."))
