@@ -12,6 +12,7 @@ from agent.alerts.notifiers import APPRISE_TYPES, Notification
 from agent.alerts.row_matches import lasted_text
 from agent.core.lists.trouble import CUT_OFF, DEAD, REPORT
 from agent.core.safe_text import clean, elide, shorten
+from agent.process.system.passwords import without_passwords
 from agent.process.system.textfiles import strip_colours
 from discovery.wording import counted, some_names, span_text
 
@@ -55,6 +56,10 @@ def _sentence(alert: Alert, word: str) -> str:
     return f"{how} by now, after {lasted_text(alert)}; this message comes late: {strip_colours(alert.text)}"
 
 
+def _short_sentence(alert: Alert, word: str) -> str:
+    return shorten(without_passwords(_sentence(alert, word)), LINE_CHARS)
+
+
 def as_reminder(alert: Alert, text_now: str, now_ms: int) -> Alert:
     """Returns an alert as its reminder tells it: as it is now, and without the details, which were about its beginning."""
     lasting = "a while" if alert.is_untimed else span_text(max(0, now_ms - alert.began_ms))
@@ -71,6 +76,7 @@ def make_notification(
     """Returns the notification for an alert that fires, is worse or is over. `more`: lines that follow the first."""
     over, checks = word == OVER, [f"Checks on its port: {some_names(alert.checks)}"] * bool(alert.checks)
     lines = [_sentence(alert, word), *more, *(() if over else (*checks, *map(strip_colours, alert.details)))]
+    lines = list(map(without_passwords, lines))
     foot = [*([f"More: {alert.more}"] if alert.more and not over else []), f"(mesh {mesh}, alert {alert.id})"]
     while not _fits("\n".join([*lines, *foot])):
         lines = lines[:-1] or [shorten(lines[0][: len(lines[0]) * 3 // 4] + "…", len(lines[0]))]
@@ -100,7 +106,7 @@ def _make_shared(alerts: Sequence[Alert], word: str, mesh: str, now_ms: int) -> 
     more = [f"{counted(len(names), 'check')}: {', '.join(shorten(name, 40) for name in names)}"] * (
         len(names) > 3
     )
-    more += [shorten(_sentence(alert, word), LINE_CHARS) for alert in alerts[1:4]]
+    more += [_short_sentence(alert, word) for alert in alerts[1:4]]
     return make_notification(replace(alerts[0], title=some_names(names, 3)), word, mesh, now_ms, more)
 
 
@@ -130,7 +136,7 @@ def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Not
     titles = [alert_title(alert, word) for alert, word in ordered]
     heads = [f"{title} ({_age(*each, now_ms)})" for title, each in zip(titles, ordered, strict=True)]
     full = [
-        f"{head}\n{shorten(_sentence(alert, word), LINE_CHARS)}\n"
+        f"{head}\n{_short_sentence(alert, word)}\n"
         for head, (alert, word) in zip(heads, ordered, strict=True)
     ]
     foot = f"More: qd alerts\n(mesh {mesh})"

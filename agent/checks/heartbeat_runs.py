@@ -15,6 +15,16 @@ from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
 _COLOURS = re.compile(r"\x1b\[[0-9;?]*[a-zA-Z]")
 
 
+def _shown(line: str) -> str:
+    """Returns a line as contacts and every role may read it. It is cut last: half a password would not be found."""
+    from agent.process.system.passwords import (
+        without_passwords,  # late: only a host with a heartbeat needs it
+    )
+
+    text = plain(_COLOURS.sub("", line).expandtabs(4)).rstrip()
+    return without_passwords(text[: 2 * LINE_MAX_CHARS])[:LINE_MAX_CHARS]
+
+
 def with_report(
     runs: Runs, report: Report, now_ms: int, *, with_lines: bool = True, good: Container[int] = (0,)
 ) -> Runs:
@@ -36,8 +46,7 @@ def with_report(
     ended_at_ms = min(report.ended_at_ms, now_ms)
     if newest(runs.ended_at_ms, ended_at_ms) > ended_at_ms:
         return runs
-    cleaned = (plain(_COLOURS.sub("", line).expandtabs(4)).rstrip()[:LINE_MAX_CHARS] for line in report.lines)
-    lines = tuple(filter(None, cleaned))[-LINES_MAX:] if with_lines else ()
+    lines = tuple(filter(None, map(_shown, report.lines)))[-LINES_MAX:] if with_lines else ()
     detail = (
         f"exit status {report.status}" if report.status >= 0 else f"killed by {signal_text(-report.status)}"
     )

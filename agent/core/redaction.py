@@ -6,6 +6,7 @@ Each function returns a copy of one kind of answer. `agent.core.rights` says whi
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.daemons import DAEMONS
@@ -18,6 +19,17 @@ Redact = Callable[[Answer], Answer]
 KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "host.problem")
 """Prefixes of the kinds of events whose reason or subject can quote a command line or a log."""
 LAST_SEEN_KEYS = ("processes", "commands", "lines")
+NAME_KEYS = frozenset({"id", "node_id", "name", "node", "mesh", "kind", "state"})
+"""Keys whose values no program has printed. A secret may be the same word."""
+
+
+def masked(value: Any, mask: Callable[[str], str]) -> Any:
+    """Returns any answer with `mask` applied to its texts."""
+    if isinstance(value, Mapping):
+        return {key: each if key in NAME_KEYS else masked(each, mask) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [masked(each, mask) for each in value]
+    return mask(value) if isinstance(value, str) else value
 
 
 def event(found: Answer) -> Answer:

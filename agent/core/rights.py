@@ -106,6 +106,7 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(ANYBODY, OPERATE, OPERATE, "target", audited_as="connect"), "connect", "sshd"),
     "job_output": Right(OWN_MESH, ADMIN, ADMIN, "node"),
     "test_alert": Right(OWN_MESH, OPERATE),
+    "mask_secrets": Right(READERS, OPERATE),
     "test_contact": Right(READERS, OPERATE),
     "own_test_contact": Right(MEMBERS, max_role=ADMIN),
     "self_test": Right({HOME}),

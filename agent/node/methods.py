@@ -58,6 +58,7 @@ from agent.rpc.host_search import HostSearch
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import LoadHistory, PastLoads
 from agent.rpc.local_node import LocalNode
+from agent.rpc.mask_secrets import mask_secrets
 from agent.rpc.member_methods import MemberMethods
 from agent.rpc.member_rows import MemberRows
 from agent.rpc.missing_daemons import MissingDaemons
@@ -409,7 +410,8 @@ class NodeMethods:
         """Returns every method of the node, each behind the check of its rights."""
         me = self._context
         guard = Guard(me.id, me.name, me.settings.max_role, self._record_refusal)
-        return guard.protect({**self._for_nodes(), **self._for_people()})
+        masking = {"mask_secrets": partial(mask_secrets, guard, me.place.secrets)}
+        return guard.protect({**self._for_nodes(), **self._for_people(), **masking})
 
     def _record_refusal(self, why: Refused, what: str, link: Link, target: str) -> None:
         by = self._sshd_methods.caller_name(link.login)

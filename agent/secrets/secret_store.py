@@ -88,6 +88,11 @@ class SecretStore:
         """Returns the value of the secret of that name; None if `why_missing` has a reason."""
         return self.value(self.secrets[name]) if name in self.secrets else None
 
+    def texts(self) -> list[str]:
+        """Returns the values of all secrets and contacts that this node holds."""
+        values = map(self.value, (*self.secrets.values(), *self.contacts.values()))
+        return [value.decode("utf-8", "replace") for value in values if value is not None]
+
     def why_missing(self, name: str) -> str:
         """Returns why this node has no value for the secret of that name; empty if it has one."""
         if name not in self.secrets:

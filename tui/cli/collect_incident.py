@@ -54,6 +54,7 @@ class IncidentCollector:
     async def collect(self) -> Incident:
         """Returns everything but secrets. Refused `role` for a key that may not read processes."""
         client = self._client
+        await self._mask_stored_secrets()
         frame, found = await asyncio.gather(
             self._first_frame(), asyncio.gather(*map(self._rows, LISTS.values()))
         )
@@ -83,6 +84,18 @@ class IncidentCollector:
             missing=list(self._missing),
         )
         return msgspec.convert(remove(msgspec.to_builtins(incident)), Incident)
+
+    async def _mask_stored_secrets(self) -> None:
+        """Has the agent of each mesh mask the values of `qd secrets` in its answers, or says that it can't."""
+        meshes = [str(row.get("name")) for row in await self._or_missing("meshes", self._client.meshes(), [])]
+        for client in dict.fromkeys(map(self._client.for_mesh, (None, *meshes))):
+            try:
+                is_masked = not (await client.ask("mask_secrets")).get("lacking")
+            except Refused:  # an older agent
+                is_masked = False
+            if not is_masked:
+                what = f"{client.name} can't mask the values of `qd secrets`, so the file may have some"
+                self._missing[f"{what}; save it --via an up-to-date host that has them"] = None
 
     def _in_span(self, rows: Iterable[Row]) -> list[Row]:
         return [

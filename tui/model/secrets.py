@@ -10,42 +10,13 @@ from typing import Any
 from urllib.parse import unquote
 
 from agent.core.formatting import mappings
+from agent.process.system.passwords import FORMS, LEAST_CHARS, WORDS, hide
+from agent.process.system.passwords import HIDDEN as HIDDEN
 
-HIDDEN = "•••"
-LEAST_CHARS = 4
 RANDOM_CHARS = 12
 """Length from which a value with letters and digits counts as a secret, whatever its name."""
-_WORDS = r"pass(?:word|wd|phrase)?|pwd|secret|token|api[-_]?key|access[-_]?key|private[-_]?key|credentials?"
-_SECRET_NAME = re.compile(rf"(?:{_WORDS}|hook|(?<![a-z])(?:auth|key|dsn|pw))(?![a-z])", re.IGNORECASE)
+_SECRET_NAME = re.compile(rf"(?:{WORDS}|hook|(?<![a-z])(?:auth|key|dsn|pw))(?![a-z])", re.IGNORECASE)
 _SWITCH = re.compile(r"true|false|none|null", re.IGNORECASE)
-_VALUE = r"""("[^"]*"|'[^']*'|[^\s,;&]+)"""
-_REST = r"""([^\s"']+)"""
-_FORMS = tuple(
-    re.compile(form)
-    for form in (
-        # postgres://me:PASSWORD@db, but not http://host:80/@me
-        r"""(?:https?://[^\s/:@\[]*:(?!\d+/)|(?<!http)(?<!https)://[^\s/:@\[]*:)([^\s"']+)@""",
-        r"://([\w.~-]{20,})@",
-        # The path of a webhook is its password.
-        rf"""(?i)https?://(?:[^\s/]*(?:hook|hc-ping|telegram)[^\s/]*|[^\s"']{{1,200}}?/(?:web)?hooks?)/{_REST}""",
-        r"""(?i)[?&](?:key|sig|[\w-]*signature)=([^\s"'&]+)""",
-        r"\b(?:Bearer|Basic|Authorization: \w+)\s+([A-Za-z0-9._~+/=-]{8,})",
-        # password=…, token: …, --api-key …
-        rf"""(?i)(?:{_WORDS})[\w-]{{0,64}}["']?\s*(?:=|:\s)\s*{_VALUE}""",
-        rf"(?i)-[\w-]{{0,64}}(?:{_WORDS})[\w-]{{0,64}}\s+(?!-){_VALUE}",
-        # curl -u me:PASSWORD, but not docker's -u 1000:1000
-        rf"""(?<!\S)(?:-[uU]|--(?:proxy-)?user|--auth)[ =]?["']?[^\s:%]+[:%](?!\d+(?!\S)|//){_REST}""",
-        # -pPASSWORD, but not -p8080 or -print
-        rf"(?<!\S)-p(?![\d:.]+(?:/\w+)?(?!\S)|[a-z-]*(?:=|(?!\S))){_REST}",
-        rf"\b(?:mysql|mariadb)[\w-]*(?: [^|;&]{{0,200}}?)? -p{_VALUE}",
-        rf"\b(?:sshpass|mongo\w*|(?:docker|podman) login)(?: [^|;&]{{0,200}}?)? -p ?{_VALUE}",
-        rf"\b(?:redis|valkey)-cli(?: [^|;&]{{0,200}}?)? -a {_VALUE}",
-        rf"\b(?:mosquitto_\w+|ipmitool)(?: [^|;&]{{0,200}}?)? -P {_VALUE}",
-        # Tokens of GitHub, GitLab, Slack, Stripe and AWS, and JWTs
-        r"\b((?:gh[pousr]_|github_pat_|glpat-|xox[a-z]-|sk_live_|AKIA)[\w-]{16,}|eyJ[\w-]{8,}\.[\w-]+\.[\w-]+)",
-    )
-)
-"""Ways to write a secret in a text. The only group of each is the secret."""
 
 
 def secrets_of(spec: Mapping[str, Any]) -> set[str]:
@@ -70,7 +41,7 @@ def _long_enough(values: Iterable[str]) -> set[str]:
 def _written_secrets(value: object) -> Iterator[str]:
     """Yields the secrets in all texts and commands of a document."""
     if isinstance(value, str):
-        yield from (found[1].strip("\"'") for form in _FORMS for found in form.finditer(value))
+        yield from (found[1].strip("\"'") for form in FORMS for found in form.finditer(value))
     elif isinstance(value, Mapping):
         for item in value.values():
             yield from _written_secrets(item)
@@ -86,7 +57,7 @@ def _written_secrets(value: object) -> Iterator[str]:
 
 def is_secret(name: str, value: str) -> bool:
     """Returns True if a variable holds a secret, by its name or by the look of its value."""
-    if _SECRET_NAME.search(name) or any(form.search(value) for form in _FORMS[:2]):
+    if _SECRET_NAME.search(name) or any(form.search(value) for form in FORMS[:2]):
         return True
     words = re.split("[/?&]", value)[3:] if "://" in value else [value]
     return any(
@@ -99,11 +70,7 @@ def remover(secrets: Iterable[str]) -> Callable[[Any], Any]:
     """Returns a function that copies a document without these secrets, and without what looks like a password in its
     texts and commands."""
     known = sorted(secrets, key=len, reverse=True)
-    forms = (re.compile(f"({'|'.join(map(re.escape, known))})"), *_FORMS) if known else _FORMS
-
-    def hide(found: re.Match[str]) -> str:
-        text = found.string
-        return text[found.start() : found.start(1)] + HIDDEN + text[found.end(1) : found.end()]
+    forms = (re.compile(f"({'|'.join(map(re.escape, known))})"), *FORMS) if known else FORMS
 
     def remove(value: Any) -> Any:
         if isinstance(value, str) and len(value) >= LEAST_CHARS:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import msgspec
 
-from agent.core.redaction import Answer, Redact
+from agent.core.redaction import Answer, Redact, masked
 from agent.core.rights import (
     ADMIN,
     MESH,
@@ -39,6 +40,11 @@ class Guard:
         self._name = name
         self._max_role = max_role
         self._record = record
+        self._masks = WeakKeyDictionary[Link, Redact]()
+
+    def mask(self, link: Link, mask: Callable[[str], str]) -> None:
+        """Applies `mask` to the texts in all further answers on a link of the role `operate`."""
+        self._masks[link] = partial(masked, mask=mask)
 
     def protect(
         self, methods: Mapping[str, Handler], rights: Mapping[str, Right] = RIGHTS
@@ -55,9 +61,12 @@ class Guard:
         def checked(link: Link, params: Any, *tunnel: Any) -> Any:
             self._check(right, link, params)
             answer = serve(link, params, *tunnel)
-            if right.redact is None or has_role(link.login, OPERATE):
+            redact = right.redact if right.redact and not has_role(link.login, OPERATE) else None
+            if self._masks and redact is None and not tunnel:
+                redact = self._masks.get(link)
+            if redact is None:
                 return answer
-            return (_redacted if isinstance(answer, Awaitable) else _each_redacted)(answer, right.redact)
+            return (_redacted if isinstance(answer, Awaitable) else _each_redacted)(answer, redact)
 
         return TunnelMethod(checked) if isinstance(handler, TunnelMethod) else checked
 

@@ -38,7 +38,10 @@ _NO_CAUSE = re.compile(r"^\s|^[^a-zA-Z]*$|^Traceback \(|^(?:The above exception|
 
 
 def cause_line(lines: Iterable[tuple[float | None, str]]) -> str:
-    """Returns the first of the lines that say most about a fault, or else the last line. Each comes with its time."""
+    """Returns the first of the lines that say most about a fault, or else the last line. Each comes with its time.
+    Passwords in it are masked."""
+    from agent.process.system.passwords import without_passwords  # late: an idle agent has no failure
+
     texts = [(at_ms, _message(line)) for at_ms, line in lines]
     told = [each for each in texts if not _NO_CAUSE.search(each[1])] or [
         each for each in texts if each[1].strip()
@@ -50,7 +53,8 @@ def cause_line(lines: Iterable[tuple[float | None, str]]) -> str:
     best = (max((text for _, text in some), key=_weight) for some in (last, told))
     final = told[-1][1].strip()
     cause = next(filter(_weight, best), final).strip()
-    return final if cause in final else cause  # a program's last words may repeat an error, and say more
+    # a program's last words may repeat an error, and say more
+    return without_passwords(final if cause in final else cause)
 
 
 def names_a_fault(line: str) -> bool:

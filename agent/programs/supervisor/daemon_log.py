@@ -14,7 +14,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import quote
 
 from agent.host.log_query import SentLine, escaped
 from agent.process.host_text import host_text
@@ -35,9 +34,6 @@ RELOAD_BYTES = 256 * 1024
 ROTATE_BYTES = 10 << 20
 OLD_FILES = 3
 FOLLOWER_LINES_MAX = 4096
-MASK = "•••"
-SECRET_MIN_CHARS = 4
-"""A shorter secret is not masked: it would match in other words, too."""
 
 
 class LogLine(NamedTuple):
@@ -57,12 +53,10 @@ class LogLine(NamedTuple):
 
 
 def masked(text: str, secrets: Iterable[str]) -> str:
-    """Returns a daemon's output without its secrets, to be quoted in a reason. Reasons reach every role, and contacts."""
-    parts = {part.strip() for secret in secrets for part in secret.splitlines()}
-    for part in sorted(parts, key=len, reverse=True):
-        if len(part) >= SECRET_MIN_CHARS:
-            text = text.replace(part, MASK).replace(quote(part, safe=""), MASK)
-    return text
+    """Returns a daemon's output without secrets and passwords, to be quoted in a reason. Reasons reach every role."""
+    from agent.process.system.passwords import masker, without_passwords  # late: most daemons never fail
+
+    return without_passwords(masker(secrets)(text))
 
 
 class DaemonLog:

@@ -31,6 +31,7 @@ METHODS = {
     "logs NODE/run:ID": ("job_output",),
     "top": ("processes", "own_processes", "usage", "own_usage"),
     "du": ("du", "own_du"),
+    "incident": ("mask_secrets",),
     "ssh": ("connect", "sshd"),
     "reach": ("reach", "own_reach"),
     "alerts --test": ("test_alert",),

@@ -88,6 +88,7 @@ METHODS: dict[str, set[str]] = {
     "test_alert": OPERATING | MEMBER,
     **dict.fromkeys(("contacts", "secrets"), PEOPLE),
     "test_contact": OPERATING,
+    "mask_secrets": OPERATING,
     **dict.fromkeys(("own_contacts", "own_test_contact", "secret_values", "keep_secret"), MEMBER),
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
     **dict.fromkeys(
