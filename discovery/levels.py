@@ -35,6 +35,7 @@ RELAYING = 4
 """A node of any kind relays; before it, only gateways and consoles."""
 CALM = 5
 """A node watches the hosts of its sentinels while it sends few probes, and knows a lease that rests."""
+REPORTS = 5
 NEWER_CONDITIONS = 5
 """A node reads `10GB` and `sunday`, and the views, columns and states that alerts have got since 0.4.0."""
 

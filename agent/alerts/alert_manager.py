@@ -12,6 +12,7 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -21,9 +22,10 @@ from agent.alerts.alert_record import RECORD_KIND, Alert, KnownAlerts, with_news
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.candidacy import Candidacy
 from agent.alerts.contact_results import ContactResults
-from agent.alerts.notifier_election import ELECTED, Capabilities
+from agent.alerts.notifier_election import DEFAULT, ELECTED, Capabilities
 from agent.alerts.pings import Pings
 from agent.alerts.receivers import Receivers
+from agent.alerts.reports import Reports, Sender
 from agent.chain.admin.admin_state import Acked, AdminState
 from agent.chain.admin.secrets import Contact
 from agent.chain.hlc import Position, parse_stamp
@@ -31,6 +33,7 @@ from agent.chain.replication import feed_server
 from agent.chain.replication.feed_server import ALERTS, Peer
 from agent.context.node_context import NodeContext
 from agent.core.lists.contacts import AlertGap
+from agent.core.ops.secret_args import ReportTimes
 from agent.core.rights import ADMIN
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
@@ -44,6 +47,7 @@ from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
+from discovery.levels import REPORTS
 from discovery.wording import counted
 
 if TYPE_CHECKING:
@@ -93,6 +97,7 @@ class AlertManager:
         chains: NodeChains,
         make_loop: Callable[[AlertManager], Loop],
         daemons_by_spec: Callable[[int], set[str]],
+        make_sender: Callable[[AlertManager, str, ReportTimes, int], Sender],
     ) -> None:
         """`daemons_by_spec(node)`: returns the names of the daemons that belong on a dead node by the spec."""
         self._context = context
@@ -118,12 +123,14 @@ class AlertManager:
         self._of_spec: list[AlertSpec] = []
         self._stored: Mapping[str, Contact] = {}
         self._pinged: list[str] = []
+        self._has_reports = False
         self._read_ids = BoundedDict[bytes, int]()
         """Id of the last record read, by the node that wrote it."""
         self._acked: Mapping[str, Acked] = {}
         self._loop: Loop | None = None
         self._tasks = Tasks("alerts")
         self._pings = Pings(self.contacts, self._tasks, self._is_pinging, self._hand_over_pings)
+        self._reports = Reports(self._tasks, self.is_reporting, partial(make_sender, self))
         self._contacts_check: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
         self._programs_lock = asyncio.Lock()
@@ -152,14 +159,16 @@ class AlertManager:
     def _update_rules(self) -> None:
         pinged = {name: contact for name, contact in self._stored.items() if contact.ping_ms}
         self._pings.set_contacts(pinged)
+        self._reports.set_contacts(self._stored)
         rules = rules_in_force(
             self._of_spec,
             {name: contact.at_ms for name, contact in self._stored.items() if contact.builtin},
             any_contact=len(self._stored) > len(pinged),
         )
-        before, sent = (self.spec, self._pinged), set(filter(self.is_notifier, self.spec))
+        before, sent = (self.spec, self._pinged, self._has_reports), set(filter(self.is_notifier, self.spec))
         self.spec, self._pinged = {rule.name: rule for rule in rules}, sorted(pinged)
-        if (self.spec, self._pinged) == before:
+        self._has_reports = any(contact.report for contact in self._stored.values())
+        if (self.spec, self._pinged, self._has_reports) == before:
             return
         self._former |= {
             name: rule for name, rule in before[0].items() if name in sent and name not in self.spec
@@ -173,6 +182,10 @@ class AlertManager:
         self.contacts_changed()
         if self._loop is not None:
             self._loop.apply_rules()
+
+    @property
+    def _needs_sender(self) -> bool:
+        return bool(self.spec or self._pinged or self._has_reports)
 
     def former_rules(self) -> dict[str, AlertRule]:
         """Returns the rules that this node sent until they left the spec, while their receivers have yet to hear that."""
@@ -190,7 +203,7 @@ class AlertManager:
 
     def members_changed(self) -> None:
         """Elects again if a member's capabilities changed: the notifier may have left."""
-        if (self.spec or self._pinged) and (self._note_disk() | self._candidacy.update_members()):
+        if self._needs_sender and (self._note_disk() | self._candidacy.update_members()):
             self._update_role()
         if self._loop is not None:
             self._loop.wake()
@@ -204,7 +217,7 @@ class AlertManager:
 
     def contacts_changed(self) -> None:
         """Elects again, because this node may have got or lost a contact or a program."""
-        needs = self.capabilities.needs if self.spec or self._pinged else {}
+        needs = self.capabilities.needs if self._needs_sender else {}
         self._candidacy.offer([way for way in needs if not self.contacts.missing(needs[way])], self._stored)
         self._note_disk()
         self._update_role()
@@ -240,6 +253,13 @@ class AlertManager:
         return (
             self._candidacy.ranking(self.capabilities.of_pings)[:1] == [self._context.id] and self.is_settled
         )
+
+    def is_reporting(self) -> bool:
+        """Returns True if this node sends the reports now. An older host can't, even if it ranks first."""
+        return self._candidacy.first_with(REPORTS) == self._context.id and self.is_settled
+
+    def hand_over_reports(self) -> bool:
+        return self._step_back(DEFAULT)
 
     def hand_over(self, name: str) -> bool:
         """Lets the standby node notify, because the receivers can't be reached from here. Returns False if this node
@@ -281,7 +301,7 @@ class AlertManager:
 
     async def _check_contacts(self) -> None:
         """Looks again and again if contact files or programs have come or gone."""
-        while self.spec or self._pinged or self._loop is not None:
+        while self._needs_sender or self._loop is not None:
             await tick(relaxed(CONTACTS_CHECK_S))
             await self._write_again()
             await self._check_programs()
@@ -432,9 +452,9 @@ class AlertManager:
         return {} if self._loop is None else self._loop.delivery.reasons()
 
     def waiting_contacts(self) -> dict[str, tuple[int, str]]:
-        """Returns for each contact that a message or ping waits for here: for how many milliseconds, and the last error."""
+        """Returns for each contact that a message, ping or report waits for here: how many ms, and the last error."""
         found = {} if self._loop is None else self._loop.waiting_contacts()
-        for name in self._pings.waiting():
+        for name in (*self._pings.waiting(), *self._reports.waiting()):
             result = self.contacts.result_of(contact := self._stored[name])
             found[name] = max(0, wall_ms() - (result.failing_since_ms or contact.at_ms)), result.error or ""
         return found

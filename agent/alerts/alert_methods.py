@@ -206,17 +206,20 @@ class AlertMethods:
         return Answers(missing=Unanswered.read(*missing))
 
     async def watch(self, link: Link, params: Any) -> AsyncIterator[Any]:
-        """Adds the number of firing alerts, and who takes care of some or has silenced them, to each frame that consoles
-        follow."""
-        alerts = self._alerts
+        """Yields the frames that consoles follow."""
         async for frame in self._frames(link, params):
-            yield {
-                **frame,
-                "alerts": alerts.firing(),
-                "acked": alerts.acked(),
-                "silences": alerts.silences(),
-                GAP: msgspec.to_builtins(alerts.gap()),
-            }
+            yield self.with_alerts(frame)
+
+    def with_alerts(self, frame: Row) -> Row:
+        """Returns a frame with the number of firing alerts, and who takes care of some or has silenced them."""
+        alerts = self._alerts
+        return {
+            **frame,
+            "alerts": alerts.firing(),
+            "acked": alerts.acked(),
+            "silences": alerts.silences(),
+            GAP: msgspec.to_builtins(alerts.gap()),
+        }
 
     async def own_alerts(self, link: Link, params: Any) -> Any:
         """Returns this node's rows, or with `mesh` the rows of its whole mesh."""

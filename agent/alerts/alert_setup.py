@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.candidacy import Candidacy
 from agent.context.node_context import NodeContext
+from agent.core.ops.secret_args import ReportTimes
 from agent.jobs.job_state import Turns
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.shutdown import Shutdown
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from agent.alerts.alert_loop import AlertLoop
     from agent.alerts.local_rows import LocalRows
     from agent.alerts.remote_rows import RemoteRows
+    from agent.alerts.report_sender import ReportSender
+    from agent.alerts.report_sources import ReportSources
 
 BACK_WITHIN_S = 180.0
 """Seconds that other nodes have to start after this one, if its settings don't say."""
@@ -38,6 +41,7 @@ def make_alerts(
     others: Callable[[], RemoteRows],
     daemons_by_spec: Callable[[int], set[str]],
     turns: Callable[[], Turns],
+    report_sources: Callable[[], ReportSources],
 ) -> AlertManager:
     """Returns the manager of one node's alerts.
 
@@ -62,6 +66,17 @@ def make_alerts(
         seat = Seat(me.mesh, me.id, me.name, pool.swim.local.record.is_host, settled_at)
         return AlertLoop(alerts, seat, GossipPeers(pool, inventory, me, started_s), rows(), others())
 
+    def make_sender(alerts: AlertManager, name: str, times: ReportTimes, added_ms: int) -> ReportSender:
+        from agent.alerts.report_sender import ReportSender  # late, as above
+
+        return ReportSender(alerts, chains.replicas, report_sources(), name, times, added_ms)
+
     return AlertManager(
-        me, Candidacy(pool, life, inventory, me.start_ms), engine, chains, make_loop, daemons_by_spec
+        me,
+        Candidacy(pool, life, inventory, me.start_ms),
+        engine,
+        chains,
+        make_loop,
+        daemons_by_spec,
+        make_sender,
     )

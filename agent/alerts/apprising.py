@@ -15,6 +15,7 @@ if __name__ == "__main__":
     open_archive()
 
 import bisect
+import contextlib
 import html
 import importlib
 import json
@@ -26,6 +27,7 @@ import socket
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import islice
 from typing import Any, NoReturn
 from urllib.parse import quote, urlencode
 
@@ -64,6 +66,13 @@ NTFY_LOOKS = {
     "info": {"priority": "default", "tags": "information_source"},
 }
 """Priority and emoji of each type of notification. A high priority vibrates longer, and pops up."""
+IGNORED_PING = re.compile(rb'\s*(?:OK \((not found|rate limited)\)|\{\s*"ok"\s*:\s*false\b)')
+"""Answers with the status 200 to a ping that wasn't counted: those of Healthchecks, and of older Uptime Kumas."""
+PING_ANSWER_BYTES = 32
+THREAD_ID = re.compile(
+    r"\A((?:https?://(?:\w+\.)?)?(?:discord|guilded|fluxer)[^?]*\?(?:.*&)?thread)_id=", re.IGNORECASE
+)
+"""The thread of a webhook as Discord and its likes write it. Apprise reads only `thread`."""
 CUT = "… (cut)"
 MARKUP_CHARS = 16
 """Room for what Apprise puts between title and text."""
@@ -115,10 +124,18 @@ def exit_when_connected() -> None:
 
 
 def ping(url: str) -> SendFailure | None:
-    """Requests a URL, and reads no more than the head of the answer."""
+    """Requests a URL, and reads no more than the first words of the answer."""
     try:
         with requests.get(url, headers={"User-Agent": SENDER}, timeout=PING_S, stream=True) as answer:
-            return None if answer.ok else failure_of_answer(answer, url)
+            if not answer.ok:
+                return failure_of_answer(answer, url)
+            with contextlib.suppress(OSError):  # without a text the status counts
+                if ignored := IGNORED_PING.match(b"".join(islice(answer.iter_content(), PING_ANSWER_BYTES))):
+                    words = (ignored[1] or b"not ok").decode()
+                    return SendFailure(
+                        f"answered {answer.status_code}, but didn't count it: {words}", answer.status_code
+                    )
+            return None
     except OSError as why:
         return failure_of_error(why, url)
 
@@ -127,7 +144,7 @@ def by_apprise(asked: SendRequest, watch: SendWatch, targets: SendTargets) -> Se
     import apprise  # late: a ping doesn't need it
 
     def make(url: str, **names: Any) -> Any:
-        service = service_of(url, apprise.AppriseAsset(async_mode=False, **names))
+        service = service_of(THREAD_ID.sub(r"\1=", url), apprise.AppriseAsset(async_mode=False, **names))
         if service is not None:
             service.retry, service.optional = (
                 0,

@@ -9,6 +9,7 @@ from itertools import chain
 
 from agent.alerts.notifier_election import (
     BEHIND,
+    DEFAULT,
     STOPPED,
     WRONG_CLOCK,
     Candidate,
@@ -20,6 +21,7 @@ from agent.mesh.network.clock_skew import was_set_back
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from discovery.gossip_pool import GossipPool
+from discovery.levels import supports
 from discovery.lifecycle import State
 from discovery.member import Member
 
@@ -151,6 +153,16 @@ class Candidacy:
         if way not in self._rankings:
             self._rankings[way] = rank_notifiers(way, self._everybody())
         return self._rankings[way]
+
+    def first_with(self, feature: int) -> int | None:
+        """Returns the id of the first sender whose version has a feature."""
+        swim = self._pool.swim
+        new = {node for node, member in swim.present.items() if supports(member.record, feature)} | {
+            swim.local.id
+        }
+        return next(
+            iter(rank_notifiers(DEFAULT, [each for each in self._everybody() if each.id in new])), None
+        )
 
     def count_able(self, way: str) -> int:
         """Returns the number of nodes with a capability, without consoles."""

@@ -11,10 +11,11 @@ import msgspec
 from agent.alerts.alert_manager import AlertManager
 from agent.alerts.receivers import Receiver, ReceiverProblem
 from agent.context.node_context import NodeContext
-from agent.core.lists.contacts import CONTACTS, GAP, ListedContact
+from agent.core.lists.contacts import CLOCK, CONTACTS, GAP, ListedContact
 from agent.core.lists.listing import Listing, Query, Report
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.call_params import mapping, text_of
+from agent.process.event_log import wall_ms
 from agent.rpc.lists import Lists
 from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import Refused
@@ -55,6 +56,8 @@ class ContactMethods:
             service=contact.service,
             builtin=contact.builtin,
             ping_ms=contact.ping_ms,
+            report=contact.report.schedule if contact.report else None,
+            report_timezone=contact.report.timezone if contact.report else None,
             by=contact.by,
             at_ms=contact.at_ms,
             last_sent_at_ms=result.sent_at_ms,
@@ -67,7 +70,8 @@ class ContactMethods:
         """Returns the contacts whose URL this node holds, with its own results, and a note on each line of its contact
         files that can't work."""
         held = [name for name, each in self._store.contacts.items() if self._store.has(each)]
-        return Report([self._row(name) for name in held], self._alerts.contacts.bad_lines())
+        clock = {CLOCK: None if self._alerts.has_wrong_clock else wall_ms()}
+        return Report([self._row(name) for name in held], self._alerts.contacts.bad_lines(), more=clock)
 
     async def contacts(self, query: Query) -> Listing:
         """Returns the contacts in force, with the results of all hosts."""

@@ -18,6 +18,11 @@ async def check_new_contact(context: NodeContext, args: AddContact, value: bytes
     url, is_ping = value.decode("utf-8", "replace"), args.ping_ms is not None
     if problem := url_problem(url, ping=is_ping):
         raise Refused("bad_url", problem)
+    if args.report is not None:
+        from agent.alerts.report_rules import report_problem  # late, as above
+
+        if problem := report_problem(args.report, args.service, is_ping=is_ping):
+            raise Refused("malformed", f"--report: {problem}")
     receiver = Receiver(args.name, url, is_ping=is_ping)
     try:
         if args.test:

@@ -16,7 +16,7 @@ from agent.alerts.send_attempt import SendFailure
 from agent.chain.admin.secrets import Contact
 from agent.process.system.path_calls import find_program
 from agent.process.system.textfiles import decode_text
-from agent.secrets.contact_url import url_problem
+from agent.secrets.contact_url import INCIDENT_SERVICES, url_problem
 from agent.secrets.secret_store import SecretStore
 from agent.spec.alert_rules import AlertRule, ReceiverNeeds, is_url
 
@@ -24,7 +24,6 @@ FOLDER = "contacts"
 URLS_MAX = 32
 FILE_MAX_BYTES = 64 * 1024
 CONCURRENT_MAX = 16
-INCIDENT_SERVICES = ("pagerduty", "opsgenie", "jira", "splunk", "victorops", "pagertree")
 PROGRAM = "run"
 """Receiver name of an alert's own program."""
 

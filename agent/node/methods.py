@@ -82,6 +82,7 @@ from discovery.links import Handler, Link
 
 if TYPE_CHECKING:
     from agent.alerts.remote_rows import RemoteRows
+    from agent.alerts.report_sources import ReportSources
     from agent.metrics.exporter import Exporter
 
 
@@ -328,6 +329,7 @@ class NodeMethods:
             others=self._remote_rows,
             daemons_by_spec=self._missing_daemons.belonging_to,
             turns=self._workload.jobs.turns,
+            report_sources=self._report_sources,
         )
         self._alert_methods = AlertMethods(
             self._context, self.alerts, self._fanout, self._watch_methods.watch
@@ -389,6 +391,14 @@ class NodeMethods:
             sources,
             lambda: self.alerts.spec.values(),
         )
+
+    def _report_sources(self) -> ReportSources:
+        from agent.alerts.report_sources import ReportSources  # late: only the sender of reports needs it
+
+        async def frame() -> Row:
+            return self._alert_methods.with_alerts(await self._watch_methods.whole_frame())
+
+        return ReportSources(self._context.mesh, self.lists, frame)
 
     def exporter(self) -> Exporter:
         """Returns the metrics of this node, for Prometheus."""

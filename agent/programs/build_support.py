@@ -22,6 +22,7 @@ from discovery.levels import (
     BOUND_CERTIFICATES,
     NEWER_CONDITIONS,
     ORDERS,
+    REPORTS,
     ROLE_APPEND,
     SECRETS,
     UNDOING,
@@ -100,6 +101,10 @@ class BuildSupport:
     def refuse_without_secrets(self) -> None:
         """Raises Refused `old_build` with the names of live hosts that know no secrets and no stored contacts."""
         _require(self._live_hosts(), SECRETS, "store contacts and secrets")
+
+    def refuse_without_reports(self) -> None:
+        """Raises Refused `old_build` with the names of live hosts that would not know a contact that gets reports."""
+        _require(self._live_hosts(), REPORTS, "send reports")
 
     def _live_hosts(self) -> list[Record]:
         hosts = self.hosts()

@@ -115,6 +115,12 @@ class WatchMethods:
         finally:
             self._watchers.discard(watcher)
 
+    async def whole_frame(self) -> Row:
+        """Returns one full frame with all rows, however many, and without events."""
+        with self._federation.directory_client.reading():
+            await asyncio.gather(self._federation.directory_client.ready(), self._table.refresh_vitals())
+            return {**self._frame(_Watcher(), [], full=True), "rows": self._table.rows(away=True)}
+
     def _frame(self, watcher: _Watcher, events: list[Any], *, full: bool) -> dict[str, Any]:
         """Returns the next frame for a watcher, and notes what it contains."""
         meshes, table, now = self._federation, self._table, time.monotonic()

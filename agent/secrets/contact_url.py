@@ -9,6 +9,11 @@ _URL = re.compile(r"(?P<scheme>[A-Za-z0-9]{1,32})://(?P<authority>[^/?#]*)(?P<re
 _PORT = re.compile(r":[0-9]*\Z")
 ESCAPES = {"/": "%2F", "@": "%40", "#": "%23", "?": "%3F", "[": "%5B", "]": "%5D", " ": "%20"}
 PING_SCHEMES = ("http", "https")
+INCIDENT_SERVICES = (
+    *("pagerduty", "opsgenie", "jira", "splunk", "victorops", "pagertree", "goalert", "firehydrant", "ilert"),
+    *("squadcast", "opsimate", "incidentio", "signl4", "spike"),
+)
+"""Beginnings of the schemes of services that open an incident for each message."""
 _COLON_IN_TOKEN = ("tgram",)
 """Schemes whose URLs begin with a token that has a colon, and may name a `/@channel` behind it."""
 

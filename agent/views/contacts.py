@@ -12,6 +12,7 @@ COLUMNS = (
     field("service", priority=0),
     field("builtin", priority=1),
     or_blank(field("ping_ms", priority=1)),
+    or_blank(field("report", priority=1)),
     field("by", priority=4),
     field("at_ms", "ADDED", priority=5),
     field("last_sent_at_ms", priority=2),

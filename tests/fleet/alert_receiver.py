@@ -18,7 +18,7 @@ ALERT = re.compile(r"alert (\w+)\)")
 class AlertReceiver:
     """Receives notifications while used as a context manager. `received` has each with `at` (monotonic), `id` and
     `word`. A test may set the answer's `status`, its delay (`delay_s`) and its `retry_after`. `pings` counts GET
-    requests."""
+    requests, which get `ping_answer`."""
 
     def __init__(self) -> None:
         self.received: list[dict[str, Any]] = []
@@ -27,6 +27,7 @@ class AlertReceiver:
         self.delay_s = 0.0
         self.retry_after = ""
         self.pings = 0
+        self.ping_answer = b""
         receiver = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -47,8 +48,9 @@ class AlertReceiver:
 
             def do_GET(self) -> None:
                 receiver.pings += 1
-                self.send_response(204)
+                self.send_response(200 if receiver.ping_answer else 204)
                 self.end_headers()
+                self.wfile.write(receiver.ping_answer)
 
             def log_message(self, *_: Any) -> None:
                 """Says nothing."""

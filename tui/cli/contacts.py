@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
+from agent.alerts.report_rules import report_problem
 from agent.core.lists.contacts import CONTACTS, GAP, AlertGap
 from agent.core.lists.listing import Listing
-from agent.core.ops.secret_args import PING_MAX_MS, PING_MIN_MS
+from agent.core.ops.secret_args import PING_MAX_MS, PING_MIN_MS, ReportTimes
 from agent.core.quantities import duration_ms
+from agent.process.system.os_info import timezone_name
 from agent.secrets.contact_url import PING_SCHEMES, scheme_of, url_problem
+from agent.spec.schedule import check_timezone, local_text, next_time
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.levels import if_old
 from discovery.wording import span_text
@@ -58,15 +62,25 @@ def contacts(ctx: click.Context, scope: Scope) -> None:
 @click.argument("name")
 @click.argument("url", metavar="URL|-")
 @click.option("--no-test", is_flag=True, help="Store it without sending a test first.")
-@click.option("--no-builtin", is_flag=True, help="Send it only the alerts that name it in `to`.")
+@click.option(
+    "--no-builtin", is_flag=True, help="Send it only its reports, and the alerts that name it in `to`."
+)
 @click.option(
     "--ping",
     metavar="DURATION",
     help="Send no messages, but request this http or https URL at this interval (from 5s). A service outside then "
     "notices when all your hosts are silent.",
 )
+@click.option(
+    "--report",
+    metavar="SCHEDULE",
+    help="Also send it a report at these times, as in a crontab and in this machine's time zone: what `qd status` says, "
+    "and what rang and was patched since the last one.",
+)
 @scoped()
-def add(scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping: str | None) -> int:
+def add(
+    scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping: str | None, report: str | None
+) -> int:
     """Have a host send a test to URL, and store it as the contact NAME if the service accepts that. From then on it gets
     the built-in alerts. The same NAME again replaces the contact.
 
@@ -87,7 +101,7 @@ def add(scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping
     if why := url_problem(url, ping=ping_ms is not None):
         raise Fail(FAILED, f"{what}: {why}")
     service = scheme_of(url) if ping_ms else _service_of(url)
-    fields = {
+    fields: dict[str, Any] = {
         "name": name,
         "service": service,
         "builtin": not no_builtin,
@@ -95,9 +109,26 @@ def add(scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping
         "test": not no_test,
     }
     does = f"is requested every {span_text(ping_ms)}" if ping_ms else "gets the built-in alerts"
-    return run(
-        _add(scope, fields, url, "gets the alerts that name it" if no_builtin and not ping_ms else does)
-    )
+    does = "gets the alerts that name it" if no_builtin and not ping_ms else does
+    if report is not None:
+        times = _report_times(what, report, service, is_ping=ping_ms is not None)
+        fields["report"] = msgspec.to_builtins(times)
+        first_ms = next_time(times.schedule, times.timezone, round(time.time() * 1000)) or 0
+        does = "gets only reports" if no_builtin else f"{does} and reports"
+        does += f", the first on {local_text(first_ms, times.timezone)}"
+    return run(_add(scope, fields, url, does))
+
+
+def _report_times(what: str, schedule: str, service: str, *, is_ping: bool) -> ReportTimes:
+    times = ReportTimes(" ".join(schedule.split()), timezone_name())
+    try:
+        check_timezone(times.timezone)
+    except ValueError:
+        cure = "put one before the command, such as TZ=Europe/Berlin"
+        raise Fail(FAILED, f"{what}: --report: the time zone of this machine has no name; {cure}") from None
+    if why := report_problem(times, service, is_ping=is_ping):
+        raise Fail(USAGE, f"{what}: --report: {why}")
+    return times
 
 
 def _interval_ms(text: str) -> int:

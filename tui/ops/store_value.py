@@ -7,7 +7,7 @@ from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text, node_id
-from discovery.levels import too_old
+from discovery.levels import REPORTS, supports, too_old
 from tui.client.client import Client, Row
 from tui.keys.signers import Fields, Signer
 from tui.ops.op_result import OpResult, blank_result, outcome_of
@@ -45,7 +45,7 @@ async def store_value(
     results = []
     for target in (await holders(client))[:HOSTS_TRIED]:
         try:
-            envelope = seal(value, await _key_of(target))
+            envelope = seal(value, await _key_of(target, has_report="report" in fields))
         except QuarterdeckError as why:
             result: OpResult = {**blank_result(verb, target.id), **outcome_of(why, sent=False)}
         else:
@@ -59,9 +59,12 @@ async def store_value(
     return next((result for result in results if result["code"] == UNREACHED), results[0])
 
 
-async def _key_of(target: Target) -> bytes:
+async def _key_of(target: Target, *, has_report: bool) -> bytes:
     """Returns the public key of a node. Its id is the beginning of that key, so a node on the way can't name another."""
-    if (text := (await target.client.challenge(target.id)).get("key")) is None:
+    challenge = await target.client.challenge(target.id)
+    if has_report and not supports(challenge, REPORTS):
+        raise Refused("old_build", too_old(target.name, to="send reports"))
+    if (text := challenge.get("key")) is None:
         raise Refused("old_build", too_old(target.name, to="store contacts and secrets"))
     try:
         key = bytes.fromhex(text)

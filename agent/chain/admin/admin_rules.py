@@ -369,7 +369,9 @@ def _change_secrets(state: Folded, event: AdminEvent, op: Op, by: str) -> None:
         state.secrets = {**state.secrets, args.name: Secret(args.sha256, by, at_ms, event.keys)}
     elif isinstance(args, AddContact):
         builtin = args.builtin and args.ping_ms is None
-        contact = Contact(args.sha256, by, at_ms, event.keys, args.service, builtin, args.ping_ms)
+        contact = Contact(
+            args.sha256, by, at_ms, event.keys, args.service, builtin, args.ping_ms, args.report
+        )
         state.contacts = {**state.contacts, args.name: contact}
     elif op.verb == "remove_secret":
         state.secrets = _without(state.secrets, op.args_as(SecretRef).name, "secret")

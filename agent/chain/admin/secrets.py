@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from agent.core.ops.secret_args import CONTACTS_MAX, SECRETS_MAX, AddContact, SetSecret
+from agent.core.ops.secret_args import CONTACTS_MAX, SECRETS_MAX, AddContact, ReportTimes, SetSecret
 
 
 class Secret(msgspec.Struct, frozen=True):
@@ -27,6 +27,7 @@ class Contact(Secret, frozen=True):
     builtin: bool
     """True if the built-in alerts go there."""
     ping_ms: int | None = None
+    report: ReportTimes | None = None
 
 
 def past_limit(args: object, secrets: Collection[str], contacts: Collection[str]) -> str:

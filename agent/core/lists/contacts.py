@@ -16,6 +16,8 @@ class ListedContact(Listed, frozen=True, kw_only=True):
     service: Annotated[str, Doc("the scheme of its URL, such as `ntfy`", kind="word")]
     builtin: Annotated[bool, Doc("true if it gets the built-in alerts")]
     ping_ms: Annotated[int | None, Doc("time between two requests of its URL; null: it gets messages")] = None
+    report: Annotated[str | None, Doc("the schedule of its reports; null: it gets none")] = None
+    report_timezone: Annotated[str | None, Doc("the time zone of that schedule")] = None
     by: Annotated[str, Doc("who added it")]
     at_ms: Annotated[int, Doc("when it was added")]
     last_sent_at_ms: Annotated[int | None, Doc("when it last accepted a message, test or ping")] = None
@@ -34,6 +36,8 @@ CONTACTS = ListSpec(
     other_meshes=None,
     timeout_s=2.0,
 )
+CLOCK = "now_ms"
+"""Key of a host's time in its share of this list; null if it knows that its clock is wrong."""
 GAP = "alert_gap"
 """Key of an `AlertGap` in this list's answer, and in the frames that consoles follow."""
 

@@ -15,6 +15,7 @@ PING_MIN_MS = 5_000
 PING_MAX_MS = 24 * 3_600_000
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 NAME_RULE = "use letters, digits, '.', '_' and '-', 64 at most, a letter or digit first"
+SCHEDULE_CHARS = 200
 UNREACHED = "unreached"
 """Code of the refusal of a host that got no connection for the test of a contact. Another host may get one."""
 
@@ -28,6 +29,12 @@ class SetSecret(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Hash of the encrypted value, which is sent beside the message."""
 
 
+class ReportTimes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    schedule: Annotated[str, Meta(max_length=SCHEDULE_CHARS)]
+    """As in a crontab."""
+    timezone: Annotated[str, Meta(max_length=64)]
+
+
 class AddContact(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: SecretName
     sha256: Digest
@@ -38,6 +45,8 @@ class AddContact(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ping_ms: Annotated[int, Meta(ge=PING_MIN_MS, le=PING_MAX_MS)] | None = None
     test: bool = True
     """True if the target sends a test first, and refuses the op unless the service accepts that."""
+    report: ReportTimes | None = None
+    """Left out if there is none: 0.4.0 refuses the key."""
 
 
 class SecretRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -49,6 +49,8 @@ class SecretHandlers:
                 "max_role", f"{self._context.name} is given no secrets or contacts; name another host"
             )
         self._build_support.refuse_without_secrets()
+        if isinstance(op.args, AddContact) and op.args.report is not None:
+            self._build_support.refuse_without_reports()
         state = self._chains.admin.state()
         if why := past_limit(op.args, state.secrets, state.contacts):  # before a test is sent
             raise Refused("too_many", why)

@@ -28,5 +28,7 @@ def test_daemons_of_a_dead_host_include_those_that_maintenance_had_stopped(tmp_p
     chains: Any = SimpleNamespace(replicas=replicas)
     nothing: Any = None
     belonging = {2: {"api", "web"}}
-    alerts = AlertManager(context, nothing, nothing, chains, nothing, belonging.__getitem__)
+    alerts = AlertManager(
+        context, nothing, nothing, chains, nothing, belonging.__getitem__, lambda *_: nothing
+    )
     assert asyncio.run(alerts.last_daemons("0000000000000002")) == ["api", "db", "web"]

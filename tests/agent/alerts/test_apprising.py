@@ -60,6 +60,29 @@ def test_opsgenie_alert_is_closed_by_its_alias() -> None:
         assert (closed, params) == (f"{api}/k3f9a2/close", {"identifierType": "alias"})
 
 
+def test_webhook_of_discord_keeps_its_thread() -> None:
+    hook = f"https://discord.com/api/webhooks/4174216298/{KEY}"
+    urls = (
+        f"{hook}?thread_id=77",
+        f"{hook}?wait=true&thread_id=77",
+        f"discord://4174216298/{KEY}?thread_id=77",
+    )
+    found = requests_for(*((url, "failure") for url in (*urls, f"{hook}?thread=77")))
+    assert [params for ((_, params, *_),) in found] == [{"thread_id": "77"}] * 4
+
+
+def test_every_service_with_incidents_is_known_as_one() -> None:
+    from apprise.plugins import N_MGR
+
+    from agent.alerts.apprising import incident_key
+    from agent.secrets.contact_url import INCIDENT_SERVICES
+
+    schemes = [scheme for each in N_MGR.plugins() if incident_key(each) for scheme in each.schemas(each)]
+    assert (
+        "pagerduty" in schemes and [each for each in schemes if not each.startswith(INCIDENT_SERVICES)] == []
+    )
+
+
 def test_plain_text_stays_plain_at_every_service() -> None:
     found = requests_for(*((url, "failure") for url in SHOWN))
     for (url, shown), ((_, _, body, _),) in zip(SHOWN.items(), found, strict=True):

@@ -1,9 +1,12 @@
-"""Tests when the host that pings lets another one try."""
+"""Tests which answers to a ping are failures, and when the host that pings lets another one try."""
 
 import asyncio
 
-from agent.alerts import notifiers, pings
+import pytest
+
+from agent.alerts import apprising, notifiers, pings
 from agent.alerts.receivers import ReceiverProblem
+from tests.fleet.alert_receiver import AlertReceiver
 
 
 def test_host_hands_over_when_its_requests_keep_failing(monkeypatch):
@@ -25,3 +28,21 @@ def test_host_hands_over_when_its_requests_keep_failing(monkeypatch):
     monkeypatch.setattr(notifiers, "ping", ping)
     asyncio.run(main())
     assert set(requests) == {"watchdog"}
+
+
+@pytest.mark.parametrize(
+    ("answer", "words"),
+    [
+        (b"OK", None),
+        (b"", None),
+        (b'{"ok":true}', None),
+        (b"OK (not found)", "not found"),
+        (b"OK (rate limited)", "rate limited"),
+        (b'{"ok":false,"msg":"Monitor not found or not active."}', "not ok"),
+    ],
+)
+def test_ping_that_the_service_did_not_count_is_a_failure(answer, words):
+    with AlertReceiver() as service:
+        service.ping_answer = answer
+        failure = apprising.ping(service.url.replace("json:", "http:"))
+    assert (failure and failure.reason.rpartition(": ")[2]) == words

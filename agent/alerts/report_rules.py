@@ -1,0 +1,25 @@
+"""Finds why a contact can't get reports. Pure."""
+
+from __future__ import annotations
+
+from agent.core.ops.secret_args import SCHEDULE_CHARS, ReportTimes
+from agent.secrets.contact_url import INCIDENT_SERVICES
+from agent.spec.schedule import check_schedule, check_timezone
+
+
+def report_problem(times: ReportTimes, service: str, *, is_ping: bool) -> str:
+    """Returns `why; what to do`, or an empty text. `service`: the scheme that Apprise has for the contact."""
+    if is_ping:
+        return "a contact with --ping gets no messages; add another contact for the report"
+    if service.startswith(INCIDENT_SERVICES):
+        return (
+            f"{service} would open an incident that nothing closes; send the report to ntfy, mail or a chat"
+        )
+    if len(times.schedule) > SCHEDULE_CHARS:
+        return f"the schedule has over {SCHEDULE_CHARS} characters; write it with ranges"
+    try:
+        check_schedule(times.schedule)
+        check_timezone(times.timezone)
+    except ValueError as why:
+        return str(why)
+    return ""

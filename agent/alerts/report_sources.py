@@ -1,0 +1,84 @@
+"""Reads what a report says, and finds reasons to wait with it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.contacts import CLOCK, CONTACTS
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.list_spec import ListSpec, Row
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.patches import PATCHES
+from agent.core.lists.services import SERVICES, gaps_of, with_services
+from agent.core.lists.unwatched import UNWATCHED
+from agent.core.rights import OBSERVE
+from agent.process.event_log import wall_ms
+from agent.rpc.lists import Lists
+from agent.views.fleet import Fleet
+from agent.views.status import STATUS_LISTS, MeshLists
+from discovery.errors import QuarterdeckError
+
+CLOCKS_APART_MS = 60_000
+"""Difference from which two clocks disagree. A host finds by itself that its clock is wrong at half of that."""
+DOUBT_MS = 3_600_000
+"""Longest time for which a sender waits because of a doubt."""
+
+
+class ReportSources:
+    """The mesh of one node. `frame()` returns its nodes, as the first frame of `watch` does."""
+
+    def __init__(self, mesh: str, lists: Lists, frame: Callable[[], Awaitable[Row]]) -> None:
+        self._mesh = mesh
+        self._lists = lists
+        self._frame = frame
+
+    async def fleet(self) -> Fleet:
+        fleet, frame = Fleet(), await self._frame()
+        fleet.fold({**frame, "rows": [row for row in frame["rows"] if row["mesh"] == self._mesh]}, 0.0)
+        return fleet
+
+    async def is_in_doubt(self, fleet: Fleet) -> bool:
+        """Returns True if another host may send the same report, or its time may not have come."""
+        found = await self._lists.ask(CONTACTS, Query())
+        others = [answer for node, answer in found.answers if node["node_id"] != fleet.my_id]
+        clocks_ms = [at_ms for answer in others if isinstance(at_ms := answer.get(CLOCK), int)]
+        is_unheard = bool(found.missing.silent) and not others
+        return is_unheard or is_cut_off(fleet) or is_outvoted(wall_ms(), clocks_ms)
+
+    async def lists(self, since_ms: int) -> MeshLists:
+        """Returns the lists of `qd status`, the pending patches, and the changes since then."""
+        found = MeshLists({}, [])
+
+        async def read(spec: ListSpec[Any]) -> None:
+            try:
+                found.lists[spec.name] = await self._list(spec, since_ms)
+            except QuarterdeckError as why:
+                found.note_unknown(spec.name, self._mesh, why)
+
+        await asyncio.gather(*map(read, (*STATUS_LISTS, PATCHES, CHANGES)))
+        return found
+
+    async def _list(self, spec: ListSpec[Any], since_ms: int) -> Listing:
+        query = Query(mesh=self._mesh, all=spec is DAEMONS, since_ms=since_ms if spec is CHANGES else None)
+        found = await self._lists.gather(spec, query)
+        if spec is DAEMONS:
+            services = await self._lists.gather(SERVICES, Query(mesh=self._mesh))
+            return Listing.join(with_services(found, services.rows), gaps_of(services))
+        if spec is UNWATCHED:  # no message has the error of a contact
+            found.rows = spec.for_role(found.rows, OBSERVE)
+        return found
+
+
+def is_cut_off(fleet: Fleet) -> bool:
+    """Returns True if most hosts have fallen silent lately. They may still see each other."""
+    hosts = [row for row in {**fleet.away, **fleet.rows}.values() if row.is_host]
+    silent = (row for row in hosts if row.state == "dead" and row.evidence.kind == "silent")
+    return sum((row.since_ms(0.0) or 0) < DOUBT_MS for row in silent) > sum(row.present for row in hosts)
+
+
+def is_outvoted(now_ms: int, others_ms: list[int]) -> bool:
+    """Returns True if most of the other clocks disagree. A host takes minutes to notice that its own has jumped."""
+    return 2 * sum(abs(at_ms - now_ms) >= CLOCKS_APART_MS for at_ms in others_ms) > len(others_ms)

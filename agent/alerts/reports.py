@@ -1,0 +1,62 @@
+"""Keeps a timer for each contact that was added with `--report`. Only the sender loads the code that makes a report."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+from agent.chain.admin.secrets import Contact
+from agent.core.ops.secret_args import ReportTimes
+from agent.process.tasks import Tasks
+from agent.process.ticker import relaxed, tick
+
+LOOK_EVERY_S = 2.0
+
+
+class Sender(Protocol):
+    """The interface of `ReportSender`."""
+
+    @property
+    def is_failing(self) -> bool: ...
+    async def look(self) -> None: ...
+
+
+class Reports:
+    """`is_sender()`: True while this node sends the reports. `make_sender` takes a contact's name, its times, and when it
+    was added."""
+
+    def __init__(
+        self,
+        tasks: Tasks,
+        is_sender: Callable[[], bool],
+        make_sender: Callable[[str, ReportTimes, int], Sender],
+    ) -> None:
+        self._tasks = tasks
+        self._is_sender = is_sender
+        self._make_sender = make_sender
+        self._timers: dict[tuple[str, Contact], asyncio.Task[None]] = {}
+        self._senders: dict[str, Sender] = {}
+
+    def waiting(self) -> list[str]:
+        """Returns the names of the contacts for which a report waits here."""
+        return [name for name, sender in self._senders.items() if sender.is_failing and self._is_sender()]
+
+    def set_contacts(self, contacts: Mapping[str, Contact]) -> None:
+        """Starts and stops timers, so that each of these contacts that gets reports has one."""
+        for name, gone in self._timers.keys() - contacts.items():
+            self._timers.pop((name, gone)).cancel()
+            self._senders.pop(name, None)
+        for name, contact in contacts.items() - self._timers.keys():
+            if contact.report is not None:
+                work = functools.partial(self._run, name, contact.report, contact.at_ms)
+                self._timers[name, contact] = self._tasks.keep_running(work)
+
+    async def _run(self, name: str, times: ReportTimes, added_ms: int) -> None:
+        while True:
+            await tick(relaxed(LOOK_EVERY_S))
+            if self._is_sender():
+                if name not in self._senders:
+                    self._senders[name] = self._make_sender(name, times, added_ms)
+                await self._senders[name].look()
