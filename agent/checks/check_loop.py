@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import ipaddress
 import shutil
+import threading
 import time
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from pathlib import Path
 
@@ -64,6 +65,10 @@ class CheckFiles:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._writing = threading.Lock()
+        self._serial = 0
+        self._written: dict[str, float] = {WHOLE: 0, RECENT: 0}
+        """Serial number of the content of each file."""
 
     def read(self) -> Iterator[Stored]:
         """Yields the content of each file that can be read, the older one first."""
@@ -73,15 +78,28 @@ class CheckFiles:
 
     def write(self, name: str, stored: Stored) -> bool:
         """Returns False if the disk refuses. That is reported elsewhere, and the checks go on from memory."""
-        try:
-            self._folder.mkdir(exist_ok=True, mode=0o700)
-            write_file(self._folder / name, zlib.compress(msgspec.msgpack.encode(stored), 1), durable=True)
-        except OSError:
+        return self.writer(name, stored)()
+
+    def writer(self, name: str, stored: Stored) -> Callable[[], bool]:
+        """Returns `write` of the present content as a call for any thread. It never replaces newer content."""
+        self._serial += 1
+        serial, content = self._serial, msgspec.msgpack.encode(stored)
+
+        def write() -> bool:
+            with self._writing, contextlib.suppress(OSError):
+                if serial > self._written[name]:
+                    self._folder.mkdir(exist_ok=True, mode=0o700)
+                    write_file(self._folder / name, zlib.compress(content, 1), durable=True)
+                    self._written[name] = serial
+                return True
             return False
-        return True
+
+        return write
 
     def remove(self) -> None:
-        shutil.rmtree(self._folder, ignore_errors=True)
+        with self._writing:
+            self._written = dict.fromkeys(self._written, inf)
+            shutil.rmtree(self._folder, ignore_errors=True)
 
 
 def now() -> Now:
@@ -132,6 +150,15 @@ class CheckLoop:
         self._write_recent()
         self._wake.set()
 
+    def put_unsaved_runs(self, name: str, runs: Runs) -> None:
+        """Does what `put_runs` does, but leaves the disk to `save_runs`."""
+        self.node.put_own_runs(name, runs, now())
+        self._wake.set()
+
+    async def save_runs(self) -> bool:
+        """Writes the runs while the event loop goes on. Returns False if the disk refuses."""
+        return await asyncio.to_thread(self._recent_writer())
+
     async def close(self) -> None:
         await self._tasks.close()
 
@@ -142,10 +169,13 @@ class CheckLoop:
             self._write_recent()
 
     def _write_recent(self) -> None:
+        self._recent_writer()()
+
+    def _recent_writer(self) -> Callable[[], bool]:
         node = self.node
         self._recent_from_s = time.monotonic() + RECENT_EVERY_S
         self._recent_changes, node.has_unsaved_runs = node.keeper.changes, False
-        self.files.write(RECENT, node.stored(whole=False, now=now()))
+        return self.files.writer(RECENT, node.stored(whole=False, now=now()))
 
     def _write_due(self, now_s: float) -> float:
         """Writes the file that is due, and returns the time of the next."""

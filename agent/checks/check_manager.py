@@ -27,6 +27,7 @@ from discovery.swim import Swim
 if TYPE_CHECKING:
     from agent.checks.check_methods import CheckMethods
     from agent.checks.heartbeat_inbox import HeartbeatInbox
+    from agent.checks.ping_inbox import PingInbox
     from agent.checks.reports import Runs
 
 MEMBERS_ASKED = 3
@@ -40,6 +41,8 @@ class CheckManager:
     def __init__(self, context: NodeContext, swim: Swim, inventory: Inventory, fanout: Fanout) -> None:
         self.ports: set[int] = set()
         """The ports that checks try, on whichever host."""
+        self.pings: PingInbox | None = None
+        """Exists while this node has the port of `--metrics`, and a heartbeat has a `token`."""
         self._context = context
         self._swim = swim
         self._inventory = inventory
@@ -70,6 +73,7 @@ class CheckManager:
         self.ports.clear()
         self.ports.update(parse_check_url(check.url).port for check in spec.check if check.url)
         self._follow_heartbeats()
+        self._follow_tokens()
 
     def _follow_heartbeats(self) -> None:
         """Takes reports of `qd heartbeat` while this is a host and the spec has a heartbeat."""
@@ -88,9 +92,21 @@ class CheckManager:
             inbox, self._inbox = self._inbox, None
             self._removal = self._tasks.spawn(inbox.close(remove=True))
 
+    def _follow_tokens(self) -> None:
+        with_token = [check for check in self._checks.values() if check.token]
+        if not with_token or self._context.settings.metrics is None:
+            self.pings = None
+            return
+        from agent.checks.ping_inbox import PingInbox
+
+        if self.pings is None:
+            self.pings = PingInbox(self._require().loop, self._context.place.secrets, self._tasks)
+        self.pings.set_checks(with_token, is_host=self._swim.local.record.is_host)
+
     def unread(self) -> list[Unread]:
         """Returns an entry while the reports of this host's heartbeats can't be taken."""
-        return [] if self._inbox is None else self._inbox.spool.unread()
+        of_spool = [] if self._inbox is None else self._inbox.spool.unread()
+        return of_spool + ([] if self.pings is None else self.pings.unread())
 
     def members_changed(self) -> None:
         if self._running is not None:

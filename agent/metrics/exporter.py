@@ -23,6 +23,7 @@ from agent.mesh.federation.fanout import Fanout
 from agent.metrics.check_samples import check_samples
 from agent.metrics.http_server import PageServer
 from agent.metrics.last_days import LastDays
+from agent.metrics.ping_urls import PingUrls
 from agent.metrics.samples import Sample, build_samples
 from agent.process.event_log import wall_ms
 from agent.rpc.judged_rows import mesh_troubles
@@ -106,7 +107,7 @@ async def _rendered(found: list[Sample], accepted: str) -> tuple[str, bytes]:
 
 
 class Exporter:
-    """Serves `/metrics` about this node, `/fleet` about its mesh, and `/` for people."""
+    """Serves `/metrics` about this node, `/fleet` about its mesh, `/` for people, and the ping URLs."""
 
     def __init__(
         self,
@@ -134,7 +135,8 @@ class Exporter:
         self._troubles_s = float("-inf")
         self._gathering = asyncio.Lock()
         self._server = PageServer(
-            {"/": self._status_page, "/metrics": self._node_page, "/fleet": self._fleet_page}
+            {"/": self._status_page, "/metrics": self._node_page, "/fleet": self._fleet_page},
+            PingUrls(checks).takers(),
         )
 
     async def serve(self, addr: Addr) -> None:

@@ -167,6 +167,10 @@ async def launch(parts: Parts, stack: PartStack) -> None:
         base.tasks.of(name).keep_running(work)
     if gossip.swim.local.record.is_host:  # on a laptop it is read only when somebody asks
         base.tasks.of("hardware").keep_running(workload.hardware.run)
+    if (addr := context.settings.metrics) is not None:  # only now, with the spec, are the tokens known
+        metrics = Tasks("metrics")
+        stack.add(metrics)
+        metrics.keep_running(lambda: parts.api.methods.exporter().serve(addr))
     if context.settings.stdin_goodbye:
         stop_at_end_of_stdin(base.life)
     context.events.emit(
@@ -205,10 +209,6 @@ def _listen(parts: Parts, stack: PartStack) -> None:
     group_socket = GroupSocket(parts.base.context)
     stack.add(group_socket)
     tasks.of("group socket").retrying(group_socket.begin)(methods)
-    if (addr := parts.base.context.settings.metrics) is not None:
-        metrics = Tasks("metrics")
-        stack.add(metrics)
-        metrics.keep_running(lambda: api.methods.exporter().serve(addr))
 
 
 async def _begin_work(parts: Parts, stack: PartStack) -> None:

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 import click
 import msgspec
 
-from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
+from agent.process.home.heartbeat_spool import Report, last_lines
 from agent.process.host_text import host_text
 from tui.cli.watched_job import WatchedJob, end_as
 from tui.client.heartbeat_agents import deliver, find_agents
@@ -88,9 +88,3 @@ def _report(report: Report, home: str | None, mesh: str | None, via: str | None)
         return deliver(report, find_agents(home, mesh, via))
     except Exception as why:  # no error may reach the job
         return Fail(FAILED, f"heartbeat {report.name}: not reported: {why}")
-
-
-def last_lines(output: bytes) -> tuple[str, ...]:
-    """Returns the last lines that have text. Of a line that a progress bar has overwritten, the last form counts."""
-    lines = (line.rstrip().rpartition(b"\r")[2] for line in output.split(b"\n"))
-    return tuple(host_text(line)[: 2 * LINE_MAX_CHARS] for line in lines if line)[-LINES_MAX:]

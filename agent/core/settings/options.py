@@ -288,8 +288,8 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "metrics",
         parse.listen_at,
-        "Serve a status page and metrics for Prometheus on this port, without a login. Without HOST only this host can "
-        "read them.",
+        "Serve a status page, metrics for Prometheus and ping URLs on this port, without a login. Without HOST only this "
+        "host can reach them.",
         metavar="[HOST:]PORT",
     ),
     Option("stdin_goodbye", parse.boolean, "Leave the mesh when stdin ends.", False, flag=True, hidden=True),

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Annotated
 
@@ -17,6 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from agent.process.home.home import Home
+from agent.process.host_text import host_text
 from agent.process.host_time import LATEST_MS
 from agent.process.systemd_unit import HOME
 
@@ -58,6 +60,13 @@ class Answer(msgspec.Struct, frozen=True):
 
     code: str = ""
     sentence: str = ""
+
+
+def last_lines(output: bytes) -> tuple[str, ...]:
+    """Returns the last lines that have text. Of a line that a progress bar has overwritten, the last form counts."""
+    newest_first = islice(filter(None, map(bytes.rstrip, reversed(output.split(b"\n")))), LINES_MAX)
+    lines = [line.rpartition(b"\r")[2][: 8 * LINE_MAX_CHARS] for line in newest_first]
+    return tuple(host_text(line)[: 2 * LINE_MAX_CHARS] for line in reversed(lines))
 
 
 def heartbeat_folder(home: Home, node_folder: Path) -> Path:

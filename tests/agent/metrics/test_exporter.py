@@ -1,11 +1,8 @@
-"""Metrics in Prometheus' formats, and an HTTP server that survives bad requests."""
+"""Metrics in Prometheus' formats."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import subprocess
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -13,10 +10,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
 from agent.metrics.exporter import preferred_format, render_page
-from agent.metrics.http_server import CLIENTS_MAX, REQUEST_MAX_BYTES, PageServer
 from agent.metrics.samples import build_samples
-from discovery.errors import LocalError
-from discovery.member import Addr
 from tests.needs import needs
 
 
@@ -119,74 +113,3 @@ def test_restarts_are_a_counter_and_keep_their_former_name(accepted: str) -> Non
     }
     assert found["counter", "quarterdeck_service_crash_restarts_total"] == 2
     assert found["gauge", "quarterdeck_service_restarts"] == 2
-
-
-# --- the server
-
-
-@contextlib.asynccontextmanager
-async def serving() -> AsyncIterator[Addr]:
-    async def page(accepted: str) -> tuple[str, bytes]:
-        return "text/plain", f"for {accepted}".encode()
-
-    server = PageServer({"/metrics": page})
-    try:
-        yield await server.start(("127.0.0.1", 0))
-    finally:
-        await server.close()
-
-
-async def http_request(addr: Addr, request: bytes) -> bytes:
-    reader, writer = await asyncio.open_connection(*addr)
-    writer.write(request)
-    try:
-        return await asyncio.wait_for(reader.read(), 60)
-    finally:
-        writer.close()
-
-
-@pytest.mark.parametrize(
-    ("request_", "status", "content"),
-    [
-        (b"GET /metrics HTTP/1.1\r\nHost: x\r\naccept: a\r\n\r\n", b"200 OK", b"for  a"),
-        (b"GET /metrics?x=1 HTTP/1.0\r\n\r\n", b"200 OK", b"for "),
-        (b"GET http://10.0.0.1:9090/metrics HTTP/1.1\r\nHost: x\r\n\r\n", b"200 OK", b"for "),
-        (b"GET HTTP://host/%6Detrics?a=/b HTTP/1.1\r\nHost: x\r\n\r\n", b"200 OK", b"for "),
-        (b"GET http://host HTTP/1.1\r\nHost: x\r\n\r\n", b"404 Not Found", b"there are /metrics\n"),
-        (b"GET ftp://host/metrics HTTP/1.1\r\nHost: x\r\n\r\n", b"404 Not Found", b"there are /metrics\n"),
-        (b"HEAD /metrics HTTP/1.1\r\n\r\n", b"200 OK", b""),
-        (b"GET / HTTP/1.1\r\n\r\n", b"404 Not Found", b"there are /metrics\n"),
-        (b"POST /metrics HTTP/1.1\r\n\r\n", b"405 Method Not Allowed", b"Method Not Allowed\n"),
-        (b"nonsense\r\n\r\n", b"400 Bad Request", b"Bad Request\n"),
-        (b"\xff\x00 \r\n\r\n", b"400 Bad Request", b"Bad Request\n"),
-    ],
-)
-def test_http_request_gets_expected_response(request_: bytes, status: bytes, content: bytes) -> None:
-    async def run() -> None:
-        async with serving() as addr:
-            head, _, body = (await http_request(addr, request_)).partition(b"\r\n\r\n")
-            assert head.startswith(b"HTTP/1.1 " + status + b"\r\n") and body == content
-
-    asyncio.run(run())
-
-
-def test_endless_and_idle_requests_do_not_block_other_clients() -> None:
-    async def run() -> None:
-        async with serving() as addr:
-            with contextlib.suppress(ConnectionError):
-                assert b"431" in await http_request(addr, b"GET /" + bytes(2 * REQUEST_MAX_BYTES))
-            idle = [await asyncio.open_connection(*addr) for _ in range(CLIENTS_MAX - 1)]
-            assert b"200 OK" in await http_request(addr, b"GET /metrics HTTP/1.1\r\n\r\n")
-            for _, writer in idle:
-                writer.close()
-
-    asyncio.run(run())
-
-
-def test_port_in_use_fails_with_one_line() -> None:
-    async def run() -> None:
-        async with serving() as addr:
-            with pytest.raises(LocalError, match=r"metrics 127\.0\.0\.1:\d+: .*in use.*; choose another"):
-                await PageServer({}).start(addr)
-
-    asyncio.run(run())

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tui.cli.heartbeat import last_lines
+from agent.process.home.heartbeat_spool import last_lines
 
 ROOT = Path(__file__).parents[3]
 WATCH = """

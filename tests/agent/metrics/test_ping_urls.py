@@ -1,0 +1,44 @@
+"""The URLs of Healthchecks and Uptime Kuma are read as these two read them."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.metrics.ping_urls import Ping, masked, read_healthchecks, read_kuma
+
+
+@pytest.mark.parametrize(
+    ("ending", "event"),
+    [("", "success"), ("start", "start"), ("fail", "fail"), ("log", "log"), ("0", 0), ("255", 255)],
+)
+def test_ending_of_healthchecks_names_the_event(ending: str, event: str | int) -> None:
+    assert read_healthchecks(ending, "rid=1&create=1&status=down") == Ping(event)
+
+
+@pytest.mark.parametrize(
+    "ending", ["256", "-1", "1.0", "٣", "0\n", "success", "FAIL", "slug/start", "9" * 5000]
+)
+def test_other_ending_is_no_report(ending: str) -> None:
+    assert read_healthchecks(ending, "") is None and read_kuma(ending, "") is None
+
+
+@pytest.mark.parametrize(
+    ("query", "event", "output"),
+    [
+        ("", "success", ""),
+        ("status=up&msg=OK&ping=", "success", "OK"),
+        ("status=&msg=gr%C3%B6%C3%9Fe+ok?", "success", "größe ok?"),
+        ("status=up&msg=start", "start", "start"),
+        ("status=down&msg=start", "fail", "start"),
+        ("status=UP&msg=%ff", "fail", "\ufffd"),
+        ("status=up&msg=OK&ping=?status=down&msg=fail", "fail", "fail"),
+        ("status=up&msg=OK&ping=?status=up&msg=start", "start", "start"),
+    ],
+)
+def test_query_of_kuma_names_event_and_output(query: str, event: str, output: str) -> None:
+    assert read_kuma("", query) == Ping(event, output.encode())
+
+
+def test_output_loses_its_token_and_those_of_other_ping_urls() -> None:
+    output = b"own-token-1 to http://h/api/push/Abcdef12345?status=up and /ping/ok"
+    assert masked(output, "own-token-1") == b"*** to http://h/api/push/***?status=up and /ping/ok"
