@@ -107,10 +107,12 @@ def convert(source: Source, in_force: Sequence[CheckSpec] = ()) -> Conversion:
 def _convert(monitor: Monitor, names: Names, secret_names: _SecretNames) -> _Converted:
     title = re.sub(r"\w+://\S+", lambda url: masked_url(url[0]), monitor.title[:TEXT_MAX])[:TITLE_MAX]
     keys = _masked_keys(monitor)
+    # A title in another script leaves no letter for a name, so the URL stands in.
+    wish = title if re.search("[A-Za-z0-9]", title) else str(keys.get("url", title)).split("://", 1)[-1]
     secrets = []
 
     def secret(suffix: str, meaning: str, value: bytes | None) -> str:
-        name = secret_names.new(f"{title} {suffix}", keys.get("url") or keys.get("heartbeat", ""))
+        name = secret_names.new(f"{wish} {suffix}", keys.get("url") or keys.get("heartbeat", ""))
         secrets.append(Secret(name, meaning, value))
         return name
 
@@ -125,7 +127,7 @@ def _convert(monitor: Monitor, names: Names, secret_names: _SecretNames) -> _Con
                 name: secret(name, f"its header {name}", _sendable(value)) for name, value in headers
             }
     entry = Entry(
-        names.new(title), keys, [shorten(note[:TEXT_MAX], NOTE_MAX) for note in monitor.notes if keys]
+        names.new(wish), keys, [shorten(note[:TEXT_MAX], NOTE_MAX) for note in monitor.notes if keys]
     )
     reasons = dict.fromkeys(monitor.obstacles or _errors(entry))
     off = "; ".join(shorten(reason[:TEXT_MAX], NOTE_MAX) for reason in reasons)

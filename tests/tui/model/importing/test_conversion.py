@@ -35,9 +35,10 @@ def test_password_in_url_or_body_is_printed_nowhere(monitor):
     assert "hunter2" not in conversion.text + " ".join(conversion.remarks) and "•••" in conversion.text
 
 
-def test_monitor_without_a_latin_letter_is_known_by_its_title():
+def test_monitor_without_a_latin_letter_is_named_after_its_url():
     conversion = imported(backup({"name": "商店", "active": False}))
     assert "# From: 商店\n" in conversion.text and conversion.remarks[0].startswith("商店: commented out")
+    assert 'name = "shop.example.org"' in conversion.text
 
 
 def test_second_import_has_new_names_of_checks_and_the_same_of_secrets():
