@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
 
 from agent.alerts.alert_methods import AlertMethods
 from agent.alerts.alert_setup import make_alerts
@@ -290,6 +291,23 @@ class NodeMethods:
         serve(SECRETS, gather=self._chain_methods.secrets)
         serve(SPECS, gather=self._spec_methods.specs)
 
+    @cached_property
+    def _suggestions(self) -> dict[str, Any]:
+        from agent.checks.suggester import Suggester  # late: only `qd suggest` needs these
+        from agent.core.lists.suggestions import SUGGESTIONS
+
+        work = self._workload
+        suggester = Suggester(self._gossip.swim, work.chains, work.host_services, work.checks.of_mesh)
+        self.lists.serve(SUGGESTIONS, suggester.report)
+        return self.lists.methods_of(SUGGESTIONS)
+
+    async def _suggest(self, link: Link, params: Any) -> AsyncIterator[Row]:
+        async for part in self._suggestions["suggestions"](link, params):
+            yield part
+
+    async def _own_suggest(self, link: Link, params: Any) -> Any:
+        return await self._suggestions["own_suggestions"](link, params)
+
     def _sources(self) -> Sources:
         """Returns all that this agent reads, for the list `unwatched`."""
         work = self._workload
@@ -484,6 +502,8 @@ class NodeMethods:
             "audit": audit.audit,
             "own_refusals": audit.own_refusals,
             "own_chains": audit.own_chains,
+            "suggestions": self._suggest,
+            "own_suggestions": self._own_suggest,
             "doctor": self._doctor_methods.doctor,
             "self_test": SelfTest(self._context).run,
             "keys": self._network.keys.serve_status,

@@ -72,13 +72,16 @@ class Lists:
 
     def methods(self) -> dict[str, Handler]:
         """Returns the methods of all lists. Raises KeyError for a list that nothing serves."""
-        found: dict[str, Handler] = {}
-        for name, spec in LISTS.items():
-            if name not in self._gatherers:
-                raise KeyError(f"nothing serves the list {name}")
-            found[name] = partial(self._answer if spec.single_key else self._stream, spec)
-            if spec.asks != "nobody":
-                found[spec.own_method] = partial(self._answer_own, spec, self._readers[name])
+        return {name: method for spec in LISTS.values() for name, method in self.methods_of(spec).items()}
+
+    def methods_of(self, spec: ListSpec[Any]) -> dict[str, Handler]:
+        if spec.name not in self._gatherers:
+            raise KeyError(f"nothing serves the list {spec.name}")
+        found: dict[str, Handler] = {
+            spec.name: partial(self._answer if spec.single_key else self._stream, spec)
+        }
+        if spec.asks != "nobody":
+            found[spec.own_method] = partial(self._answer_own, spec, self._readers[spec.name])
         return found
 
     async def gather(self, spec: ListSpec[Any], query: Query) -> Listing:
@@ -119,7 +122,8 @@ class Lists:
         refused = {}
         try:
             if is_mine and query.refresh:
-                require_max_role(me.name, me.settings.max_role, OPERATE, "--refresh")
+                what = "this" if spec.role == OPERATE else "--refresh"
+                require_max_role(me.name, me.settings.max_role, OPERATE, what)
         except Refused as why:
             refused[me.name], is_mine = why, False
         limit_s = max(spec.timeout_s, BRIEF_S * query.brief) + spec.refresh_s * query.refresh

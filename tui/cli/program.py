@@ -96,6 +96,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "start": ("tui.cli.service_ops:start", "Start a service, a container or a daemon."),
     "status": ("tui.cli.status:status", "Say whether all is well, and if not, what is wrong."),
     "stop": ("tui.cli.service_ops:stop", "Stop a service, a container or a daemon."),
+    "suggest": ("tui.cli.suggest:suggest", "Print checks for the ports of hosts that have none."),
     "tag": ("tui.cli.tag:tag", "Add, change and remove tags of nodes."),
     "tail": ("tui.cli.records:tail", "Show the records of a chain."),
     "top": ("tui.cli.services:top", "List the processes that use the most CPU or memory."),
@@ -138,7 +139,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         "connect",
     ),
     "Services, containers and daemons": ("start", "stop", "restart"),
-    "Alerts": ("contacts", "ack", "silence", "heartbeat", "import"),
+    "Alerts": ("contacts", "ack", "silence", "heartbeat", "import", "suggest"),
     "Nodes": (
         *(
             "drain",

@@ -19,7 +19,7 @@ from agent.core.ops.message import Service as ServiceArgs
 from agent.host.log_query import LogQuery, SentLine, select_lines
 from agent.host.services.adoption_rules import STOPPED_ON_HOST
 from agent.host.services.container_ends import WatchedEnds
-from agent.host.services.containers import Containers, check_not_own, own_cgroup
+from agent.host.services.containers import Container, Containers, check_not_own, own_cgroup
 from agent.host.services.engine_sockets import of_other_users
 from agent.host.services.failing import FailingServices
 from agent.host.services.listening_ports import PortOwners
@@ -209,6 +209,12 @@ class HostServices:
             await asyncio.to_thread(
                 self.ports.learn, {pid: owners.service_of(each) for pid, each in scan.processes.items()}
             )
+
+    async def published_containers(self) -> tuple[list[Container], Sequence[Unread]]:
+        """Returns the running containers that have ports on the host, and the engines that gave no answer."""
+        listed = await self._containers.rows()
+        names = (row.name for row in listed.rows if row.ports and row.state == "running" and not row.ago_ms)
+        return list(filter(None, await asyncio.gather(*map(self._containers.find, names)))), listed.unread
 
     async def container_name(self, container_id: str) -> str | None:
         """Returns the name of the container with this id; None if it has gone."""

@@ -6,7 +6,9 @@ An agent that isn't root sees only the sockets of its own user's processes.
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import os
+import struct
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -27,31 +29,52 @@ class Ports(NamedTuple):
     """Ports of all processes in the network namespaces of the service."""
 
 
+class Bound(NamedTuple):
+    """A listening socket."""
+
+    link: str
+    """The name that a link to it has."""
+    address: str
+    port: int
+
+
 class ListeningPorts:
     """The listening sockets at one moment. Each network namespace is read once."""
 
     def __init__(self, proc: Path = Path("/proc")) -> None:
         self._proc = proc
-        self._sockets: dict[str, dict[str, int]] = {}
+        self._sockets: dict[str, dict[str, Bound]] = {}
         words = _read(proc / "sys/net/ipv4/ip_local_port_range").split()
-        self._first_random = int(words[0]) if words else FIRST_RANDOM_PORT
+        self.first_random = int(words[0]) if words else FIRST_RANDOM_PORT
 
     def of_service(self, main: int, pids: Iterable[int]) -> Ports:
         """Returns the ports of a service with these processes. Those of logins and cron jobs that it started don't count:
         they have another audit session than its main process."""
         own: set[int] = set()
         visible: set[int] = set()
-        session = _read(self._proc / f"{main}/sessionid")
-        for folder in (self._proc / str(pid) for pid in pids):
-            sockets = self._listening(folder)
-            visible.update(sockets.values())
-            ports = {sockets[link] for link in _links(folder / "fd") if link in sockets}
-            if ports and _read(folder / "sessionid") == session and _read(folder / "comm") not in PROXIES:
+        for pid in pids:
+            visible.update(each.port for each in self.seen_by(pid))
+            ports = {each.port for each in self.held_by(pid)}
+            if ports and self.has_session_of(pid, main) and self.program(pid) not in PROXIES:
                 own |= ports
-        return Ports(frozenset(port for port in own if port < self._first_random), frozenset(visible))
+        return Ports(frozenset(port for port in own if port < self.first_random), frozenset(visible))
 
-    def _listening(self, process: Path) -> dict[str, int]:
-        """Returns the ports in the network namespace of a process, by the name that a link to their socket has."""
+    def seen_by(self, pid: int) -> list[Bound]:
+        """Returns the sockets in the network namespace of a process."""
+        return list(self._listening(self._proc / str(pid)).values())
+
+    def held_by(self, pid: int) -> list[Bound]:
+        sockets = self._listening(self._proc / str(pid))
+        return [sockets[link] for link in _links(self._proc / f"{pid}/fd") if link in sockets]
+
+    def program(self, pid: int) -> str:
+        return _read(self._proc / f"{pid}/comm")
+
+    def has_session_of(self, pid: int, main: int) -> bool:
+        return _read(self._proc / f"{pid}/sessionid") == _read(self._proc / f"{main}/sessionid")
+
+    def _listening(self, process: Path) -> dict[str, Bound]:
+        """Returns the sockets in the network namespace of a process, by the name that a link to them has."""
         namespace = _link(process / "ns/net")
         if not namespace:
             return {}
@@ -91,7 +114,7 @@ class PortOwners:
             self._sockets,
             _read_table(self._proc / "net/tcp") | _read_table(self._proc / "net/tcp6"),
         )
-        self._sockets = {link: port for link, port in every.items() if port in self.wanted}
+        self._sockets = {link: each.port for link, each in every.items() if each.port in self.wanted}
         return not self._sockets.keys() <= before.keys()
 
     def learn(self, services: Mapping[int, str | None]) -> None:
@@ -104,7 +127,7 @@ class PortOwners:
         self._owners = self._owners | found
 
 
-def _read_table(path: Path) -> dict[str, int]:
+def _read_table(path: Path) -> dict[str, Bound]:
     """Returns the listening sockets of a table. The kernel lists them first, before a busy host's many connections."""
     found = {}
     with contextlib.suppress(OSError, IndexError, ValueError), path.open() as lines:
@@ -112,8 +135,16 @@ def _read_table(path: Path) -> dict[str, int]:
         for words in map(str.split, lines):
             if words[3] != LISTEN:
                 break
-            found[f"socket:[{words[9]}]"] = int(words[1].rpartition(":")[2], 16)
+            link, (address, port) = f"socket:[{words[9]}]", words[1].split(":")
+            found[link] = Bound(link, _address(address), int(port, 16))
     return found
+
+
+def _address(digits: str) -> str:
+    """Returns an address of a table, which prints it as words of 32 bits in the byte order of the host."""
+    words = (struct.pack("=I", int(digits[at : at + 8], 16)) for at in range(0, len(digits), 8))
+    address = ipaddress.ip_address(b"".join(words))
+    return str(getattr(address, "ipv4_mapped", None) or address)
 
 
 def _links(folder: Path) -> list[str]:

@@ -84,6 +84,8 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("services", "alerts", "alert_rules", "unsendable", "search"), PEOPLE),
     "own_unsendable": MEMBER,
     "own_usage": MEMBER,
+    "suggestions": OPERATING,
+    "own_suggestions": MEMBER,
     "own_search": MEMBER | MESHES,
     "test_alert": OPERATING | MEMBER,
     **dict.fromkeys(("contacts", "secrets"), PEOPLE),

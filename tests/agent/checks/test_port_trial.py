@@ -1,0 +1,125 @@
+"""Tests which check a port gets, and what its server receives for that."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from pathlib import Path
+
+import pytest
+
+from agent.checks import port_trial
+from agent.checks.port_trial import own_address, speaks_no_http, try_port
+from agent.core.lists.suggestions import Suggestion
+from agent.host.services.listeners import SYSTEMD, Listener
+from tests.agent.mesh.network.probe.test_tls import issue, server_with
+
+
+@pytest.fixture(autouse=True)
+def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(port_trial, "GREETING_S", 0.1)
+
+
+def tried(
+    answer: bytes = b"",
+    *,
+    greeting: bytes = b"",
+    service: str = "shop.service",
+    address: str = "127.0.0.1",
+    tls: ssl.SSLContext | None = None,
+) -> tuple[Suggestion, list[bytes]]:
+    """Returns the suggestion for a server, and the first bytes of each connection to it."""
+    received: list[asyncio.Future[bytes]] = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        received.append(data := asyncio.get_running_loop().create_future())
+        request = b""
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            writer.write(greeting)
+            request = await reader.read(4096)
+            writer.write(answer)
+        data.set_result(request)
+
+    async def run() -> tuple[Suggestion, list[bytes]]:
+        async with await asyncio.start_server(serve, address, 0, ssl=tls) as server:
+            found = await try_port(Listener(service, server.sockets[0].getsockname()[1], (address,)))
+            for _ in range(10):  # the server accepts what waits
+                await asyncio.sleep(0)
+            return found, await asyncio.gather(*received)
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("status", "scheme", "named"),
+    [(200, "http", None), (302, "http", 302), (401, "http", 401), (400, "tcp", None), (502, "tcp", None)],
+)
+def test_web_server_gets_the_check_that_is_up_and_no_redirect_is_followed(
+    status: int, scheme: str, named: int | None
+) -> None:
+    found, received = tried(f"HTTP/1.1 {status} X\r\nLocation: /login\r\n\r\n".encode())
+    assert (found.url.partition(":")[0], found.status, found.off, found.service) == (
+        scheme,
+        named,
+        "",
+        "shop",
+    )
+    assert len(received) <= 3 and [data[:6] for data in received if data.startswith(b"GET")] == [b"GET / "]
+    assert (str(status) in found.note) == (status >= 400)
+
+
+def test_server_with_a_certificate_of_its_own_gets_https(tmp_path: Path) -> None:
+    found, _ = tried(b"HTTP/1.1 200 OK\r\n\r\n", tls=server_with(tmp_path, issue("shop")))
+    assert (found.url, found.off) == (f"https://127.0.0.1:{found.port}/", "")
+
+
+def test_server_of_another_protocol_gets_tcp_after_three_connections() -> None:
+    found, received = tried(b"-ERR\r\n")
+    assert (found.url, found.off, len(received)) == (f"tcp://127.0.0.1:{found.port}", "", 3)
+
+
+@pytest.mark.parametrize(
+    ("service", "greeting"), [("postgresql@15-main.service", b""), ("git", b"SSH-2.0-Go\r\n")]
+)
+def test_known_program_and_one_that_speaks_first_get_no_bytes(
+    service: str, greeting: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(port_trial, "GREETING_S", 30.0)
+    found, received = tried(service=service, greeting=greeting)
+    assert (found.url, found.off, received) == (f"tcp://127.0.0.1:{found.port}", "", [b""])
+
+
+@pytest.mark.parametrize(
+    ("service", "address", "why"),
+    [("mariadb.service", "127.0.0.2", "doesn't listen on 127.0.0.1"), (SYSTEMD, "127.0.0.1", "on demand")],
+)
+def test_port_that_a_check_would_harm_is_commented_out_and_not_tried(
+    service: str, address: str, why: str
+) -> None:
+    found, received = tried(service=service, address=address)
+    assert why in found.off and address in found.url and received == []
+
+
+@pytest.mark.parametrize(
+    ("listener", "is_quiet"),
+    [
+        (Listener("tunnel.service", 443, (), frozenset({"sshd"})), True),
+        (Listener("db", 15432, (), inner_port=5432), True),
+        (Listener("haproxy.service", 3306, ()), True),
+        (Listener("labels.service", 9100, (), frozenset({"socat"})), True),
+        (Listener("metrics", 9100, (), frozenset({"node_exporter"})), False),
+        (Listener("postgres-exporter", 9187, ()), False),
+        (Listener("nginx.service", 80, (), frozenset({"nginx"})), False),
+    ],
+)
+def test_program_is_known_by_its_name_or_port(listener: Listener, is_quiet: bool) -> None:
+    assert speaks_no_http(listener) == is_quiet
+
+
+@pytest.mark.parametrize(
+    ("addresses", "chosen"),
+    [(("::",), "127.0.0.1"), (("10.0.0.5", "::1"), "::1"), (("fd00::5", "10.0.0.5"), "10.0.0.5")],
+)
+def test_loopback_comes_before_other_addresses(addresses: tuple[str, ...], chosen: str) -> None:
+    assert own_address(Listener("shop", 80, addresses)) == chosen

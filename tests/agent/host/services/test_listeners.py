@@ -1,0 +1,72 @@
+"""Tests which ports of a host belong to which service."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from pathlib import Path
+from typing import Any
+
+from agent.host.services.containers import Container
+from agent.host.services.host_services import ProcessOwners
+from agent.host.services.listeners import SYSTEMD, Listener, find_listeners
+from agent.host.services.listening_ports import ListeningPorts
+from agent.host.services.process_table import Process, ProcessScan
+
+FIRST = 5_000_000
+"""Above every real process id."""
+
+
+def test_ports_of_units_and_containers_are_found_and_those_of_logins_and_agents_are_not(
+    tmp_path: Path,
+) -> None:
+    table = [  # process id, program, unit, session, network namespace, address, port
+        (1, b"systemd", None, 0, 1, "0.0.0.0", 9090),
+        (FIRST, b"sshd", "ssh.service", 0, 1, "0.0.0.0", 22),
+        (FIRST + 1, b"sshd", "ssh.service", 7, 1, "127.0.0.1", 6010),
+        (FIRST + 2, b"caf\xe9", "cafe.service", 0, 1, "10.0.0.5", 80),
+        (FIRST + 3, b"rpc.statd", "rpc-statd.service", 0, 1, "0.0.0.0", 40000),
+        (FIRST + 4, b"docker-proxy", "docker.service", 0, 1, "0.0.0.0", 15000),
+        (FIRST + 5, b"postgres", None, 0, 2, "0.0.0.0", 5000),
+        (FIRST + 6, b"python3", None, 7, 1, "0.0.0.0", 8000),
+        (os.getpid(), b"python3", "agent.service", 0, 1, "0.0.0.0", 7420),
+    ]
+    processes = {}
+    for pid, program, unit, session, namespace, _, port in table:
+        folder = tmp_path / str(pid)
+        for part in ("fd", "ns", "net"):
+            (folder / part).mkdir(parents=True)
+        (folder / "fd/3").symlink_to(f"socket:[{port}]")
+        (folder / "ns/net").symlink_to(f"net:[{namespace}]")
+        lines = [
+            f"0: {struct.unpack('=I', socket.inet_aton(row[5]))[0]:08X}:{row[6]:04X} 0:0 0A 0:0 0:0 0 0 0 {row[6]}"
+            for row in table
+            if row[4] == namespace
+        ]
+        (folder / "net/tcp").write_text("\n".join(["titles", *lines]))
+        (folder / "comm").write_bytes(program)
+        (folder / "sessionid").write_text(str(session))
+        processes[pid] = Process(pid, 1, pid, pid, 0.0, 0, 0, 0, unit, None)
+    bindings = {
+        "5000/tcp": [{"HostIp": "", "HostPort": "15000"}, {"HostIp": "nonsense", "HostPort": "1"}],
+        "53/udp": [{"HostIp": "", "HostPort": "53"}],
+        "81/tcp": None,
+    }
+    details = {
+        "State": {"Pid": FIRST + 5},
+        "Config": {"Image": "registry.example.org:5000/shop/store:16"},
+        "NetworkSettings": {"Ports": bindings},
+    }
+    engine: Any = None
+    owners = ProcessOwners(ProcessScan(0.0, processes, {}), {}, ())
+    found, others = find_listeners(
+        ListeningPorts(tmp_path), processes, owners, [Container(engine, "ab", "db", details)]
+    )
+    assert found == [
+        Listener("ssh.service", 22, ("0.0.0.0",), frozenset({"sshd"})),
+        Listener("cafe.service", 80, ("10.0.0.5",), frozenset({"caf\ufffd"})),
+        Listener(SYSTEMD, 9090, ("0.0.0.0",), frozenset({"systemd"})),
+        Listener("db", 15000, ("0.0.0.0",), frozenset({"store", "postgres"}), 5000),
+    ]
+    assert others == [6010, 8000]

@@ -1,0 +1,64 @@
+"""`qd suggest`: checks for the ports on which hosts listen."""
+
+from __future__ import annotations
+
+import click
+
+from agent.core.lists.suggestions import SUGGESTIONS
+from discovery.wording import counted, some_names
+from tui.cli.common import out, run, scoped
+from tui.cli.lists import read_list, say_missing, some_nodes
+from tui.cli.mesh_client import connect_to_mesh
+from tui.exit_codes import USAGE, Fail
+from tui.model.check_entries import spec_text
+from tui.model.suggested_checks import suggested_entries
+from tui.ops.scope import Scope, say
+
+
+@click.command()
+@some_nodes
+@scoped("timeout", reach=("home", "via", "mesh", "operator_key"))
+def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
+    """Print checks for the TCP ports of services and containers that no check covers yet. Add them to your spec.
+
+    Each host tries its own ports: by HTTP(S) where that answers, else by TCP. Nothing is applied. Your key needs role
+    operate.
+
+    NODE: the name of a node, or a filter such as tag.zone=a. Without it, all hosts of your mesh.
+
+    \b
+    Example:
+      qd suggest web-1
+    """
+    return run(_suggest(scope, nodes))
+
+
+async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
+    found = await read_list(scope, SUGGESTIONS, nodes, refresh=True, all=bool(nodes))
+    rows = SUGGESTIONS.parse(found.rows)
+    meshes = sorted({str(row.mesh) for row in rows})
+    if len(meshes) > 1:
+        why = f"the nodes are in the meshes {some_names(meshes)}, and each mesh has its own spec"
+        raise Fail(USAGE, f"suggest: {why}; name the nodes of one")
+    if rows:
+        entries = suggested_entries(rows, await _names_in_force(scope, meshes[0]))
+        out(spec_text(entries).rstrip("\n"))
+        off = sum(bool(entry.off) for entry in entries)
+        say(
+            counted(len(entries) - off, "check")
+            + f", and {off} commented out" * bool(off)
+            + "; nothing was applied"
+        )
+    elif not found.missing.names:
+        say("nothing to suggest: no port of a service or container was found that lacks a check")
+    return say_missing(found, by_name=bool(nodes) or not rows)
+
+
+async def _names_in_force(scope: Scope, mesh: str) -> list[str]:
+    from tui.ops.apply_spec import find_target, read_current
+
+    async with await connect_to_mesh(scope, mesh) as client:
+        now = await read_current(await find_target(client, (), mesh), scope.timeout_s)
+    if now.spec is None:
+        say("the spec in force can't be read now, so it may have checks of the same names")
+    return [check.name for check in now.spec.check] if now.spec else []
