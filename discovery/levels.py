@@ -37,7 +37,8 @@ CALM = 5
 """A node watches the hosts of its sentinels while it sends few probes, and knows a lease that rests."""
 REPORTS = 5
 NEWER_CONDITIONS = 5
-"""A node reads `10GB` and `sunday`, and the views, columns and states that alerts have got since 0.4.0."""
+"""A node reads `10GB` and `sunday`, the views, columns and states that alerts have got since 0.4.0, and the keys that
+checks have."""
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:

@@ -30,10 +30,10 @@ from agent.process.event_log import wall_ms
 from agent.process.system.interfaces import interface_networks
 from agent.process.system.small_files import write_file
 from agent.process.tasks import Tasks
-from agent.spec.check_rules import REDIRECTS, timeout_ms
+from agent.spec.check_rules import NEWER_KEYS, REDIRECTS, given_keys, timeout_ms
 from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
-from discovery.levels import CHECKS, supports
+from discovery.levels import CHECKS, NEWER_CONDITIONS, supports
 from discovery.lifecycle import State
 from discovery.member import Member, Record
 from discovery.nat import is_public, public_hosts
@@ -123,6 +123,8 @@ class CheckLoop:
         self._hosts_from_s = -inf
         self._present: dict[int, tuple[Record, Host]] = {}
         """The present members as hosts, each with the record that it was made from."""
+        self._spec_level = CHECKS
+        """The level that a host needs to read the checks."""
         self._next_s = inf
         self._whole_due_s = inf
         self._recent_from_s = -inf
@@ -133,6 +135,9 @@ class CheckLoop:
 
     def set_checks(self, checks: Sequence[CheckSpec]) -> None:
         self.node.set_checks(checks, now())
+        level = NEWER_CONDITIONS if any(given_keys(check, NEWER_KEYS) for check in checks) else CHECKS
+        if level != self._spec_level:
+            self._spec_level, self._present, self._hosts_changed = level, {}, True
         self._whole_due_s = time.monotonic() + WHOLE_FIRST_S
         self._wake.set()
 
@@ -235,11 +240,15 @@ class CheckLoop:
             known = before.get(key)
             record = member.record
             self._present[key] = (
-                known if known and known[0] is record else (record, _host(record, present=True))
+                known
+                if known and known[0] is record
+                else (record, _host(record, self._spec_level, present=True))
             )
         gone = {entry.id: entry.record for entry in entries if entry.id not in self._present}
         away = [
-            _host(record, present=False) for record in gone.values() if not inventory.is_forgotten(record)
+            _host(record, self._spec_level, present=False)
+            for record in gone.values()
+            if not inventory.is_forgotten(record)
         ]
         return [*away, *(host for _, host in self._present.values())]
 
@@ -344,7 +353,7 @@ class CheckLoop:
                 self._wake.set()
 
 
-def _host(record: Record, *, present: bool) -> Host:
+def _host(record: Record, spec_level: int, *, present: bool) -> Host:
     return Host(
         id=record.id,
         name=record.name,
@@ -354,6 +363,7 @@ def _host(record: Record, *, present: bool) -> Host:
         present=present,
         limited=record.limit > 0,
         is_old=not supports(record, CHECKS),
+        lacks_spec=not supports(record, spec_level),
         planned=is_planned(record, record.state if present else State.DEAD),
         has_wrong_clock=record.has_wrong_clock,
         incarnation=record.incarnation,

@@ -41,6 +41,8 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     """True if its `max_role` allows no probe."""
     is_old: bool = False
     """True if its version knows no checks."""
+    lacks_spec: bool = False
+    """True if its version can't read the checks in force, as it was away when they came. It has earlier ones."""
     planned: bool = False
     has_wrong_clock: bool = False
     incarnation: int = 0
@@ -159,7 +161,10 @@ class Roster:
         ]
         able = [host for host in present if not host.workstation] or present
         able.sort(key=lambda host: (host.limited, _weight("keepers", host)))
-        return [host.key for host in sorted(able[:KEEPERS], key=lambda host: host.has_wrong_clock)]
+        return [
+            host.key
+            for host in sorted(able[:KEEPERS], key=lambda host: (host.lacks_spec, host.has_wrong_clock))
+        ]
 
     @cached_property
     def _away(self) -> list[Host]:
@@ -177,7 +182,9 @@ class Roster:
         key = on, max(POOL, count)
         if key not in self._pools:
             able = (
-                host for host in self.matching(on) if host.present and not host.limited and not host.is_old
+                host
+                for host in self.matching(on)
+                if host.present and not (host.limited or host.is_old or host.lacks_spec)
             )
             self._pools[key] = _spread("pool", able, key[1])
         return self._pools[key]

@@ -26,6 +26,8 @@ SECRET_HEADERS = ("authorization", "cookie")
 HTTP_KEYS = ("status", "secrets", "method", "body", "headers", "absent", "redirects")
 URL_KEYS = ("contains", *HTTP_KEYS, "every", "timeout", "count", "verify", "failures")
 HEARTBEAT_KEYS = ("grace", "timezone", "good", "token")
+NEWER_KEYS = ("method", "body", "headers", "absent", "redirects", "failures", "pause", "good", "token")
+"""Version 0.4.0 can't read a spec that has one of these."""
 _KINDS_OF_KEY = {
     "contains": ("http", "https", "dns"),
     **dict.fromkeys(HTTP_KEYS, ("http", "https")),

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from agent.core.quantities import with_short_unit
-from agent.spec.check_rules import given_keys
+from agent.spec.check_rules import NEWER_KEYS, given_keys
 from agent.spec.schedule import as_in_crontab
 from agent.spec.spec_file import FleetSpec
 from agent.views.locator import split_values
@@ -71,7 +71,6 @@ VALUES = {
     ("checks", "state"): "down partial unknown pending up",
 }
 """All values that some of these columns have there."""
-NEWER_CHECK_KEYS = ("method", "body", "headers", "absent", "redirects", "failures", "pause", "good", "token")
 
 
 def newer_parts(spec: FleetSpec) -> Iterator[str]:
@@ -80,7 +79,7 @@ def newer_parts(spec: FleetSpec) -> Iterator[str]:
         if as_in_crontab(schedule) != schedule.strip().lower():
             yield f'the schedule "{" ".join(schedule.split())}"'
     for check in spec.check:
-        yield from (f"`{key}` of a check" for key in given_keys(check, NEWER_CHECK_KEYS))
+        yield from (f"`{key}` of a check" for key in given_keys(check, NEWER_KEYS))
     for alert in spec.alert:
         yield from (f"{part} in `when`" for part in _newer_in_when(alert.when or "fleet"))
 

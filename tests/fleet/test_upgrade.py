@@ -268,6 +268,24 @@ def test_agent_with_an_archive_whose_files_were_replaced_works_on_and_can_be_upd
     assert fleet.qd("run", "n1", "--", "echo", "after").stdout == "n1:\n  after\n"
 
 
+def test_host_of_0_4_0_shares_plain_checks_and_is_refused_newer_keys(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path]
+) -> None:
+    new, old = fleet.agent("new").start(), released_agent(fleet, "old", released["0.4.0"]).start()
+    fleet.converged([new, old])
+    spec = tmp_path / "spec.toml"
+    spec.write_text(f'[[check]]\nname = "port"\nurl = "tcp://127.0.0.1:{closed_port()}"\nevery = "2s"\n')
+    assert fleet.qd("apply", str(spec), "--yes").returncode == 0
+
+    def reasons(via: str) -> set[str]:
+        return {str(row["reason"]).partition(":")[0] for row in fleet.qd_json("checks", "--via", via)}
+
+    wait_for(lambda: reasons("new") == reasons("old") == {"down from 2 of 2"}, "both count both results")
+    spec.write_text(spec.read_text() + "failures = 1\n")
+    refused = fleet.qd("apply", str(spec), "--yes", "--via", "new", "--json")
+    assert "old_build" in refused.stdout and "`failures` of a check" in refused.stdout + refused.stderr
+
+
 def test_alerts_that_fire_during_an_upgrade_from_0_4_0_keep_their_ids_and_ring_once(
     fleet: Fleet, tmp_path: Path, released: dict[str, Path]
 ) -> None:
