@@ -188,7 +188,8 @@ def _host_card(row: Row) -> _Card:
 
 
 def _check_card(check: ListedCheck, now_ms: int) -> _Card:
-    tone, facts = _TONES_OF_RANKS[worst(check_troubles(check)).rank], _since(check.since_ms)
+    rank, facts = worst(check_troubles(check)).rank, _since(check.since_ms)
+    tone = GOOD if rank == Rank.NOTE else _TONES_OF_RANKS[rank]  # a note is in the reason, which isn't shown
     tone = QUIET if tone == GOOD and check.state != UP else tone
     is_job = check.kind == "heartbeat"
     if check.took_ms is not None and not is_job:

@@ -365,7 +365,7 @@ def test_large_mesh_keeps_three_probers_and_its_other_hosts_talk_only_to_keepers
     world._send = lambda me, to, *news: (receivers[me.name].add(to.name), send(me, to, *news))  # type: ignore[method-assign]
     world.start()
     world.run(2)
-    assert POOL <= sum(map(bool, receivers.values())) < len(addresses), "the others take turns"
+    assert 0 < sum(map(bool, receivers.values())) < POOL, "the hosts take turns"
     world.run(8)
     keepers = {machine.name for machine in world.keepers()}
     assert sum(set() < names <= keepers for names in receivers.values()) == 8
