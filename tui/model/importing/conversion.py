@@ -24,7 +24,7 @@ MYSQL_PORT = 3306
 DOCKER_NETWORK = ipaddress.ip_network("172.17.0.0/16")
 INNER_DOMAINS = (".localhost", ".docker.internal", ".containers.internal", ".svc", ".cluster.local")
 UNUSED_STATUSES = frozenset(range(200, 300)) - set(HTTPStatus)
-SHORTENED = "To fit into a spec, `status` lists only those of 200 to 299 that HTTP defines."
+SHORTENED = "`status` lists only those of 200 to 299 that HTTP defines."
 
 
 @dataclass(frozen=True)
@@ -89,10 +89,9 @@ def convert(source: Source, in_force: Sequence[CheckSpec] = ()) -> Conversion:
     names, secret_names = Names(check.name for check in in_force), _SecretNames(in_force)
     converted = [_convert(monitor, names, secret_names) for monitor in source.monitors]
     notes, entries = source.notes, [each.explained() for each in converted]
-    text = spec_text([Entry("", {}, notes), *entries])
-    if len(text.encode()) > SPEC_MAX_BYTES:
+    if (shorter := [*map(_with_short_status, entries)]) != entries:
         notes = [*notes, SHORTENED]
-        text = spec_text([Entry("", {}, notes), *map(_with_short_status, entries)])
+    text = spec_text([Entry("", {}, notes), *shorter])
     if len(text.encode()) > SPEC_MAX_BYTES or len(entries) > ENTRIES_MAX:
         most = f"{ENTRIES_MAX} checks and {SPEC_MAX_BYTES // 1024} KiB"
         raise LocalError(f"its {len(entries)} monitors don't fit into a spec; one has {most} at most")

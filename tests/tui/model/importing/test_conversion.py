@@ -56,7 +56,7 @@ def test_secret_of_another_target_is_never_named():
 def test_many_monitors_fit_into_a_spec_and_too_many_are_refused():
     usual = {"accepted_statuscodes": ["200-299"]}
     conversion = imported(backup(*({**usual, "name": f"m{at}"} for at in range(500))))
-    assert len(checks(conversion.text)) == 500 and "To fit into a spec" in conversion.remarks[-1]
+    assert len(checks(conversion.text)) == 500 and "that HTTP defines" in conversion.remarks[-1]
     with pytest.raises(LocalError, match="more than 1000 monitors"):
         imported(backup(*[usual] * 1001))
 

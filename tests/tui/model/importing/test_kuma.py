@@ -20,7 +20,7 @@ JSON = {"Content-Type": "application/json"}
     ("monitor", "keys"),
     [
         ({}, {}),
-        ({"accepted_statuscodes": ["200-299", "401"]}, {"status": [*range(200, 300), 401]}),
+        ({"accepted_statuscodes": ["200-299", "401"]}, {"status": [*range(200, 209), 226, 401]}),
         ({"interval": 300, "timeout": 48, "maxretries": 0}, {"every": "5m", "timeout": "48s", "failures": 1}),
         ({"timeout": None}, {"timeout": "48s"}),
         ({"maxredirects": 0, "ignoreTls": True}, {"redirects": 0, "verify": False}),
