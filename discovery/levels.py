@@ -36,6 +36,7 @@ RELAYING = 4
 CALM = 5
 """A node watches the hosts of its sentinels while it sends few probes, and knows a lease that rests."""
 REPORTS = 5
+"""A node knows contacts that get reports. An older one ignores such a contact altogether."""
 NEWER_CONDITIONS = 5
 """A node reads `10GB` and `sunday`, the views, columns and states that alerts have got since 0.4.0, and the keys that
 checks have."""

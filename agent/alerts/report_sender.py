@@ -70,6 +70,7 @@ class ReportSender:
     async def look(self) -> None:
         """Sends the report that is due, unless any host has claimed it."""
         now_ms = wall_ms()
+        self._made_ms = min(self._made_ms, now_ms)
         # a contact from the future tells of a wrong clock, here or where it was added
         begin_ms = self._added_ms if self._added_ms <= now_ms else self._made_ms
         due_ms = due_time(self._times.schedule, self._times.timezone, begin_ms, now_ms)
@@ -106,7 +107,8 @@ class ReportSender:
             if why.status is None and now_s - self._failed_s >= HAND_OVER_S:
                 self._alerts.hand_over_reports()
             return False
-        await self._write(ReportRecord(self._name, tally=Tally(tally.until_ms, tally.until_ms)))
+        # with the claim again: the newest record of a host outlives a clock that jumps by weeks
+        await self._write(ReportRecord(self._name, due_ms, True, Tally(tally.until_ms, tally.until_ms)))
         return True
 
     async def _send(self, due_ms: int, report: Notification) -> None:

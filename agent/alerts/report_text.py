@@ -45,18 +45,15 @@ def make_report(fleet: Fleet, found: MeshLists, tally: Tally, timezone: str) -> 
         Section("Rang:", rang),
         Section("Patched:", patched),
     ]
-    state, shown = (
-        shorten(verdict(fleet, troubles), LINE_CHARS),
-        [min(LINES_MAX, len(each.lines)) for each in sections],
-    )
+    state = shorten(verdict(fleet, troubles), LINE_CHARS)
+    shown = [min(LINES_MAX, len(each.lines)) for each in sections]
     while True:
         now_wrong, noted, *past = map(_lines, sections, shown)
         lines = [state, *now_wrong, *noted, since, *past[0], *past[1], f"More: qd status (mesh {mesh})"]
         if not any(shown) or (len(lines) <= LINES_MAX and len("\n".join(lines)) <= TEXT_CHARS):
             break
-        shown[max(reversed(range(len(shown))), key=shown.__getitem__)] -= (
-            1  # so that no section pushes out another
-        )
+        # the longest section gives way, so that none pushes out another
+        shown[max(reversed(range(len(shown))), key=shown.__getitem__)] -= 1
     title = shorten(f"report: {mesh}, {state}", TITLE_CHARS)[:TITLE_CHARS]
     return Notification(title, "\n".join(lines), "info", {"id": "report"})
 
@@ -70,10 +67,11 @@ def _lines(section: Section, shown: int) -> list[str]:
 
 def _waiting(patches: Listing) -> Iterator[str]:
     """Yields a line each for the hosts on which security fixes or a reboot wait, and for those where nobody knows."""
-    rows = sorted(PATCHES.parse(patches.rows), key=lambda row: (-(row.security or 0), row.node or ""))
+    rows = sorted(PATCHES.parse(patches.rows), key=lambda row: row.node or "")
+    fixes = Counter({row.node: (row.security or 0) + len(row.kept_fixes or ()) for row in rows})
     unknown = [str(row.node) for row in rows if row.manager and row.security is None]
     hosts = {
-        "security fixes wait on": [f"{row.node} ({row.security})" for row in rows if row.security],
+        "security fixes wait on": [f"{node} ({count})" for node, count in fixes.most_common() if count],
         "a reboot is needed on": [str(row.node) for row in rows if row.reboot_needed],
         "security fixes are unknown on": [*unknown, *sorted(patches.missing.names)],
     }

@@ -64,7 +64,9 @@ def table_sentence(titles: Sequence[str], cells: Sequence[str]) -> str:
 
 
 def without_signs(text: str) -> str:
-    """Returns `text` without the signs of states, bars and trends. `●3` becomes `3 alive`."""
+    """Returns `text` without the signs of states, bars and trends. `●3` becomes `3 alive`. A masked password
+    gets asterisks, so that it doesn't look empty."""
+    text = text.replace("•••", "***")
     text = _STATE_COUNT.sub(lambda found: f"{found[2]} {_STATE_OF[found[1]]}", text)
     words = (word for word in text.replace("→", "to").split() if any(map(_spoken, word)) or word == UNKNOWN)
     return " ".join("".join(c for c in word if c.isascii() or _spoken(c)) or word for word in words)

@@ -44,7 +44,11 @@ def test_report_names_what_waits_and_what_was_patched_and_what_nobody_knows() ->
     job = {"id": "j", "op": "patch", "by": "ops", "state": "done", "done": 1, "total": 1, "failed": 0}
     job |= {"started_at_ms": 0, "hosts": [{"node": "web-3", "upgraded": 4, "began_at_ms": NOW_MS - 9}]}
     changes = [upgrade("web-1", "openssl"), upgrade("web-2", "old", SINCE_MS)]
-    waiting = [patches("web-1", 0, reboot_needed=True), patches("web-2", 3), patches("web-3", None)]
+    waiting = [
+        patches("web-1", 0, reboot_needed=True),
+        patches("web-2", 2, kept_fixes=["sudo"]),
+        patches("web-3", None),
+    ]
     lists = {
         "changes": Listing(changes, Unanswered(silent={"web-4"})),
         "patches": Listing(waiting),

@@ -12,6 +12,7 @@ from agent.process.home.heartbeat_spool import Report
 from agent.process.system.cause_line import cause_line
 from agent.process.system.passwords import masker, without_passwords
 from agent.programs.supervisor.daemon_log import masked
+from agent.views.plain_text import without_signs
 
 LEAKS = (
     "Fatal: unable to open rest:https://backup:s3cr3t-Horse@nas:8000/: refused",
@@ -44,6 +45,10 @@ def test_password_in_output_reaches_no_reason_and_no_message(line: str) -> None:
 )
 def test_cause_of_a_failure_stays(line: str) -> None:
     assert without_passwords(line) == line
+
+
+def test_plain_text_shows_that_a_password_was_masked() -> None:
+    assert without_signs(without_passwords("postgres://me:horse@db")) == "postgres://me:***@db"
 
 
 def test_known_value_is_masked_in_each_form_unless_it_is_too_short() -> None:
