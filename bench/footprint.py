@@ -16,6 +16,7 @@ import certifi
 
 from bench.figures import Figure
 from bench.fleet import Hangar
+from bench.idle import BAR_PRIVATE
 from tests.certificates import self_signed
 from tests.fleet.harness import wait_for
 from tests.hosts.downloads import agent_python, made_once, receiver_programs, run
@@ -27,7 +28,7 @@ from tests.hosts.receivers import NTFY
 from tests.hosts.test_deploy import build_release
 from tests.needs import HOSTS_PACKAGES, MACHINE_PACKAGES
 
-BAR_PRIVATE, BAR_UNIT, BAR_DISK, BAR_COPIED = 45.0, 80.0, 100.0, 3.0
+BAR_UNIT, BAR_DISK, BAR_COPIED = 80.0, 100.0, 3.0
 PROGRAMS = (*HOSTS_PACKAGES, *MACHINE_PACKAGES, "micromamba", "strip")
 REST_S = 180
 """Time in which an agent has read the packages, and given back the memory of its start."""

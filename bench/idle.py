@@ -16,7 +16,7 @@ from bench.figures import Figure
 from bench.fleet import Hangar
 
 BAR_CPU = 0.7
-BAR_RSS = 54.0
+BAR_PRIVATE = 45.0
 WINDOW_S = 60.0
 REST_S = CALM_AFTER_S + 45
 """Time after the start until broadcasts of the joins have ended, the connections stand, and the mesh is calm."""
@@ -45,9 +45,9 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
         note=f"over {took:.0f} s, all threads" + (f"; {false} FALSE verdicts of Dead" if false else ""),
     )
     sizes = [memory_mb(a.pid) for a in agents]
-    yield Figure(f"idle agent, n = {nodes}: RSS", "MB", [s["Rss"] for s in sizes], BAR_RSS)
+    yield Figure(f"idle agent, n = {nodes}: RSS", "MB", [s["Rss"] for s in sizes])
     yield Figure(f"idle agent, n = {nodes}: PSS (shared pages divided)", "MB", [s["Pss"] for s in sizes])
-    yield Figure(f"idle agent, n = {nodes}: private memory", "MB", [s["Private"] for s in sizes])
+    yield Figure(f"idle agent, n = {nodes}: private memory", "MB", [s["Private"] for s in sizes], BAR_PRIVATE)
     threads = [float(len(list(Path(f"/proc/{a.pid}/task").iterdir()))) for a in agents]
     yield Figure(f"idle agent, n = {nodes}: threads", "", threads)
     if sniffer.ok:

@@ -18,7 +18,7 @@ from agent.alerts.poll_schedule import CALM_AFTER_S
 from agent.node.upkeep import TRIM_S
 from bench.figures import Figure
 from bench.fleet import Fleet, Hangar, end
-from bench.idle import BAR_RSS, memory_mb, run_time_s
+from bench.idle import memory_mb, run_time_s
 from bench.messages import Phone
 from bench.serf import free_port
 
@@ -70,7 +70,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
         for role, part in ROLES:
             who = f"idle agent with a contact and {CHECKS} checks, which {role}"
             yield Figure(f"{who}: processor time", "% of a core", cpu[:NODES][part], bar_cpu)
-            yield Figure(f"{who}: RSS", "MB", sizes[:NODES][part], BAR_RSS)
+            yield Figure(f"{who}: RSS", "MB", sizes[:NODES][part])
             yield Figure(f"{who}: written to disk", "MB an hour", written[:NODES][part], BAR_MB_AN_HOUR)
         idle = [memory_mb(pid) for pid in pids]
         _use(fleet)
