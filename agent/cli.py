@@ -15,7 +15,8 @@ def main() -> None:
 
 
 def _with_click() -> int:
-    from agent.node.click_command import run_command_line
+    with StartupInterrupt():
+        from agent.node.click_command import run_command_line
 
     return run_command_line()
 

@@ -42,6 +42,7 @@ DEPENDENCIES = (
     "platformdirs",
     "prometheus-client",
     "psutil",
+    "pyyaml",
     "requests",
     "textual",
     "tzdata",
