@@ -46,7 +46,8 @@ def run_in_venv(script: str) -> None:
 def missing() -> list[str]:
     """Returns the names of missing packages. Looks for textual and the others without importing them."""
     needed = [name for name in DEPENDENCIES if name != "dbus-fast" or sys.platform == "linux"]
-    return [name for name in needed if importlib.util.find_spec(name.replace("-", "_")) is None]
+    modules = {name: name.replace("-", "_") for name in needed} | {"pyyaml": "yaml"}
+    return [name for name, module in modules.items() if importlib.util.find_spec(module) is None]
 
 
 def set_up(root: Path) -> str:
