@@ -9,6 +9,7 @@ import re
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Set
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -241,6 +242,9 @@ class Containers:
         self._watched_ends.engine_answers(socket)
         listed = await self._describe_all(engine, containers)
         before = {each.row.name for each in reading.value if each.row.bad} - self.unsettled
+        restarts = {each.id: each.row.restarts or 0 for each in reading.value}
+        # One that crashes several times a second has always ended just now.
+        before |= {each.name for each in containers if (each.restarts or 0) > restarts.get(each.id, inf)}
         self.unsettled = {each.name for each in containers if _ended_just_now(each)} - before
         reading.succeed(listed)
 

@@ -13,6 +13,7 @@ from agent.host.services import containers as containers_module
 from agent.host.services import docker_api
 from agent.host.services.container_state import parse_time_ms
 from agent.host.services.containers import Containers, find_container_ids, parse_log_line
+from agent.host.services.docker_api import DockerApi
 from discovery.errors import Refused
 from tests.agent.host.services.fake_engine import ID, FakeEngine, container_engine
 
@@ -297,5 +298,20 @@ def test_containers_of_a_silent_engine_stay_listed_with_their_age(
         assert not unread.is_absent and unread.age_ms is not None
         there.is_silent = False
         assert not (await containers.rows()).unread
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_container_that_has_ended_just_now_at_every_look_has_failed(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DockerApi, "is_libpod", True)
+
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        there.policy, found = "always", []
+        for there.restarts in (0, 40, 80):
+            there.ends(3)
+            found.append([row.name for row in await containers.failed()])
+        assert found == [[], ["box"], ["box"]]
 
     run_scenario(socket_folder, monkeypatch, scenario)
