@@ -409,8 +409,8 @@ def test_undeploy_leaves_nothing_on_the_hosts(
 ) -> None:
     user.types("qd undeploy root@web-2")
     assert "web-2" not in operator.states()
-    user.types("qd undeploy HOST", HOST="web-1")  # the name of its node
-    last = operator.qd("undeploy", "root@db-1")
+    user.types("qd undeploy HOST", HOST="root@web-1")
+    last = operator.qd("undeploy", "db-1")  # the name of its node
     assert last.returncode == 0 and "no host any more" in last.stderr, last.stderr
     assert "qd forget" not in last.stderr and "rotate-key" not in last.stderr
     assert "qd deploy" in (told := operator.qd("status").stderr) and "a host is on" not in told, told
