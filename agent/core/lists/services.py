@@ -33,9 +33,6 @@ class ListedService(Listed, frozen=True, kw_only=True):
     kind: Annotated[str, Doc("what it is", words=KINDS)]
     state: Annotated[str | None, Doc("its state", words=STATES)] = None
     reason: Annotated[str | None, Doc("how it ended, or why it is not healthy")] = None
-    log_line: Annotated[
-        str | None, Doc("for a container that has crashed: the line of its log that says why", "operate")
-    ] = None
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     pid: Annotated[int | None, Doc("id of its main process")] = None
     cpu: Cpu = None
@@ -54,6 +51,9 @@ class ListedService(Listed, frozen=True, kw_only=True):
     by_hand: Annotated[bool, Doc("true if it runs, and nothing starts it again after a reboot")] = False
     ago_ms: Ago = None
     ports: Annotated[list[int] | None, Doc("ports that it publishes, or on which a check found it")] = None
+    log_line: Annotated[
+        str | None, Doc("for a container that has crashed: the line of its log that says why", "operate")
+    ] = None
 
 
 SERVICES = ListSpec(
