@@ -37,7 +37,9 @@ def console_of(agent: Agent) -> str:
 def test_console_joins_as_a_node_and_shows_the_fleet(fleet: Fleet, columns: int, rows: int) -> None:
     a, *_ = fleet.boot("a-one", "b-two", "c-three")
     with console(fleet, columns=columns, rows=rows) as screen:
-        shown = screen.shows("a-one", "b-two", "c-three", "alive", "you")
+        screen.shows("a-one", "b-two", "c-three", "alive")
+        screen.keys("a")  # consoles, too
+        shown = screen.shows("c-three", " you")
         assert all(len(line) <= columns for line in shown.splitlines())
         name = console_of(a)
         screen.keys("q")
@@ -133,7 +135,7 @@ def test_terminal_of_20_by_5_is_no_crash(fleet: Fleet) -> None:
 def test_console_that_hears_no_host_says_how_old_its_data_is(fleet: Fleet) -> None:
     (a,) = fleet.boot("a-one")
     with console(fleet) as screen:
-        screen.shows("a-one", "alive", "you")
+        screen.shows("a-one", "alive")
         a.signal(signal.SIGSTOP)
         screen.shows("no data from any host for")
         a.signal(signal.SIGCONT)
