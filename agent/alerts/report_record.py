@@ -1,4 +1,4 @@
-"""What the hosts know of the reports to a contact, from records in the chain of alerts. Pure.
+"""Records of the reports to a contact, as the chain of alerts keeps them. Pure.
 
 A sender claims a report once the service has taken its connection, and before it sends. It gives the claim back if the
 service refuses. So no report is repeated after a sender has died. One that is lost with its sender leaves the tally as it

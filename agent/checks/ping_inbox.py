@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import re
 import time
 from collections.abc import Iterable
 from math import inf
@@ -20,11 +19,10 @@ from agent.process.event_log import wall_ms
 from agent.process.home.heartbeat_spool import Report, last_lines
 from agent.process.tasks import Tasks
 from agent.secrets.secret_store import SecretStore
-from agent.spec.check_rules import good_statuses
+from agent.spec.check_rules import TOKEN, good_statuses
 from agent.spec.spec_file import CheckSpec
 from discovery.errors import Refused
 
-TOKEN = re.compile(rb"[\w-]{10,64}")
 OUTCOMES = {"success": "the job reported a success", "fail": "the job reported a failure"}
 SAVE_PAUSE_S = 0.05
 """Least time between two writes. The reports of that time share the next one."""

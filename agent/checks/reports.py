@@ -39,7 +39,7 @@ class Certificate(msgspec.Struct, frozen=True, array_like=True, order=True):
     expires_at_ms: int
     expiring_at_ms: int
     name: str = ""
-    """As `ProbeResult.cert_name`."""
+    """Name of the certificate; empty if it is the target's own."""
 
 
 class Probed(msgspec.Struct, frozen=True, array_like=True):

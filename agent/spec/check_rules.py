@@ -33,6 +33,8 @@ _KINDS_OF_KEY = {
     **dict.fromkeys(HTTP_KEYS, ("http", "https")),
     "verify": ("http", "https", "tls"),  # http may redirect to https
 }
+TOKEN = re.compile(rb"[\w-]{10,64}")
+"""Value of the secret that a heartbeat's `token` names."""
 
 
 def every_ms(check: CheckSpec) -> int:

@@ -31,7 +31,7 @@ class SetSecret(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class ReportTimes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     schedule: Annotated[str, Meta(max_length=SCHEDULE_CHARS)]
-    """As in a crontab."""
+    """Schedule with the five fields of a crontab."""
     timezone: Annotated[str, Meta(max_length=64)]
 
 

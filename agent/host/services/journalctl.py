@@ -230,7 +230,7 @@ def _cut(line: str) -> str:
 
 
 _OWN_FAILURE = re.compile(r"Failed to load environment files: .*")
-"""What systemd says in place of a program that it could not start."""
+"""Error that systemd logs itself, because the program never started."""
 
 
 def failure_line(lines: list[JournalLine]) -> str:

@@ -72,7 +72,7 @@ class NodeView(ConsoleView):
         """Services, disks, hardware and busiest processes of the host. They are loaded separately, so that the page
         doesn't wait for them."""
         self._unanswered: list[str] = []
-        """Those of them that the host didn't answer the last time. Their rows stay as they were."""
+        """Lists for which the host's last answer is missing. Their rows stay as they were."""
         self._looking: asyncio.Task[None] | None = None
         self._looked_at = float("-inf")
         self._point: plot_point.PlotPoint | None = None

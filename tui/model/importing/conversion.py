@@ -12,6 +12,7 @@ from http import HTTPStatus
 from agent.core.ops.endpoint import is_header_value, parse_check_url
 from agent.core.ops.secret_args import VALUE_MAX_BYTES
 from agent.core.safe_text import shorten
+from agent.spec.check_rules import TOKEN
 from agent.spec.parser import ENTRIES_MAX, SPEC_MAX_BYTES, read_spec
 from agent.spec.spec_file import CheckSpec
 from discovery.errors import LocalError
@@ -117,7 +118,7 @@ def _convert(monitor: Monitor, names: Names, secret_names: _SecretNames) -> _Con
 
     if "heartbeat" in keys:
         token = (monitor.token or "").encode(errors="replace")
-        usable = token if re.fullmatch(rb"[\w-]{10,64}", token) else None
+        usable = token if TOKEN.fullmatch(token) else None
         keys["token"] = secret("ping", "its token (10 to 64 letters, digits, - and _)", usable)
     elif keys:
         _judge_target(monitor, str(keys["url"]))
