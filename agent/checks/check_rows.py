@@ -201,7 +201,7 @@ def _results(keeper: Keeper, standing: Standing, now: Now) -> list[HostResult]:
     if standing.target is None:
         found = [
             HostResult(
-                node=hosts[key].name,
+                node=hosts[key].name if key in hosts else "a forgotten host",
                 ok=runs.ok,
                 took_ms=runs.took_ms,
                 age_ms=max(0, now.ms - runs.ended_at_ms),

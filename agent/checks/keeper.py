@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
@@ -162,10 +162,15 @@ class Keeper:
             self.standings[name].due_s = -inf
 
     def prune(self) -> None:
-        """Drops reports about checks that the spec doesn't have, and from hosts that were forgotten."""
+        """Drops reports about checks that the spec doesn't have, and from hosts that were forgotten. A report by a ping URL
+        outlives the host that took it, until there is a later one."""
         self._early.clear()
-        _prune(self.runs, self.standings, self.roster.hosts)
-        _prune(self._results, self.standings, self.roster.hosts)
+        hosts = self.roster.hosts.keys()
+        _prune(self._results, dict.fromkeys(self.standings, hosts))
+        _prune(
+            self.runs,
+            {name: hosts | self.runs_of(each.check).keys() for name, each in self.standings.items()},
+        )
 
     # --- verdicts
 
@@ -267,7 +272,7 @@ class Keeper:
             self._note_change(check.name)
         required = {host.key: known.setdefault(host.key, now.ms) for host in matching}
         runs = self.runs_of(check)
-        names = {key: hosts[key].name for key in (*runs, *required)}
+        names = {key: hosts[key].name for key in (*runs, *required) if key in hosts}
         history = standing.history
         past = Past(history.known_ms, history.moves.get(_timing(check), 0), history.state == DOWN)
         verdict = judge_heartbeat(check, runs, names, required, past, now.ms)
@@ -285,15 +290,15 @@ class Keeper:
         """Returns the runs of the hosts that may report a heartbeat, by their ids. Any host takes the reports for a `token`,
         so these are folded into the runs of the one that took the last end."""
         held = self.runs.get(check.name, {})
-        allowed = (
-            {host.key for host in self.roster.matching(check.on)} if check.on.strip() else self.roster.hosts
-        )
-        found = {key: runs for key, runs in held.items() if key in allowed}
-        if not check.token or not found:
-            return found
-        last = max(sorted(found), key=lambda key: (found[key].ended_at_ms or 0, not found[key].ok))
-        starts = filter(None, (runs.started_at_ms for runs in found.values()))
-        return {last: replace(found[last], started_at_ms=max(starts, default=None))}
+        if not check.token:
+            on = check.on.strip()
+            allowed = {host.key for host in self.roster.matching(on)} if on else self.roster.hosts
+            return {key: runs for key, runs in held.items() if key in allowed}
+        if not held:
+            return {}
+        last = max(sorted(held), key=lambda key: (held[key].ended_at_ms or 0, not held[key].ok))
+        starts = filter(None, (runs.started_at_ms for runs in held.values()))
+        return {last: replace(held[last], started_at_ms=max(starts, default=None))}
 
 
 def _timing(check: CheckSpec) -> int:
@@ -303,13 +308,13 @@ def _timing(check: CheckSpec) -> int:
 
 def _prune(
     reports: dict[str, dict[str, Runs]] | dict[str, dict[str, Heard]],
-    names: Collection[str],
-    hosts: Mapping[str, object],
+    kept: Mapping[str, Set[str]],
 ) -> None:
-    for name in reports.keys() - set(names):
+    """Leaves the reports of the checks in `kept`, by the hosts that it has for each."""
+    for name in reports.keys() - kept.keys():
         del reports[name]
-    for by_host in reports.values():
-        for key in by_host.keys() - hosts.keys():
+    for name, by_host in reports.items():
+        for key in by_host.keys() - kept[name]:
             del by_host[key]
 
 
