@@ -165,6 +165,10 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
     def asked(name: str) -> Any:
         return shape(answer(opened.fleet.qd(*questions[name], "--json").stdout))
 
+    if is_since(opened.version, "0.4.0"):  # a row has results and hosts only once its check is judged
+        wait_for(
+            lambda: any(row["hosts"] for row in opened.fleet.qd_json("checks")), "a check belongs to a host"
+        )
     found = {name: asked(name) for name in questions}
     # The daemon that always crashes is held back only between two starts, so wait for that.
     found["node"] = wait_for(lambda: (page := asked("node"))["held_back"] and page, "a daemon rests")
