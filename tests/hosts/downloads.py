@@ -27,7 +27,7 @@ PYTHON = "3.13"
 """The agent's own Python. Not imported from `tui.deploy`, so that this module runs without any package."""
 PACKAGES = (
     "systemd,systemd-sysv,libpam-systemd,dbus,openssh-server,iproute2,procps,python3,sudo,nginx-light,nftables,"
-    "podman,runc,containernetworking-plugins"
+    "curl,podman,runc,containernetworking-plugins"
 )
 """The last one, because debootstrap does not look for what provides a virtual package."""
 DNF_PACKAGES = ("dnf", "rpm", "createrepo-c")
@@ -85,7 +85,8 @@ def _packages(name: str, wanted: tuple[str, ...], suite: str = SUITE) -> Path:
         }
         apt = ("apt-get", "-qy", *(f"-oDir::{name}={place}" for name, place in places.items()))
         run(*apt, "update")
-        run(*apt, "install", "--download-only", "--no-install-recommends", *wanted)
+        # Several downloads read the same template at once, and apt would lock its dpkg.
+        run(*apt, "-oDebug::NoLocking=1", "install", "--download-only", "--no-install-recommends", *wanted)
         shutil.rmtree(folder / "lists")
 
     return made_once(folder_for(name, f"{template.name} {wanted}"), make)
