@@ -28,6 +28,8 @@ from discovery.member import Vitals
 
 PART = "last_seen"
 """Name of the report among the copies that neighbours keep."""
+PADDED_BYTES = 2048
+"""Size up to which a report is filled with spaces, so that the neighbours can overwrite the one before."""
 INTERVAL_S = 60.0
 TROUBLE_AFTER_S = 5.0
 """Minimum time between two reports when something else turns bad."""
@@ -169,7 +171,7 @@ class HostReporter:
             else sorted([*self._service_lines, *kernel], key=lambda line: line["at_ms"] or 0),
             **{key: None if value is None else value / 1000 for key, value in shares.items()},
         )
-        await self._put(PART, msgspec.json.encode(report))
+        await self._put(PART, msgspec.json.encode(report).ljust(PADDED_BYTES))
 
     async def _largest_processes(self, vitals: Vitals) -> list[dict[str, Any]]:
         """Returns the largest processes. On a calm host they are read every few minutes, because that means to read each

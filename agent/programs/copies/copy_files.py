@@ -24,6 +24,7 @@ KEPT_S = 7 * 24 * 3600.0
 FREE_MIN_BYTES = 256 << 20
 """Free space below which nothing is kept for others."""
 CHECK_AFTER_S = 600.0
+BLOCK_BYTES = 4096
 _PART = re.compile(r"[a-z_]{1,32}(/[A-Za-z0-9][A-Za-z0-9._@-]{0,127})?")
 
 
@@ -31,6 +32,15 @@ def _newest(path: Path) -> bytes:
     """Returns a part; of a log that is longer than PART_BYTES, the last whole lines."""
     data = path.read_bytes()
     return data if len(data) <= PART_BYTES else data[-PART_BYTES:].partition(b"\n")[2]
+
+
+def _replace(path: Path, data: bytes) -> None:
+    """Overwrites a small file that keeps its size. A new file would cost the disk six blocks more, each minute."""
+    if len(data) <= BLOCK_BYTES and path.exists() and path.stat().st_size == len(data):
+        with path.open("r+b") as file:
+            file.write(data)
+    else:
+        write_file(path, data, durable=False)
 
 
 class CopyFiles:
@@ -50,7 +60,7 @@ class CopyFiles:
                 self._make_room()
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             if not append:
-                write_file(path, data, durable=False)
+                _replace(path, data)
                 return
             with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
                 size = file.seek(0, os.SEEK_END)

@@ -32,6 +32,18 @@ def test_part_written_twice_is_replaced_or_grows(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o077 == 0
 
 
+def test_small_part_of_the_same_size_needs_no_new_file(tmp_path: Path) -> None:
+    files = CopyFiles(tmp_path)
+    files.write(7, "last_seen", b"first", append=False)
+    (path,) = tmp_path.glob("*/*")
+    os.utime(path, (0, time.time() - 60))
+    with path.open("rb") as before:
+        files.write(7, "last_seen", b"later", append=False)
+        assert before.read() == b"later"
+    data, age_ms = files.read(7, "last_seen")
+    assert data == b"later" and age_ms < 30_000
+
+
 def test_long_log_keeps_its_newest_whole_lines(tmp_path: Path) -> None:
     files = CopyFiles(tmp_path)
     line = b"%06d " + b"x" * 90 + b"\n"
