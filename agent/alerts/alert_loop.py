@@ -95,7 +95,8 @@ class AlertLoop:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._wake.wait()
-            await asyncio.sleep(DEBOUNCE_S)
+            if self._wake.is_set() or wait_s < DEBOUNCE_S:
+                await asyncio.sleep(DEBOUNCE_S)
             self._wake.clear()
             if time.monotonic() - slept_s > wait_s + STALL_S:
                 self._leading.clear()

@@ -18,6 +18,7 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Query
 from agent.core.lists.trouble import Trouble
 from agent.mesh.federation.federation import Federation
+from agent.process.ticker import is_calm
 from agent.rpc.judged_rows import judged_rows, whole_list
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
@@ -58,8 +59,9 @@ class RemoteRows:
         return await with_details(alert, self._sources, ports)
 
     def is_announced(self, view: str) -> bool:
-        """Returns True if hosts announce every change that the rules about a view look at. Nobody announces jobs."""
-        return view != JOBS.name and bool(self._conditions(view)) and self._is_brief(view)
+        """Returns True if hosts announce every change that the rules about a view look at. Nobody announces the
+        steps of a job, but no job is at work in a calm mesh."""
+        return (view != JOBS.name or is_calm()) and bool(self._conditions(view)) and self._is_brief(view)
 
     def _is_brief(self, view: str) -> bool:
         """Returns True if only built-in conditions use a view. They are in force all day, and need no costly columns."""
