@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from agent.core.ops.probe_result import REDIRECTS_MAX
 from agent.core.ops.secret_args import SecretName
 from agent.core.quantities import parse_keep_bytes, parse_keep_ms
 
@@ -280,7 +281,7 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     headers: Annotated[dict[str, str], Meta(max_length=32)] = {}
     """Headers of the request, which every node can read: `{ Accept = "text/html" }`. `Authorization` and `Cookie` belong in
     `secrets`."""
-    redirects: Annotated[int, Meta(ge=0, le=10)] | None = None
+    redirects: Annotated[int, Meta(ge=0, le=REDIRECTS_MAX)] | None = None
     """Number of redirects that are followed, up to 10. With 0 the first answer is judged. Default: 5."""
     failures: Annotated[int, Meta(ge=1, le=1000)] | None = None
     """Failures in a row until a host counts as failing. Default: 2."""

@@ -9,6 +9,8 @@ import msgspec
 Result = Literal["open", "refused", "timeout", "unreachable", "no_name", "tls", "http", "content", "unable"]
 """`open`, or the step that failed. `content`: the answer lacks `contains`, or has `absent`. `unable`: this host can't
 make the probe, which says nothing about the target."""
+GOOD_STATUSES = range(200, 400)
+REDIRECTS_MAX = 10
 
 
 class Expectation(msgspec.Struct, frozen=True, kw_only=True):

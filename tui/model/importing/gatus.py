@@ -15,10 +15,11 @@ from functools import partial
 
 import msgspec
 
+from agent.core.ops.probe_result import REDIRECTS_MAX
 from agent.core.quantities import UNIT_MS, duration_text
 from agent.spec.schedule import as_in_crontab
 from tui.model.importing.masks import masked_text
-from tui.model.importing.monitor import ALL_STATUSES, REDIRECTS_MAX, Monitor, Source, place, read_each, typed
+from tui.model.importing.monitor import ALL_STATUSES, Monitor, Source, place, read_each, typed
 
 Flag = bool | str
 

@@ -9,6 +9,7 @@ from typing import TypeVar
 import msgspec
 
 from agent.core.ops.endpoint import OWN_HEADERS
+from agent.core.ops.probe_result import GOOD_STATUSES, REDIRECTS_MAX
 from agent.core.quantities import duration_ms, duration_text
 from agent.spec.check_rules import EVERY_MIN_MS, EVERY_MS, FAILURES, REDIRECTS, TIMEOUT_MIN_MS, TIMEOUT_MS
 from agent.spec.parser import ENTRIES_MAX
@@ -19,8 +20,6 @@ from tui.model.check_entries import Value
 T = TypeVar("T")
 
 READABLE_HEADERS = ("accept", "content-type", "host", "user-agent")
-REDIRECTS_MAX = 10
-GOOD_STATUSES = range(200, 400)
 ALL_STATUSES = range(200, 600)
 
 

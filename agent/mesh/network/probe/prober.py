@@ -12,7 +12,7 @@ import time
 from functools import partial
 
 from agent.core.ops.endpoint import Endpoint, redirect_target
-from agent.core.ops.probe_result import Expectation, ProbeResult, Result
+from agent.core.ops.probe_result import GOOD_STATUSES, Expectation, ProbeResult, Result
 from agent.mesh.network.probe.certificates import Lifetime
 from agent.mesh.network.probe.connection import Connection, at_any, connect
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
@@ -24,7 +24,6 @@ from discovery.wording import counted
 DETAIL_MAX = 200
 ADDRESSES_SHOWN = 32
 REDIRECTS = (301, 302, 303, 307, 308)
-GOOD_STATUSES = range(200, 400)
 FIRST_ANSWER = Expectation()
 
 
