@@ -7,6 +7,8 @@ leaves the hosts in service. `User.types` takes only lines that a page has, so t
 from __future__ import annotations
 
 import re
+import sqlite3
+from contextlib import closing
 from textwrap import dedent
 
 import pytest
@@ -19,6 +21,7 @@ from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
 from tests.hosts.repositories import AptRepository
 from tests.needs import needs
+from tests.tui.cli.test_import_checks import SCHEMA
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]
 
@@ -327,6 +330,44 @@ def test_site_that_refuses_is_down_from_all_hosts(user: User, operator: Operator
     assert all(name in user.types("qd check shop") for name in HOSTS)
     operator.write("fleet.toml", spec)
     user.types("qd apply fleet.toml")
+
+
+def test_suggested_checks_are_up(user: User, operator: Operator) -> None:
+    spec = operator.output("cat fleet.toml")
+    user.types("qd apply --show >fleet.toml")
+    user.types("qd suggest >>fleet.toml")
+    user.types("qd apply fleet.toml")
+    wanted = {f"{name}-{service}" for name in HOSTS for service in ("nginx", "ssh")}
+    wait_for(
+        lambda: wanted <= {row["name"] for row in operator.ask("checks") if row["state"] == "up"},
+        "all are up",
+        120,
+    )
+    operator.write("fleet.toml", spec)
+    user.types("qd apply fleet.toml")
+
+
+def test_push_monitor_of_kuma_moves_in_with_its_token(user: User, operator: Operator) -> None:
+    spec, token = operator.output("cat fleet.toml"), "Zk3pQ9x_L2"
+    with closing(sqlite3.connect(operator.write("kuma.db", ""))) as database:
+        database.executescript(
+            f"""{SCHEMA} DELETE FROM monitor;
+            INSERT INTO monitor (name, type, interval, push_token) VALUES ('NAS', 'push', 86400, '{token}');"""
+        )
+    user.types("qd import kuma.db --store-secrets >>fleet.toml")
+    user.types("qd apply fleet.toml")
+    assert token not in user.types("qd apply --show")
+    line = "curl -fsS -m 10 --retry 10 --retry-all-errors http://web-1:9420/ping/TOKEN"
+    assert user.types(line, TOKEN=token) == "OK"
+    wait_for(lambda: "nas" in operator.output("qd checks state:up"), "it is up", 60)
+    operator.write("fleet.toml", spec)
+    user.types("qd apply fleet.toml")
+
+
+def test_phone_asks_for_a_weekly_report(user: User, operator: Operator) -> None:
+    line = "qd contacts add phone ntfys://ntfy.sh/TOPIC --report '0 8 * * mon'"
+    assert "the first on Mon" in user.types(line, TOPIC=TOPIC)
+    assert [row["report"] for row in operator.ask("contacts")] == ["0 8 * * mon"]
 
 
 def test_trouble_is_looked_into(user: User, operator: Operator, hosts: list[NspawnHost]) -> None:
