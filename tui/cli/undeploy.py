@@ -194,4 +194,5 @@ async def _forget(
         if why := await membership.forget(host.node):
             name = host.task.row["node"]
             host.task.tell(f"{name} is still listed as away: {why}; run `qd forget {name}` later")
+        await membership.gone(host.node)  # again: a host that answered meanwhile has still listed it
     host.task.end("done")
