@@ -19,12 +19,16 @@ def test_imported_checks_join_the_spec_and_send_their_stored_secrets(fleet: Flee
     spec, monitors = tmp_path / "fleet.toml", tmp_path / "backup.json"
     spec.write_text('[[check]]\nname = "shop"\nheartbeat = "1d"')
     assert fleet.qd("apply", str(spec)).returncode == 0
-    assert set_secret(fleet, "api-authorization", b"the present one").returncode == 0
     login = {"authMethod": "bearer", "bearer_token": "hunter2", "interval": 2}
     monitors.write_text(backup(login, {**login, "name": "API", "url": f"{SHOP}api"}))
+    shop, api = (
+        check["secrets"]["Authorization"]
+        for check in checks(fleet.qd("import", str(monitors)).stdout).values()
+    )
+    assert set_secret(fleet, api, b"the present one").returncode == 0
     done = fleet.qd("import", str(monitors), "--store-secrets")
     assert done.returncode == 0 and list(checks(done.stdout)) == ["shop-2", "api"], done.stderr
-    assert "shop-authorization: stored" in done.stderr and "api-authorization: exists already" in done.stderr
+    assert f"{shop}: stored" in done.stderr and f"{api}: exists already" in done.stderr
     assert "hunter2" not in done.stdout + done.stderr
     with WebSite() as site:
         spec.write_text(fleet.qd("apply", "--show").stdout + done.stdout.replace(SHOP, f"{site.url}/"))

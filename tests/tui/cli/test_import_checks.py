@@ -85,7 +85,7 @@ def test_file_from_any_editor_gives_the_checks_and_names_the_secrets(
     (tmp_path / "backup.txt").write_text(f"\n{text}", encoding, newline="\r\n")
     assert qd("import", str(tmp_path / "backup.txt")) == 0
     assert list(checks(qd.out)) == ["shop"] and qd.out.startswith("# Add these checks to your spec")
-    assert "Old: commented out: it is paused" in qd.err and "`qd secrets set shop-x-key`" in qd.err
+    assert "Old: commented out: it is paused" in qd.err and "`qd secrets set shop-x-key-28104`" in qd.err
     assert "1 of 2 monitors" in qd.err and "hunter2" not in qd.out + qd.err
 
 

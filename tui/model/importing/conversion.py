@@ -3,6 +3,7 @@ unique, and an entry that can't work as its original did is commented out."""
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 import re
 from collections.abc import Iterator, Sequence
@@ -25,7 +26,12 @@ MYSQL_PORT = 3306
 DOCKER_NETWORK = ipaddress.ip_network("172.17.0.0/16")
 INNER_DOMAINS = (".localhost", ".docker.internal", ".containers.internal", ".svc", ".cluster.local")
 UNUSED_STATUSES = frozenset(range(200, 300)) - set(HTTPStatus)
-SHORTENED = "`status` lists only those of 200 to 299 that HTTP defines."
+SHORTENED = "In place of 200 to 299, `status` has the ten of these that HTTP defines; servers send no others."
+BODIES = (
+    "A check reads a page only for `contains` or `absent`, and then its first MiB. "
+    "Without these, a page that stalls after its headers is up."
+)
+SECRET_STEM_MAX = 50
 
 
 @dataclass(frozen=True)
@@ -68,30 +74,27 @@ class _Converted:
 
 
 class _SecretNames:
-    """Names secrets. A second import of a file gives the same names, also after the first was applied, so that
-    `--store-secrets` can come later. A secret that a check of another target uses is never named."""
+    """Names secrets. A name ends in a checksum of the URL or token that it is for. So a second import of a file gives the
+    same names, and a monitor of the same title in another file never gets this one's password."""
 
     def __init__(self, in_force: Sequence[CheckSpec]) -> None:
         self._names = Names()
-        self._targets = {
-            name: check.url or check.heartbeat
-            for check in in_force
-            for name in (*check.secrets.values(), check.token)
-        }
+        self.tokens = {check.token: check.name for check in in_force if check.token}
+        """The heartbeats of the spec in force, by their secret."""
 
-    def new(self, wish: str, target: Value) -> str:
-        while self._targets.get(name := self._names.new(wish), target) != target:
-            pass
-        return name
+    def new(self, wish: str, purpose: str) -> str:
+        checksum = hashlib.sha256(purpose.encode(errors="replace")).hexdigest()[:5]
+        return self._names.new(f"{Names().new(wish)[:SECRET_STEM_MAX]} {checksum}")
 
 
 def convert(source: Source, in_force: Sequence[CheckSpec] = ()) -> Conversion:
     """Adds what it finds to the monitors. Raises LocalError if the checks don't fit into a spec."""
     names, secret_names = Names(check.name for check in in_force), _SecretNames(in_force)
     converted = [_convert(monitor, names, secret_names) for monitor in source.monitors]
-    notes, entries = source.notes, [each.explained() for each in converted]
+    notes, entries = list(source.notes), [each.explained() for each in converted]
+    notes += [BODIES] * any(str(entry.keys.get("url")).startswith("http") for entry in entries)
     if (shorter := [*map(_with_short_status, entries)]) != entries:
-        notes = [*notes, SHORTENED]
+        notes.append(SHORTENED)
     text = spec_text([Entry("", {}, notes), *shorter])
     if len(text.encode()) > SPEC_MAX_BYTES or len(entries) > ENTRIES_MAX:
         most = f"{ENTRIES_MAX} checks and {SPEC_MAX_BYTES // 1024} KiB"
@@ -109,26 +112,27 @@ def _convert(monitor: Monitor, names: Names, secret_names: _SecretNames) -> _Con
     keys = _masked_keys(monitor)
     # A title in another script leaves no letter for a name, so the URL stands in.
     wish = title if re.search("[A-Za-z0-9]", title) else str(keys.get("url", title)).split("://", 1)[-1]
-    secrets = []
+    name, secrets = names.new(wish), []
 
-    def secret(suffix: str, meaning: str, value: bytes | None) -> str:
-        name = secret_names.new(f"{wish} {suffix}", keys.get("url") or keys.get("heartbeat", ""))
-        secrets.append(Secret(name, meaning, value))
-        return name
+    def secret(suffix: str, purpose: str, meaning: str, value: bytes | None) -> str:
+        secrets.append(Secret(secret_names.new(f"{wish} {suffix}", purpose), meaning, value))
+        return secrets[-1].name
 
     if "heartbeat" in keys:
         token = (monitor.token or "").encode(errors="replace")
         usable = token if TOKEN.fullmatch(token) else None
-        keys["token"] = secret("ping", "its token (10 to 64 letters, digits, - and _)", usable)
+        meaning = "its token (10 to 64 letters, digits, - and _)"
+        keys["token"] = held = secret("ping", usable.decode() if usable else name, meaning, usable)
+        if same := secret_names.tokens.get(held):
+            monitor.obstacles.append(f"it is carried over already, as the check {same}")
     elif keys:
-        _judge_target(monitor, str(keys["url"]))
+        _judge_target(monitor, url := str(keys["url"]))
         if headers := monitor.secret_headers.items():
             keys["secrets"] = {
-                name: secret(name, f"its header {name}", _sendable(value)) for name, value in headers
+                header: secret(header, f"{header} {url}", f"its header {header}", _sendable(value))
+                for header, value in headers
             }
-    entry = Entry(
-        names.new(wish), keys, [shorten(note[:TEXT_MAX], NOTE_MAX) for note in monitor.notes if keys]
-    )
+    entry = Entry(name, keys, [shorten(note[:TEXT_MAX], NOTE_MAX) for note in monitor.notes if keys])
     reasons = dict.fromkeys(monitor.obstacles or _errors(entry))
     off = "; ".join(shorten(reason[:TEXT_MAX], NOTE_MAX) for reason in reasons)
     return _Converted(title, replace(entry, off=off), secrets)

@@ -41,6 +41,10 @@ def read_document(text: str) -> Source:
                 return healthchecks.read_checks(checks)
             case dict(document) if any(key in document for key in gatus.LISTS):
                 return gatus.read_config(document)
+            case {"error": str()}:
+                raise LocalError("it is an error message of the tool; check the API key, and fetch it again")
+            case {"kind": "ConfigMap"}:
+                raise LocalError("it is a ConfigMap; save the configuration under its `data` as a file")
     except RecursionError as why:
         raise LocalError(f"it is nested too deeply; {TAKES}") from why
     except ValueError as why:

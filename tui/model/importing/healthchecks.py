@@ -57,6 +57,10 @@ def _monitor(check: _Check) -> Monitor:
     monitor.token = check.uuid or (in_url[1] if in_url else None)
     if check.status == "paused":
         monitor.obstacles.append("it is paused in Healthchecks")
+    elif check.status in ("down", "grace"):
+        monitor.notes.append(
+            "it is late or down in Healthchecks; here it rings only once its next run is late"
+        )
     if check.filter_subject or check.filter_body or check.filter_http_body:
         monitor.weaker("judge a mail or a report by its keywords")
     if check.methods == "POST":

@@ -26,14 +26,18 @@ Seconds = Annotated[float, Meta(ge=-1, le=1e10)]
 Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 
 HTTP_TYPES = ("http", "keyword", "json-query", "real-browser")
+_WATCHED = (
+    "on a host with an agent rings as `service failed` when it crashes, but not when it is stopped or paused; "
+    "for that, check its port: `qd suggest` prints the entry"
+)
 NO_CHECK = {
     **dict.fromkeys(
         ("postgres", "mysql", "sqlserver", "mongodb", "redis", "mqtt", "smtp"),
         "no check speaks its protocol; one of tcp://HOST:PORT would try the port",
     ),
     "group": "it is a group; its monitors are checks of their own",
-    "docker": "a container needs no check: on a host with an agent, the alert `service failed` watches it",
-    "system-service": "a service needs no check: on a host with an agent, the alert `service failed` watches it",
+    "docker": f"a container {_WATCHED}",
+    "system-service": f"a service {_WATCHED}",
 }
 CONTENT_TYPES = {
     "json": "application/json",
@@ -41,9 +45,11 @@ CONTENT_TYPES = {
     "xml": "text/xml; charset=utf-8",
 }
 GRACE_MIN_S = 60
+LATER_MAX_S = 300
+"""Time by which retries may make a check ring later than Kuma did."""
 STAYS_BEHIND = (
     "Kuma's notifications, status pages, tags, descriptions and history stay behind; "
-    "`qd contacts add` sets who is told."
+    "`qd contacts add` sets who is told. A certificate rings two weeks before its end."
 )
 
 
@@ -204,6 +210,8 @@ def _read_push(monitor: Monitor, row: _Row) -> None:
     monitor.keys["heartbeat"] = duration_text(round(row.interval * 1000))
     monitor.keys["grace"] = duration_text(round(grace_s * 1000))
     monitor.token = row.push_token
+    if row.max_retries:
+        monitor.notes.append("its retries are now its `grace`; a report of `down` rings at once")
 
 
 def _read_probe(monitor: Monitor, row: _Row) -> None:
@@ -223,17 +231,39 @@ def _read_probe(monitor: Monitor, row: _Row) -> None:
         monitor.obstacles.append(NO_CHECK.get(row.type, f"there is no check of the type {row.type}"))
         return
     monitor.set_times(round(row.interval * 1000), timeout_ms)
-    monitor.set_failures(row.max_retries + 1)
-    if row.max_retries and row.retry_interval not in (0, row.interval):
-        monitor.notes.append(f"retries come every {row.interval:g} s, not every {row.retry_interval:g} s")
+    _read_retries(monitor, row)
     if row.ip_family:
         monitor.weaker(f"insist on {row.ip_family}")
+
+
+def _read_retries(monitor: Monitor, row: _Row) -> None:
+    """A check retries at its usual interval. Where Kuma was much faster, it gets fewer retries."""
+    retries, retry_s = row.max_retries, row.retry_interval or row.interval
+    if retries and retry_s != row.interval and row.interval > 0:
+        retries = min(retries, int((retries * retry_s + LATER_MAX_S) // row.interval))
+        here, there = (
+            duration_text(round(1000 * each)) for each in (retries * row.interval, row.max_retries * retry_s)
+        )
+        monitor.notes.append(
+            f"a check retries only at its interval: it rings {here} after the first failure, Kuma after {there}"
+        )
+    monitor.set_failures(retries + 1)
+
+
+def _read_keyword(monitor: Monitor, row: _Row) -> None:
+    monitor.keys["absent" if row.invert_keyword else "contains"] = row.keyword
+    if re.search(
+        r'"[:,]|[:,]"', row.keyword
+    ):  # a blank in the answer makes `absent` pass, and `contains` fail
+        (monitor.obstacles if row.invert_keyword else monitor.notes).append(
+            "Kuma takes the blanks out of JSON before it searches; write the keyword as the site sends it"
+        )
 
 
 def _read_http(monitor: Monitor, row: _Row) -> None:
     monitor.keys["url"] = row.url.strip().replace(" ", "%20")
     if row.type == "keyword" and row.keyword:
-        monitor.keys["absent" if row.invert_keyword else "contains"] = row.keyword
+        _read_keyword(monitor, row)
     elif row.type == "json-query":
         monitor.weaker("evaluate a JSON query")
     elif row.type == "real-browser":

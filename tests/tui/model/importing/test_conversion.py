@@ -44,13 +44,24 @@ def test_monitor_without_a_latin_letter_is_named_after_its_url():
 def test_second_import_has_new_names_of_checks_and_the_same_of_secrets():
     in_force = read_spec(imported(backup(WITH_KEY)).text).check
     again = convert(read_document(backup(WITH_KEY)), in_force)
-    assert checks(again.text) == {"shop-2": {"url": SHOP, "secrets": {"X-Key": "shop-x-key"}}}
+    assert checks(again.text) == {"shop-2": {"url": SHOP, "secrets": {"X-Key": "shop-x-key-28104"}}}
 
 
-def test_secret_of_another_target_is_never_named():
-    in_force = read_spec(imported(backup(WITH_KEY)).text).check
-    other = convert(read_document(backup({**WITH_KEY, "url": "https://example.net/"})), in_force)
-    assert values(other) == {"shop-x-key-2": b"hunter2"}
+PUSH = {"type": "push", "pushToken": "Ab3dEf6hIj"}
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [(WITH_KEY, {**WITH_KEY, "url": "https://example.net/"}), (PUSH, {**PUSH, "pushToken": "Zk3pQ9x_L2"})],
+)
+def test_monitors_of_one_title_in_two_files_share_no_secret(first, second):
+    assert values(imported(backup(first))).keys().isdisjoint(values(imported(backup(second))))
+
+
+def test_heartbeat_that_is_in_force_already_is_commented_out():
+    in_force = read_spec(imported(backup(PUSH)).text).check
+    again = convert(read_document(backup(PUSH)), in_force)
+    assert checks(again.text) == {} and "carried over already, as the check shop" in again.text
 
 
 def test_many_monitors_fit_into_a_spec_and_too_many_are_refused():

@@ -13,7 +13,7 @@ ALIASES = "a0: &a0 {x: y}\n" + "".join(
     [
         ("", "no monitors"),
         ("services:\n  web: {image: nginx}", "no monitors"),
-        ('{"error": "wrong api key"}', "no monitors"),
+        ('{"version": 1}', "no monitors"),
         ('{"checks": [\n{"uuid": hunter2', "line 2 is not valid JSON"),
         ("endpoints:\n- token: hunter2: x", "line 2 is not valid YAML"),
         ("endpoints: \0", "not valid YAML"),
@@ -31,3 +31,11 @@ def test_other_file_is_refused_with_what_is_taken(text, why):
     with pytest.raises(LocalError, match=why) as refusal:
         read_document(text)
     assert TAKES in str(refusal.value) and "hunter2" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "cure"), [('{"error": "wrong api key"}', "check the API key"), ("kind: ConfigMap", "its `data`")]
+)
+def test_usual_wrong_file_gets_its_own_advice(text, cure):
+    with pytest.raises(LocalError, match=cure):
+        read_document(text)

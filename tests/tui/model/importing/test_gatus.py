@@ -39,6 +39,7 @@ def endpoint(*conditions, **keys):
 
 def test_configuration_with_anchors_defaults_and_variables_is_read_as_gatus_reads_it():
     conversion = imported(CONFIG)
+    *of_headers, token = values(conversion)
     pause = {"schedule": "0 23 * * mon,thu", "for": "1h", "timezone": "UTC"}
     assert checks(conversion.text) == {
         "core-no": {
@@ -50,9 +51,9 @@ def test_configuration_with_anchors_defaults_and_variables_is_read_as_gatus_read
             "status": [200],
             "failures": 5,
             "pause": pause,
-            "secrets": {name: f"core-no-{name.lower()}" for name in ("Authorization", "X-Pin", "X-Price")},
+            "secrets": dict(zip(("Authorization", "X-Pin", "X-Price"), of_headers, strict=True)),
         },
-        "backup": {"heartbeat": "1d", "grace": "1m", "token": "backup-ping", "pause": pause},
+        "backup": {"heartbeat": "1d", "grace": "1m", "token": token, "pause": pause},
     }
     assert list(values(conversion).values()) == [None, b"010", b"5$", b"a-long-token"]
     assert all(f"# From: {name}\n# Left out: " in conversion.text for name in ("deploy", "login"))

@@ -16,12 +16,12 @@ def test_period_and_schedule_keep_their_uuid_as_token():
     cron = {"timeout": None, "schedule": "15 5 * * *", "tz": "Europe/Riga"}
     conversion = answer({"uuid": UUID}, {**cron, "ping_url": f"https://hc.example.org/ping/{UUID[:-1]}3"})
     assert checks(conversion.text) == {
-        "db-backup": {"heartbeat": "1d", "grace": "10m", "token": "db-backup-ping"},
+        "db-backup": {"heartbeat": "1d", "grace": "10m", "token": "db-backup-ping-fd358"},
         "db-backup-2": {
             "heartbeat": "15 5 * * *",
             "timezone": "Europe/Riga",
             "grace": "10m",
-            "token": "db-backup-ping-2",
+            "token": "db-backup-ping-5f764",
         },
     }
     assert list(values(conversion).values()) == [UUID.encode(), f"{UUID[:-1]}3".encode()]
@@ -31,7 +31,7 @@ def test_period_and_schedule_keep_their_uuid_as_token():
 
 def test_answer_to_a_read_only_key_says_that_it_has_no_uuids():
     conversion = answer({"unique_key": "a6c7b0a8a66bed0df66abfdab3c77736861703ee"})
-    assert values(conversion) == {"db-backup-ping": None} and conversion.carried == 1
+    assert values(conversion) == {"db-backup-ping-83c00": None} and conversion.carried == 1
     assert "read-only API key" in conversion.text and "read-only API key" in conversion.remarks[-1]
 
 

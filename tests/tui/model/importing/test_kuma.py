@@ -79,7 +79,8 @@ def test_monitor_that_no_check_equals_is_commented_out(monitor, reason):
     ("monitor", "note"),
     [
         ({"maxredirects": 20}, "10 redirects, not 20"),
-        ({"retryInterval": 20}, "not every 20 s"),
+        ({"retryInterval": 20}, "rings 1m after the first failure, Kuma after 20s"),
+        ({"type": "keyword", "keyword": '"status":"ok"'}, "blanks out of JSON"),
         ({"resendInterval": 5}, "`again`"),
         ({"interval": 1}, "less often"),
         ({"headers": '{"Connection": "close"}'}, "header Connection"),
@@ -97,13 +98,27 @@ def test_login_headers_and_push_token_become_secrets():
     headers = '{"X-Tenant": 4711, "Host": "www.example.org"}'
     push = {"name": "NAS", "type": "push", "interval": 86400, "maxretries": 10, "pushToken": "Ab3dEf6hIj"}
     conversion = imported(backup({**login, "headers": headers}, push))
-    secrets = {"Authorization": "shop-authorization", "X-Tenant": "shop-x-tenant"}
+    basic, tenant, token = values(conversion)
+    secrets = {"Authorization": basic, "X-Tenant": tenant}
+    assert [name[:-6] for name in values(conversion)] == ["shop-authorization", "shop-x-tenant", "nas-ping"]
     assert checks(conversion.text) == {
         "shop": {"url": SHOP, "headers": {"Host": "www.example.org"}, "secrets": secrets},
-        "nas": {"heartbeat": "1d", "grace": "10m", "token": "nas-ping"},
+        "nas": {"heartbeat": "1d", "grace": "10m", "token": token},
     }
     assert list(values(conversion).values()) == [b"Basic b3BzOmh1bnRlcjI=", b"4711", b"Ab3dEf6hIj"]
     assert not any(value in conversion.text for value in ("hunter2", "b3BzOmh1", "4711", "Ab3dEf6hIj"))
+
+
+@pytest.mark.parametrize(("interval", "failures"), [(60, 6), (300, 2), (3600, 1)])
+def test_quick_retries_never_make_a_check_ring_much_later(interval, failures):
+    conversion = imported(backup({"interval": interval, "maxretries": 5, "retryInterval": 20}))
+    assert checks(conversion.text)["shop"].get("failures", 2) == failures
+
+
+def test_inverted_keyword_in_json_is_commented_out():
+    """Kuma finds it in `{"healthy": false}`, and a check would be up."""
+    monitor = {"type": "keyword", "keyword": '"healthy":false', "invertKeyword": True}
+    assert_commented_out(imported(backup(monitor)), "blanks out of JSON")
 
 
 GROUP = {"id": 1, "name": "All", "type": "group", "parent": 1}
