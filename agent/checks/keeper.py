@@ -282,6 +282,11 @@ class Keeper:
             standing.due_s = min(standing.due_s, now.s + max(0.05, (verdict.until_ms - now.ms) / 1000))
         if verdict.state == DOWN != standing.history.state and now.s < self.settled_s and len(hosts) > 1:
             return standing.verdict if standing.verdict.state in JUDGED else Verdict(UNKNOWN, WAITING)
+        if check.token and verdict.state == DOWN:
+            for key, last in runs.items():
+                if last.ok and key in hosts and not hosts[key].present:
+                    why = f"{hosts[key].name}, which took its last report, is away"
+                    return verdict._replace(reason=f"{verdict.reason}; {why}")
         if check.on.strip() and not matching:
             return verdict._replace(reason=f"{verdict.reason}; no host matches {check.on.strip()}")
         return verdict

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from agent.checks.reports import Probed, Verdict
 from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UNKNOWN, UP
+from agent.spec.check_rules import FAILURES
 from discovery.wording import some_names
 
 FRESH_PERIODS = 3
@@ -23,12 +24,12 @@ def judge_results(
     if not counted:
         return Verdict(UNKNOWN, _why_unknown(results))
     if all(result.is_first for _, result in counted):
-        return Verdict(PENDING)
+        return Verdict(PENDING, _early_failures(counted))
     if was_down:  # a host that has just taken over, and fails, is no sign of a recovery
         counted = [(host, result) for host, result in counted if not (result.is_first and result.failures)]
     failing = [(host, result) for host, result in counted if result.is_failing]
     if not failing:
-        return Verdict(UP)
+        return Verdict(UP, _early_failures(counted))
     how = _details(failing)
     if 2 * len(failing) > len(counted):
         return Verdict(DOWN, f"down from {len(failing)} of {len(counted)}: {how}")
@@ -39,6 +40,16 @@ def judge_results(
     if by_name and good and "" not in bad and good.isdisjoint(bad):
         how = f"the name has another address there ({some_names(sorted(bad), NAMED)}): {how}"
     return Verdict(PARTIAL, f"only from {_names(failing)}: {how}")
+
+
+def _early_failures(results: Sequence[NamedResult]) -> str:
+    """Says that most hosts fail, if a high `failures` keeps that from counting yet."""
+    failed = [
+        (host, result) for host, result in results if result.failures and result.failing_from > FAILURES
+    ]
+    if 2 * len(failed) <= len(results):
+        return ""
+    return f"it fails, but not yet {failed[0][1].failing_from} times in a row: {_details(failed)}"
 
 
 def _names(results: Iterable[NamedResult]) -> str:

@@ -175,7 +175,8 @@ class PageServer:
         if request.method not in ("GET", "HEAD"):
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, headers=("Allow: GET, HEAD",))
         if (page := self._pages.get(request.path)) is None:
-            return Response(HTTPStatus.NOT_FOUND, f"there are {', '.join(self._pages)}\n".encode())
+            paths = [*self._pages, *(f"{start}TOKEN" for start in self._takers)]
+            return Response(HTTPStatus.NOT_FOUND, f"there are {', '.join(paths)}\n".encode())
         try:
             async with asyncio.timeout(RENDER_TIMEOUT_S):
                 return await page.response(request.headers.get("accept", ""))

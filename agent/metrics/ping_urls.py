@@ -38,7 +38,10 @@ class Ping(NamedTuple):
 
 
 def read_healthchecks(ending: str, query: str) -> Ping | None:
-    """Returns the report of a URL with this ending behind its token; None if there is no such URL."""
+    """Returns the report of a URL with this ending behind its token; None if there is no such URL. A failure in the
+    words of Kuma or Gatus is not taken for a success."""
+    if not ending and {"status=down", "success=false"} & set(query.split("&")):
+        return Ping("fail")
     if re.fullmatch(r"[0-9]{1,3}", ending) and int(ending) <= 255:
         return Ping(int(ending))
     return Ping(ending or "success") if ending in ("", "start", "fail", "log") else None

@@ -212,7 +212,7 @@ def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
     words = "partly down" if state == PARTIAL else state
     why = reason.removeprefix(f"{words} ")
     node, node_id = (host.node, host.node_id) if host else (None, None)
-    rank = Rank.NOTE if state == UP and reason else _RANKS.get(state, Rank.WELL)
+    rank = Rank.NOTE if state in (UP, PENDING) and reason else _RANKS.get(state, Rank.WELL)
     found = Trouble(name, node, node_id, rank, words, why, is_paused=check.paused)
     if check.kind == LINE:
         yield found._replace(title=f"{name} is down", text=reason, more="qd checks", state=LINE_STATE)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from agent.checks.check_rows import check_rows
 from agent.checks.keeper import Keeper, Now
 from agent.checks.probers import Host, Roster
 from agent.checks.reports import Runs
+from agent.core.lists.checks import check_troubles
 from agent.core.lists.listing import Query
+from agent.core.lists.trouble import Rank
 from agent.spec.spec_file import CheckSpec
 
 NOW = Now(1000.0, 1_800_000_000_000)
@@ -34,3 +37,21 @@ def test_report_by_a_ping_url_outlives_the_host_that_took_it(ok: bool, state: st
     keeper.put_runs("nas", STAYS.key, ended(0, ok=True), first_hand=True)
     keeper.prune()
     assert list(keeper.runs["nas"]) == [STAYS.key]
+
+
+def test_late_heartbeat_names_the_away_host_that_took_its_reports() -> None:
+    keeper, before = Keeper(), NOW._replace(ms=NOW.ms - 600_000)
+    keeper.set_checks([CheckSpec(name="nas", heartbeat="1m", grace="1m", token="nas-ping")], before)
+    keeper.put_runs("nas", GOES.key, ended(300_000, ok=True), first_hand=True)
+    keeper.roster = Roster([STAYS, replace(GOES, present=False)])
+    keeper.judge_due(NOW)
+    verdict = keeper.standings["nas"].verdict
+    assert verdict.state == "down" and verdict.reason.endswith("; goes, which took its last report, is away")
+
+
+def test_job_that_has_never_reported_is_a_note() -> None:
+    keeper = Keeper()
+    keeper.set_checks([CheckSpec(name="nas", heartbeat="30d", token="nas-ping")], NOW)
+    keeper.judge_due(NOW)
+    ((trouble,),) = map(check_troubles, check_rows(keeper, Query(), lambda *_: False, NOW))
+    assert (trouble.rank, trouble.text) == (Rank.NOTE, "nas is pending: no report yet")

@@ -12,12 +12,15 @@ RESULTS = {
     "1": Probed(0, 1, False, 1.0, "502"),
     "x": Probed(0, 2, False, 1.0, "502"),
     "t": Probed(0, 7, False, 1.0, "no answer"),
+    "e": Probed(0, 3, False, 1.0, "502", failing_from=6),
+    "E": Probed(0, 3, True, 1.0, "502", failing_from=6),
     "n": Probed(0, 0, True, 1.0),
     "f": Probed(0, 1, True, 1.0, "502"),
     "l": Probed(0, 2, False, 1.0, "no answer", line_down=True),
     "u": Probed(0, 1, True, 0.0, "no right to ping", unable=True),
 }
-"""Good, failed once, failing in two ways, a good and a failed first probe, a line that is down, unable to probe."""
+"""Good, failed once, failing in two ways, failed less often than `failures` (after good probes, and from the start),
+a good and a failed first probe, a line that is down, unable to probe."""
 
 
 @pytest.mark.parametrize(
@@ -27,6 +30,9 @@ RESULTS = {
         ("nf", False, "pending", ""),
         ("+n", False, "up", ""),
         ("111", False, "up", ""),
+        ("e++", False, "up", ""),
+        ("ee+", False, "up", "it fails, but not yet 6 times in a row: 502"),
+        ("EEE", False, "pending", "it fails, but not yet 6 times in a row: 502"),
         ("x+", False, "partial", "only from a: 502"),
         ("xx++", False, "partial", "only from a, b: 502"),
         ("x", False, "down", "down from 1 of 1: 502"),

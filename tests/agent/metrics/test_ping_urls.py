@@ -12,7 +12,12 @@ from agent.metrics.ping_urls import Ping, masked, read_healthchecks, read_kuma
     [("", "success"), ("start", "start"), ("fail", "fail"), ("log", "log"), ("0", 0), ("255", 255)],
 )
 def test_ending_of_healthchecks_names_the_event(ending: str, event: str | int) -> None:
-    assert read_healthchecks(ending, "rid=1&create=1&status=down") == Ping(event)
+    assert read_healthchecks(ending, "rid=1&create=1&status=up") == Ping(event)
+
+
+@pytest.mark.parametrize("query", ["status=down&msg=x", "success=false"])
+def test_failure_in_the_words_of_another_tool_is_no_success(query: str) -> None:
+    assert read_healthchecks("", query) == Ping("fail")
 
 
 @pytest.mark.parametrize(

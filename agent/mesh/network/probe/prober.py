@@ -133,7 +133,9 @@ class _Probe:
             self._visit.redirected(endpoint, status, exchange.cookies())
             return target
         if status not in (expected.statuses or GOOD_STATUSES):
-            wanted = " or ".join(map(str, expected.statuses))
+            wanted = (
+                " or ".join(map(str, expected.statuses)) if len(expected.statuses) < 4 else "one of `status`"
+            )
             raise ProbeFailed("http", f"{text}, not {wanted}" if status in GOOD_STATUSES else text)
         awaited = "rest of the answer" if expected.absent else "expected text"
         self._if_late = "timeout", f"{text}, but the {awaited} didn't come in time"
