@@ -57,6 +57,7 @@ def test_calm_mesh_wakes_for_a_watcher_and_finds_a_pulled_cable_and_a_hanging_ag
         with subprocess.Popen(follow, env=hosts[0].fleet.env, stdout=subprocess.DEVNULL) as watcher:
             try:
                 wait_for(lambda: datagrams(hosts[1:]) > CALM_DATAGRAMS, "the fast pace", timeout_s=30)
+                assert not any(host.asked("meshes")[0]["expired"] for host in hosts)
             finally:
                 watcher.kill()
         wait_for_calm(hosts)

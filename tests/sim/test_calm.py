@@ -95,6 +95,8 @@ def test_resting_lease_is_not_renewed_and_publishes_at_once_when_it_is_woken(see
     assert published[-1] > since
     net.run(60)
     assert the_holder(net) is holder and changes_since(net, since) == [], net.report()
+    ends = [net.lease(node).expires_in_s(node.clock(net.now)) for node in net.running()]
+    assert 0 < max(filter(None, ends)) <= net.lease(holder).config.ttl_s
 
 
 @pytest.mark.parametrize("seed", range(3))
