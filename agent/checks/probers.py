@@ -217,6 +217,7 @@ class Owners:
     """Finds the hosts that checks belong to. It reads hosts and views once, and not for each check."""
 
     def __init__(self, roster: Roster, views: Mapping[str, HostView]) -> None:
+        self._roster = roster
         self._resolving = [view for view in views.values() if view.names]
         announced: dict[str, set[str]] = {}
         held: dict[str, set[str]] = {}
@@ -229,9 +230,12 @@ class Owners:
 
     def of(self, target: Target) -> tuple[str, ...]:
         """Returns the ids of the hosts that have an address of the target. An agent that announces the address comes before
-        others on its machine."""
+        others on its machine. Loopback is the address of a host only if `on` matches no other."""
         addresses = {address for view in (None, *self._resolving) for address in target.addresses(view)}
-        outer = (address for address in addresses if not is_within(address, ()))
+        outer = [address for address in addresses if not is_within(address, ())]
+        if addresses and not outer and (on := target.check.on.strip()):
+            matching = self._roster.matching(on)
+            return (matching[0].key,) if len(matching) == 1 and matching[0].is_server else ()
         return tuple(sorted({key for address in outer for key in self._by_address.get(address, ())}))
 
 
