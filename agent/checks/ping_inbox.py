@@ -24,6 +24,8 @@ from agent.spec.spec_file import CheckSpec
 from discovery.errors import Refused
 
 OUTCOMES = {"success": "the job reported a success", "fail": "the job reported a failure"}
+LONG_WAIT_MS = 1000
+"""The kernel counts too coarsely to order reports that have waited less."""
 SAVE_PAUSE_S = 0.05
 """Least time between two writes. The reports of that time share the next one."""
 
@@ -94,8 +96,9 @@ class PingInbox:
             for name, why in problems.items()
         ]
 
-    async def take(self, name: str, event: str | int, output: bytes) -> None:
+    async def take(self, name: str, event: str | int, output: bytes, waited_ms: int) -> None:
         """Returns once the report is on this host's disk. `event` is `start`, `log`, `success`, `fail`, or an exit status.
+        A report that has waited for long keeps its time, since another host may have taken a later one.
         Raises Refused; after `disk` the keepers still get the report."""
         if not self._is_host:
             raise Refused("role", "a workstation takes no reports; use the address of a host")
@@ -103,24 +106,25 @@ class PingInbox:
             raise Refused("unknown", "the heartbeat has just left the spec")
         if event == "log":
             return
-        self._loop.put_unsaved_runs(name, self._runs_after(check, event, output))
+        at_ms = wall_ms() - (waited_ms if waited_ms >= LONG_WAIT_MS else 0)
+        self._loop.put_unsaved_runs(name, self._runs_after(check, event, output, at_ms))
         if self._next_save is None:
             self._next_save = self._tasks.spawn(self._save())
         if not await asyncio.shield(self._next_save):
             raise Refused("disk", "this host can't write the report to its disk")
 
-    def _runs_after(self, check: CheckSpec, event: str | int, output: bytes) -> Runs:
+    def _runs_after(self, check: CheckSpec, event: str | int, output: bytes, at_ms: int) -> Runs:
         held, now_ms = self._loop.node.keeper.runs.get(check.name, {}), wall_ms()
         own = held.get(self._loop.me, Runs())
         if event == "start":
-            return with_report(own, Report(name=check.name, started_at_ms=now_ms), now_ms)
+            return with_report(own, Report(name=check.name, started_at_ms=at_ms), now_ms)
         started_ms = max((each.started_at_ms or 0 for each in held.values()), default=0)
-        has_start = max((each.ended_at_ms or 0 for each in held.values()), default=0) < started_ms <= now_ms
+        has_start = max((each.ended_at_ms or 0 for each in held.values()), default=0) < started_ms <= at_ms
         report = Report(
             name=check.name,
-            started_at_ms=started_ms if has_start else now_ms,
-            ended_at_ms=now_ms,
-            took_ms=now_ms - started_ms if has_start else None,
+            started_at_ms=started_ms if has_start else at_ms,
+            ended_at_ms=at_ms,
+            took_ms=at_ms - started_ms if has_start else None,
             status=event if isinstance(event, int) else int(event == "fail"),
             lines=last_lines(output),
         )

@@ -21,6 +21,8 @@ UNWANTED_READS_MAX = 256
 """Reads of a body that is dropped. Many clients look for the response only after they have sent all."""
 PLAIN_TEXT = "text/plain; charset=utf-8"
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
+_LAST_DATA = struct.Struct("52xI")
+"""The milliseconds since the last data came, in Linux's `tcp_info`."""
 
 
 class Request(NamedTuple):
@@ -104,6 +106,11 @@ class Connection:
             except h11.RemoteProtocolError:
                 raise BadRequest from None
         return bytes(end)
+
+    def waited_ms(self) -> int:
+        """Returns the time since the last byte arrived. The kernel takes requests also while the agent hangs."""
+        facts = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA.size)
+        return int(_LAST_DATA.unpack(facts)[0])
 
     async def respond(self, response: Response) -> None:
         """Sends the response, and waits for the client to close its side."""

@@ -109,8 +109,9 @@ class PingUrls:
         if (ping := dialect.read(ending, request.query)) is None:
             return HTTPStatus.NOT_FOUND, "the token is right, but not what follows it"
         body = await connection.body_end(request, OUTPUT_MAX_BYTES)
+        output = masked(body if ping.output is None else ping.output, token)
         try:
-            await inbox.take(name, ping.event, masked(body if ping.output is None else ping.output, token))
+            await inbox.take(name, ping.event, output, connection.waited_ms())
         except Refused as why:
             return HTTPStatus.SERVICE_UNAVAILABLE, why.sentence
         return HTTPStatus.OK, ""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -15,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from agent.checks.ping_inbox import LONG_WAIT_MS
 from agent.core.lists.checks import CHECKS
 from tests.fleet.harness import BIN, Agent, Fleet, wait_for
 from tests.free_port import free_port
@@ -142,6 +145,24 @@ def test_report_that_was_answered_outlasts_a_kill_before_any_other_host_has_it(s
         site[node].start()
     assert wait_for(lambda: site.request("a", f"/ping/{NAS}/log")[0], "an answer") == 200
     assert site.wait("nas", "down")["reason"].endswith("disk gone")
+
+
+def test_success_that_waited_at_a_frozen_agent_ends_no_later_failure(site: Site) -> None:
+    site.request("b", f"/ping/{NAS}")
+    site.wait("nas", "up")
+    site["a"].signal(signal.SIGSTOP)
+    try:
+        with socket.create_connection(("127.0.0.1", site.ports["a"]), timeout=60) as waiting:
+            waiting.sendall(f"GET /ping/{NAS} HTTP/1.0\r\n\r\n".encode())
+            time.sleep(2 * LONG_WAIT_MS / 1000)
+            assert site.request("b", f"/ping/{NAS}/fail", b"the later one")[0] == 200
+            site["a"].signal(signal.SIGCONT)
+            assert waiting.recv(12) == b"HTTP/1.1 200"
+    finally:
+        site["a"].signal(signal.SIGCONT)
+    site.request("a", f"/ping/{SYNC}/fail", b"behind it")  # its reports reach the keepers in their order
+    wait_for(lambda: site.wait("sync", "down")["reason"].endswith("behind it"), "the keepers have both")
+    assert site.wait("nas", "down")["reason"].endswith("the later one")
 
 
 def test_report_that_the_disk_refuses_gets_503(site: Site) -> None:
