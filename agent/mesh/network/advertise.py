@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from itertools import count
 
 from agent.context.node_context import NodeContext
 from agent.process.shutdown import Shutdown
@@ -24,8 +23,8 @@ from discovery.member import Addr, addr_text
 LOOPBACK = ("127.", "localhost", "::1", "[::1]")
 """Prefixes of addresses that only this host can reach."""
 ADDRS_CHECK_S = 5.0
-UNREPORTED_EVERY = 12
-"""Number of checks after which the addresses are read without a report of the kernel, as an interface may be renamed."""
+UNREPORTED_S = 60.0
+"""Time after which the addresses are read without a report of the kernel, as an interface may be renamed."""
 BIND_CHECK_S = 1.0
 NAME_LOOKUP_S = 60.0
 """Interval at which a name given with --advertise is looked up."""
@@ -104,10 +103,11 @@ class AdvertisedAddrs:
             if all(map(is_numeric, found)):
                 self._update(found)
         with contextlib.closing(AddressWatch()) as addresses:
-            for turn in count():
-                await tick(ADDRS_CHECK_S)
-                if addresses.has_changed() or turn % UNREPORTED_EVERY == 0:
-                    self.refresh()
+            while True:
+                await tick(ADDRS_CHECK_S)  # a change comes in several steps
+                addresses.has_changed()  # drops the reports so far
+                self.refresh()
+                await addresses.wait(UNREPORTED_S)
 
     def refresh(self) -> list[Addr]:
         """Returns the present addresses of this node, and tells others when they have changed. Loopback addresses are

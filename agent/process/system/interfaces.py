@@ -3,6 +3,7 @@ one is not UTF-8."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ipaddress
 import os
@@ -26,7 +27,7 @@ _ADDRESS_GROUPS = 0x10 | 0x100
 
 
 class AddressWatch:
-    """Collects the kernel's reports of changed addresses. It only answers when asked, so it never wakes the process."""
+    """Collects the kernel's reports of changed addresses."""
 
     def __init__(self) -> None:
         self._kernel: socket.socket | None = None
@@ -49,6 +50,13 @@ class AddressWatch:
         except OSError:  # the kernel has dropped some
             return True
         return found
+
+    async def wait(self, most_s: float) -> None:
+        """Returns once an address may have changed since the last call of `has_changed`, or after this time."""
+        if self._kernel is not None:
+            with contextlib.suppress(OSError):  # also the timeout
+                async with asyncio.timeout(most_s):
+                    await asyncio.get_running_loop().sock_recv(self._kernel, _ANSWER_BYTES)
 
     def close(self) -> None:
         if self._kernel is not None:
