@@ -17,6 +17,7 @@ from statistics import mean, median
 import psutil
 
 from agent.core.lists import LISTS
+from agent.core.lists.listing import Query
 from agent.process.home import Home
 from bench.console import on_terminal
 from bench.figures import Figure
@@ -149,7 +150,8 @@ async def _fetch(home: Home, via: str, name: str) -> tuple[float, int]:
         home, next(each for each in home.running() if each.name == via), limit_s=60
     ) as client:
         began = time.monotonic()
-        rows = (await client.fetch(LISTS[name])).rows
+        # For a full answer each host starts a Python that looks at its units. Here all would share the same cores.
+        rows = (await client.fetch(LISTS[name], Query(brief=name == "patches"))).rows
         return time.monotonic() - began, len({row.get("node") or row["name"] for row in rows})
 
 
