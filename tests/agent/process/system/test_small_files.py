@@ -31,10 +31,11 @@ def test_write_to_a_full_disk_keeps_the_old_file_and_leaves_nothing(tmp_path: Pa
         assert [(path.name, path.read_bytes()) for path in disk.iterdir()] == [("state", b"old")]
 
 
-def test_last_report_of_a_node_is_not_overwritten_in_place(tmp_path: Path) -> None:
+def test_last_report_of_another_size_is_not_overwritten_in_place(tmp_path: Path) -> None:
+    """That would take two steps, and a kill between them would cut it off."""
     copies = CopyFiles(tmp_path)
     copies.write(1, "state", b"old", append=False)
     with next(tmp_path.glob("*/state")).open("rb") as old:
-        copies.write(1, "state", b"new", append=False)
+        copies.write(1, "state", b"newer", append=False)
         assert old.read() == b"old"
-    assert next(tmp_path.glob("*/state")).read_bytes() == b"new"
+    assert next(tmp_path.glob("*/state")).read_bytes() == b"newer"
