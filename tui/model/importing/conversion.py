@@ -26,7 +26,7 @@ MYSQL_PORT = 3306
 DOCKER_NETWORK = ipaddress.ip_network("172.17.0.0/16")
 INNER_DOMAINS = (".localhost", ".docker.internal", ".containers.internal", ".svc", ".cluster.local")
 UNUSED_STATUSES = frozenset(range(200, 300)) - set(HTTPStatus)
-SHORTENED = "In place of 200 to 299, `status` has the ten of these that HTTP defines; servers send no others."
+SHORTENED = "In place of 200 to 299, `status` has the ten of these that HTTP defines. Add others if a site sends them."
 BODIES = (
     "A check reads a page only for `contains` or `absent`, and then its first MiB. "
     "Without these, a page that stalls after its headers is up."

@@ -205,9 +205,7 @@ def _read_condition(monitor: Monitor, demands: _Demands, scheme: str, condition:
             demands.statuses &= statuses
         case "[RESPONSE_TIME]", "<" | "<=" if limit_ms := _limit_ms(right):
             demands.timeout_ms = min(demands.timeout_ms, limit_ms)
-            monitor.notes.append(
-                f"`{condition}` is now the time limit of each probe, unless that was shorter"
-            )
+            monitor.notes.append(f"`{condition}` is now an upper limit for the `timeout` of each probe")
         case "[CERTIFICATE_EXPIRATION]", ">" | ">=" if 0 < _limit_ms(right) <= CERTIFICATE_ALERT_MS:
             monitor.notes.append(f"in place of `{condition}`, the alert `certificate expires` rings")
         case "[BODY]", "==" if scheme == "dns" and re.fullmatch(r"[0-9a-fA-F.:]+", right):

@@ -44,6 +44,7 @@ CONTENT_TYPES = {
     "form": "application/x-www-form-urlencoded",
     "xml": "text/xml; charset=utf-8",
 }
+_JSON_PART = re.compile(r'"[:,]|[:,]"')
 GRACE_MIN_S = 60
 LATER_MAX_S = 300
 """Time by which retries may make a check ring later than Kuma did."""
@@ -241,20 +242,16 @@ def _read_retries(monitor: Monitor, row: _Row) -> None:
     retries, retry_s = row.max_retries, row.retry_interval or row.interval
     if retries and retry_s != row.interval and row.interval > 0:
         retries = min(retries, int((retries * retry_s + LATER_MAX_S) // row.interval))
-        here, there = (
-            duration_text(round(1000 * each)) for each in (retries * row.interval, row.max_retries * retry_s)
-        )
         monitor.notes.append(
-            f"a check retries only at its interval: it rings {here} after the first failure, Kuma after {there}"
+            f"a check retries only at its interval: it rings {retries * row.interval:g} s after the first failure, "
+            f"Kuma after {row.max_retries * retry_s:g} s"
         )
     monitor.set_failures(retries + 1)
 
 
 def _read_keyword(monitor: Monitor, row: _Row) -> None:
     monitor.keys["absent" if row.invert_keyword else "contains"] = row.keyword
-    if re.search(
-        r'"[:,]|[:,]"', row.keyword
-    ):  # a blank in the answer makes `absent` pass, and `contains` fail
+    if _JSON_PART.search(row.keyword):  # a blank in the answer makes `absent` pass, and `contains` fail
         (monitor.obstacles if row.invert_keyword else monitor.notes).append(
             "Kuma takes the blanks out of JSON before it searches; write the keyword as the site sends it"
         )

@@ -79,7 +79,7 @@ def test_monitor_that_no_check_equals_is_commented_out(monitor, reason):
     ("monitor", "note"),
     [
         ({"maxredirects": 20}, "10 redirects, not 20"),
-        ({"retryInterval": 20}, "rings 1m after the first failure, Kuma after 20s"),
+        ({"retryInterval": 20}, "rings 60 s after the first failure, Kuma after 20 s"),
         ({"type": "keyword", "keyword": '"status":"ok"'}, "blanks out of JSON"),
         ({"resendInterval": 5}, "`again`"),
         ({"interval": 1}, "less often"),
