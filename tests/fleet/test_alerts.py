@@ -113,7 +113,7 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
 @pytest.mark.slow
 def test_node_that_stood_by_reads_the_lists_anew_before_it_notifies(fleet: Fleet) -> None:
     with AlertReceiver() as receiver:
-        fleet.boot("a", "b", "c")
+        fleet.converged([*fleet.boot("a", "b"), *fleet.boot("c")])  # the node that started first notifies
         daemon = '[[daemon]]\nname = "web"\ncommand = ["sleep", "600"]\non = "node=c"\n'
         on_daemons = f'[[alert]]\nname = "stopped"\nwhen = "daemons state:stopped"\nto = ["{receiver.url}"]\n'
         apply_alert(fleet, receiver.url, more=daemon + on_daemons)
