@@ -119,6 +119,7 @@ class CheckLoop:
         self.files = CheckFiles(context.place.path / "checks")
         self._tasks = Tasks("checks")
         self._wake = asyncio.Event()
+        self.has_met_keeper = asyncio.Event()
         self._hosts_changed = True
         self._hosts_from_s = -inf
         self._present: dict[int, tuple[Record, Host]] = {}
@@ -216,6 +217,8 @@ class CheckLoop:
             self._hosts_changed = False
             self._hosts_from_s = moment.s + ROSTER_PAUSE_S * len(self._swim.ring) * self._swim.slowness
             node.set_hosts(self._hosts(), moment)
+            if node.keeper.roster.keepers:
+                self.has_met_keeper.set()
         work = node.turn(moment)
         for target in work.probes:
             self._tasks.spawn(self._probe_due(target))

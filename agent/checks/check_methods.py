@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Collection
 from typing import Any
 
@@ -37,6 +38,7 @@ class ProbeRequest(msgspec.Struct, frozen=True):
 class CheckMethods:
     def __init__(self, loop: CheckLoop, fanout: Fanout) -> None:
         self.loop = loop
+        self._began_s = now().s
         self._fanout = fanout
 
     def take_news(self, link: Link, params: Any) -> Row:
@@ -85,6 +87,10 @@ class CheckMethods:
         """Returns the rows of the first keeper that answers. This node comes first, unless it has only just become one, or
         has a wrong clock."""
         node = self.loop.node
+        if not node.keeper.roster.keepers:  # a console that has just started hasn't met the hosts yet
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._began_s + KEEPER_S - now().s):
+                    await self.loop.has_met_keeper.wait()
         if node.is_keeper and now().s >= node.keeper.settled_s and not node.has_wrong_clock:
             return await self.kept(query)
         found = Listing()
