@@ -415,7 +415,7 @@ class Lease:
         held, claim = self._current, entry.claim
         renewed = held is not None and held.claim.holder == claim.holder and held.claim.epoch == claim.epoch
         if held is not None and renewed and not claim.released:
-            if not held.claim.resting:  # that one has no end
+            if not held.claim.resting:  # a resting claim never expires
                 entry.expires = max(entry.expires, held.expires)
             entry.direct_at = max(entry.direct_at, held.direct_at)
         self._current = entry

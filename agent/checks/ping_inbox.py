@@ -25,7 +25,7 @@ from discovery.errors import Refused
 
 OUTCOMES = {"success": "the job reported a success", "fail": "the job reported a failure"}
 LONG_WAIT_MS = 1000
-"""The kernel counts too coarsely to order reports that have waited less."""
+"""Wait from which a report is dated by its arrival. The kernel's count is too coarse for shorter ones."""
 SAVE_PAUSE_S = 0.05
 """Least time between two writes. The reports of that time share the next one."""
 

@@ -29,7 +29,7 @@ from discovery.member import Vitals
 PART = "last_seen"
 """Name of the report among the copies that neighbours keep."""
 PADDED_BYTES = 2048
-"""Size up to which a report is filled with spaces, so that the neighbours can overwrite the one before."""
+"""Size up to which a report is filled with spaces, so that its file keeps its size and is overwritten in place."""
 INTERVAL_S = 60.0
 TROUBLE_AFTER_S = 5.0
 """Minimum time between two reports when something else turns bad."""
