@@ -18,4 +18,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
     with Fleet(tmp_path / "home") as fleet:
         fleet.init()
         yield fleet
+        for agent in fleet.agents.values():  # pytest shows this if the test has failed
+            for failure in agent.of("node.failure")[-2:]:
+                print(f"{agent.name}: {failure['reason']}")
     end_orphans(fleet.home / "state")

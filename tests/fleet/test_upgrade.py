@@ -7,6 +7,7 @@ import json
 import shutil
 import signal
 import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -254,7 +255,8 @@ def test_agent_with_an_archive_whose_files_were_replaced_works_on_and_can_be_upd
     code = shutil.copytree(released[version], tmp_path / "code", ignore=NO_ARCHIVE)
     agent = released_agent(fleet, "n1", code).start()
     agent.wait("node.ready")
-    wait_for(lambda: list(code.glob("agent/**/__pycache__/modules.*[0-9]")), "it has archived its modules")
+    archive = f"agent/**/__pycache__/modules.{sys.implementation.cache_tag}"  # while it is written, its name is longer
+    wait_for(lambda: list(code.glob(archive)), "it has archived its modules")
     # An import that has found its file before that is deleted would fail. This is the last one of its start.
     wait_for(lambda: list(fleet.home.glob("state/*/host.state")), "it has looked for changes")
     build = fleet.rows(agent)["n1"]["build"]
