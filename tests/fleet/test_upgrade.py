@@ -367,3 +367,39 @@ def test_old_host_that_came_after_a_spec_that_it_cannot_read_is_trouble(
     assert [(each["node"], each["subject"]) for each in status["trouble"]] == [("v3", "spec")]
     old = {(row["node"], row["lost"]) for row in status["unwatched"] if row["subject"] == "agent"}
     assert old == {("v3", False), ("v4", False)}
+
+
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+def test_old_host_that_cannot_read_the_spec_leaves_commands_and_alerts_to_a_newer_one(
+    fleet: Fleet, tmp_path: Path, released: dict[str, Path], version: str
+) -> None:
+    new = fleet.agent("new").start()
+    new.wait("node.ready")
+    with AlertReceiver() as phone:
+        (tmp_path / "spec.toml").write_text(
+            f'[[check]]\nname = "port"\nurl = "tcp://127.0.0.1:{closed_port()}"\nevery = "2s"\nfailures = 1\n'
+            f'[[alert]]\nname = "check failed"\nfor = 5\nto = ["{phone.url}"]\n'
+        )
+        assert fleet.qd("apply", str(tmp_path / "spec.toml"), "--yes").returncode == 0
+        old = released_agent(fleet, "a-old", released[version], new).start()
+        fleet.converged([new, old])
+        phone.wait("port", timeout_s=120)
+
+    def asked() -> tuple[object, object]:
+        trouble = {each["subject"] for each in fleet.qd_json("status")["trouble"]}
+        return trouble >= {"port", "spec"}, [(row["name"], row["state"]) for row in fleet.qd_json("checks")]
+
+    wait_for(lambda: asked() == (True, [("port", "down")]), "the newer agent of this home answers")
+    if is_since(version, "0.4.0"):
+        said = fleet.qd("status", "--via", "a-old").stdout
+        assert "but not watched: newer checks" in said and "ask with --via new" in said, said
+
+    home, entries = Home.open(fleet.home), [fleet.entry(old), fleet.entry(new)]
+    for entry in entries:  # as on the operator's machine, where the old host has answered last
+        KnownHosts(home).add(KnownHost(mesh=entry.mesh, name=entry.name, id=entry.id, addr=entry.host_port))
+    for path in home.run.glob("*.json"):
+        path.rename(path.with_suffix(".elsewhere"))
+    assert [row["name"] for row in fleet.qd_json("checks")] == ["port"]
+
+    new.stop()
+    wait_for(lambda: fleet.qd("nodes").returncode == 0, "the old one answers when it is alone")

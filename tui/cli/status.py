@@ -30,6 +30,7 @@ from agent.views.status import (
 )
 from agent.views.status_lines import out_of_reach
 from discovery.errors import LinkClosed, QuarterdeckError
+from discovery.levels import level_of
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.lists import daemons_and_trouble
 from tui.cli.mesh_client import connect_to_mesh, known_meshes
@@ -95,7 +96,7 @@ async def read_status(scope: Scope) -> Status:
             first = await anext(frames)
         fleet.fold({**first, "rows": (await all_nodes(client, scope.mesh))["rows"]}, 0.0)
         running = {row.mesh for row in fleet.rows.values() if row.is_host and row.present}
-        meshes = await asyncio.gather(*(_read_mesh(scope, client, mesh) for mesh in sorted(running)))
+        meshes = await asyncio.gather(*(_read_mesh(scope, client, fleet, mesh) for mesh in sorted(running)))
     for_scripts = scope.json or not is_terminal(sys.stdout)
     troubles = fleet_troubles(fleet, meshes, time.time() * 1000, for_scripts=for_scripts)
     if alone := out_of_reach(fleet):
@@ -104,7 +105,7 @@ async def read_status(scope: Scope) -> Status:
     return Status(fleet, troubles, list(map(UNWATCHED.complete, unwatched)))
 
 
-async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
+async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) -> MeshLists:
     """Returns the lists of one mesh, from one of its own nodes if possible: other meshes may get less of them."""
     found = MeshLists({}, [])
 
@@ -130,7 +131,18 @@ async def _read_mesh(scope: Scope, attached: Client, mesh: str) -> MeshLists:
                 notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {why}", mesh)
             )
         await asyncio.gather(*(read(spec, client) for spec in specs))
+        found.unknown.extend(_older_view(client, fleet))
     return found
+
+
+def _older_view(client: Client, fleet: Fleet) -> list[TroubleLine]:
+    """Returns a note if the agent that answers is older than a host of its mesh, whose spec it may be unable to read."""
+    hosts = (row for row in fleet.rows.values() if row.is_host and row.present and row.mesh == client.mesh)
+    newer = sorted(row.name for row in hosts if level_of(row.data) > level_of(client.hello))
+    if not newer:
+        return []
+    why = f"{client.name} answers, and is older than {newer[0]}; ask with --via {newer[0]}"
+    return [TroubleLine(NOTED, "", ("newer checks",), "may be missing", reason=why, is_blind_spot=True)]
 
 
 def sentence(trouble: TroubleLine) -> str:

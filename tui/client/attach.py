@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from agent.core.rights import ADMIN
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, RunEntry
 from agent.process.home.hanging import Hanging, hanging_text, hangs, is_stopped
@@ -21,7 +22,7 @@ from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError,
 from discovery.identity import id_text, node_id
 from discovery.levels import LEVEL, level_of
 from discovery.member import Addr
-from tui.client.client import Client, Tell
+from tui.client.client import Client, Row, Tell
 from tui.client.connect import BUSY_LIMIT_S, LOCAL_LIMIT_S, attach_entry, attach_outside
 from tui.client.reconnect import retry_while_updating
 from tui.keys.known_agents import KnownAgents
@@ -128,7 +129,7 @@ async def _attach_for(home: Home, mesh: str | None, operator_key: Path | None, t
         if stranger and (client := await attach_to_host()):
             return client
         if client := await attach_nearby(home, mesh, operator_key, tell):
-            return client
+            return await or_newer(home, client, operator_key)
         if mesh is not None and mesh not in (own := home.meshes()):
             if known:
                 return await _attach_for(home, known[0], operator_key, tell)
@@ -139,35 +140,62 @@ async def _attach_for(home: Home, mesh: str | None, operator_key: Path | None, t
     client = await _first(
         home, _preferred(entries, mesh), operator_key, tell, lambda: _nobody(home, entries, mesh)
     )
-    return await _or_host(home, client, operator_key) if client.mesh in known else client
+    if client.mesh in known:
+        client = await _or_host(home, client, operator_key)
+    return await or_newer(home, client, operator_key)
 
 
 async def _or_host(home: Home, client: Client, operator_key: Path | None) -> Client:
-    """Returns a client of a host in the place of a workstation or console that reaches no host, as in another network, or
-    that runs an older version than the host: `qd deploy` upgrades only hosts."""
+    """Returns a client of a host in the place of a workstation or console that reaches no host, as in another network."""
     from tui.client.any_host import attach_any
     from tui.client.nearby_agents import hosts_of
 
     try:
-        reaches = await reaches_a_host(client)
-        if reaches and not await _is_old_workstation(client):
+        if await reaches_a_host(client):
             return client
         host = await attach_any(home, hosts_of(home, client.mesh), operator_key, {client.mesh})
     except QuarterdeckError as why:
         with contextlib.suppress(QuarterdeckError):  # a host that it sees may only be slow
             client.no_changes = "" if await sees_a_host(client) else str(why)
         return client
-    if reaches and level_of(host.hello) <= level_of(client.hello):
-        await host.close()
-        return client
     await client.close()
     return host
 
 
-async def _is_old_workstation(client: Client) -> bool:
+async def or_newer(home: Home, client: Client, operator_key: Path | None) -> Client:
+    """Returns a client of a host with a newer version in the place of this one, if such a host answers. An older agent may
+    be unable to read the spec in force, and would then report that all is well."""
     if level_of(client.hello) >= LEVEL:
+        return client
+    from tui.client.any_host import attach_any
+    from tui.client.nearby_agents import hosts_of
+
+    try:
+        ids = {row["id"] for row in await client.nodes(client.mesh) if _may_be_newer(row, client.hello)}
+        if entries := [entry for entry in home.running() if entry.id in ids]:
+            host = await attach_entry(home, entries[0], operator_key)
+        elif hosts := [each for each in hosts_of(home, client.mesh) if each.id in ids]:
+            host = await attach_any(home, hosts, operator_key, {client.mesh})
+        else:
+            return client
+    except QuarterdeckError:
+        return client
+    if level_of(host.hello) <= level_of(client.hello):
+        await host.close()
+        return client
+    await client.close()
+    return await or_newer(home, host, operator_key)
+
+
+def _may_be_newer(row: Row, hello: Row) -> bool:
+    """Returns True for a running host that may be newer than the agent with this greeting, and that takes all commands."""
+    if not (is_host(row) and is_up(row)):
         return False
-    return any(row["id"] == client.id and not is_host(row) for row in await client.nodes(client.mesh))
+    if (
+        "level" not in row
+    ):  # an agent before 0.4.0 shows no versions, and a host with a `max_role` as cordoned
+        return row.get("build") != hello.get("build") and not row.get("cordoned")
+    return level_of(row) > level_of(hello) and row.get("max_role") in (None, ADMIN)
 
 
 async def reaches_a_host(client: Client) -> bool:

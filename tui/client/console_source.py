@@ -99,12 +99,13 @@ class ConsoleSource:
 
     async def _attach_hosts(self) -> Client:
         from tui.client.any_host import attach_any
-        from tui.client.attach import attach
+        from tui.client.attach import attach, or_newer
         from tui.client.home_meshes import attach_meshes
 
         async def one(mesh: str) -> Client:
             if hosts := KnownHosts(self._home).of(mesh):
-                return await attach_any(self._home, hosts, self._operator_key, {mesh})
+                first = await attach_any(self._home, hosts, self._operator_key, {mesh})
+                return await or_newer(self._home, first, self._operator_key)
             return await attach(self._home, None, mesh, self._operator_key)
 
         meshes = list(dict.fromkeys([*self._known, *self._local_meshes()]))
