@@ -68,6 +68,25 @@ def test_two_nodes_on_loopback_find_each_other_and_follow_their_addresses() -> N
     asyncio.run(run())
 
 
+@needs_multicast
+def test_node_that_no_longer_browses_is_found_and_finds_nobody_until_it_browses_again() -> None:
+    async def run() -> None:
+        a_found: list[Any] = []
+        b_found: list[Any] = []
+        a, b = node(A + 2, "alpha", 4001, a_found, []), node(B + 2, "beta", 4002, b_found, [])
+        await a.start()
+        await a.browse(False)
+        await b.start()
+        await until(lambda: ("alpha", A + 2, [(LOOPBACK, 4001)]) in b_found)
+        newcomer = ("beta", B + 2, [(LOOPBACK, 4002)])
+        assert newcomer not in a_found
+        await a.browse(True)
+        await until(lambda: newcomer in a_found)
+        await asyncio.gather(a.close(), b.close())
+
+    asyncio.run(run())
+
+
 def test_start_without_multicast_reports_problem_and_raises_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -25,6 +25,7 @@ from discovery.wording import counted
 
 STATES = ("starting", "running", "stopping", "stopped", "backing_off", "crash_looping")
 HEALTHS = ("healthy", "degraded", "unhealthy")
+LOOPING = "crash looping"
 WAITING_STATES = frozenset({"backing_off", "crash_looping"})
 """States that end by themselves, at `until_ms`."""
 PLACING_S = 10.0
@@ -146,6 +147,8 @@ def service_troubles(row: AnyService) -> Iterator[Trouble]:
     if last_error and not is_unhealthy and not row.is_failing:
         errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"
         found = found._replace(words="logs errors", reason=errors, since_ms=None)
+    elif words == LOOPING and row.state != "crash_looping":  # its age is only that of its last start
+        found = found._replace(since_ms=None)
     if found.missing or not row.node_id:
         yield found
         return
@@ -181,7 +184,7 @@ def _words(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
         return str(row.health), f"is {row.health}"
     is_again = row.state in ("running", "starting") or (row.state == "restarting" and (row.restarts or 0) > 1)
     if row.state == "crash_looping" or (row.is_failing and is_again):
-        return "crash looping", "is in a crash loop"
+        return LOOPING, "is in a crash loop"
     verbs = {"backing_off": "has crashed", "failed": "has failed", "restarting": "has ended"}
     return state, verbs.get(row.state or "", f"was {state}" if row.last_state else f"is {state}")
 

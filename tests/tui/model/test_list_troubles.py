@@ -124,7 +124,7 @@ def test_service_counts_as_its_alert_judges_it() -> None:
     unit = {**ON_NAS, "kind": "unit", "name": "shop.service"}
     [ignored] = lines_of("daemons", {**unit, "state": "failed", "failing": False})
     assert ignored.is_note and sentence(ignored) == "shop.service on nas failed; nothing is sent"
-    [between_crashes] = lines_of("daemons", {**unit, "state": "running", "failing": True})
+    [between_crashes] = lines_of("daemons", {**unit, "state": "running", "failing": True, "age_ms": 2000})
     assert not between_crashes.is_note and sentence(between_crashes) == "shop.service on nas crash looping"
 
 

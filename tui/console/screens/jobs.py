@@ -54,7 +54,7 @@ class JobPanel(Dialog):
         return lines
 
     def foot(self, cells: int) -> list[Line]:
-        return [[], [("Esc", "key"), (" closes", "soft")]]
+        return [[], [("Esc", "key"), (" closes; only the last lines of each command are shown", "soft")]]
 
 
 class JobsView(ListView):
