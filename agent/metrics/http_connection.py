@@ -11,6 +11,8 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import unquote
 
+from discovery.tcp_info import last_received
+
 HEAD_MAX_BYTES = 16 * 1024
 HEADERS_MAX = 100
 HEAD_TIMEOUT_S = 5.0
@@ -21,8 +23,6 @@ UNWANTED_READS_MAX = 256
 """Reads of a body that is dropped. Many clients look for the response only after they have sent all."""
 PLAIN_TEXT = "text/plain; charset=utf-8"
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
-_LAST_DATA = struct.Struct("52xI")
-"""The milliseconds since the last data came, in Linux's `tcp_info`."""
 
 
 class Request(NamedTuple):
@@ -109,8 +109,7 @@ class Connection:
 
     def waited_ms(self) -> int:
         """Returns the time since the last byte arrived. The kernel takes requests also while the agent hangs."""
-        facts = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA.size)
-        return int(_LAST_DATA.unpack(facts)[0])
+        return last_received(self._socket).data_ms
 
     async def respond(self, response: Response) -> None:
         """Sends the response, and waits for the client to close its side."""

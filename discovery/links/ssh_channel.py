@@ -8,7 +8,6 @@ import logging
 import math
 import os
 import socket
-import struct
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,6 +18,7 @@ from asyncssh.kex import get_kex_algs
 from discovery.identity import Identity
 from discovery.links.frames import one_line
 from discovery.links.link import Link
+from discovery.tcp_info import last_received
 
 SUBSYSTEM = "quarterdeck"
 TCP_USER_TIMEOUT_MS = 20_000
@@ -28,8 +28,6 @@ TCP_KEEPALIVE_S = 60
 minutes."""
 TCP_KEEPALIVE_AGAIN_S = 10
 WATCH_KEEPALIVE_S = 1
-_LAST_RECEIVED = struct.Struct("52xII")
-"""The milliseconds since the last data and the last acknowledgement, in Linux's `tcp_info`."""
 
 ALGORITHMS: dict[str, Any] = {
     "kex_algs": ["curve25519-sha256", "curve25519-sha256@libssh.org"],
@@ -151,12 +149,9 @@ class Channel:
                 _set_keepalive(self._tcp, *periods_s)
 
     def silent_s(self) -> float:
-        if self._tcp is None or not hasattr(socket, "TCP_INFO"):
-            return math.inf
         try:
-            facts = self._tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
-            return float(min(_LAST_RECEIVED.unpack(facts))) / 1000
-        except (OSError, struct.error):
+            return math.inf if self._tcp is None else min(last_received(self._tcp)) / 1000
+        except OSError:
             return math.inf
 
     def unsent(self) -> int:

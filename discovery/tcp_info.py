@@ -1,0 +1,26 @@
+"""Asks Linux when a TCP connection last received something."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from typing import NamedTuple
+
+_LAST_RECEIVED = struct.Struct("52xII")
+"""`tcpi_last_data_recv` and `tcpi_last_ack_recv` in `struct tcp_info`."""
+
+
+class LastReceived(NamedTuple):
+    """The milliseconds since the last data, and since the last acknowledgement."""
+
+    data_ms: int
+    ack_ms: int
+
+
+def last_received(sock: socket.socket) -> LastReceived:
+    """Raises OSError for a closed socket, and on a system that doesn't tell."""
+    try:
+        facts = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
+        return LastReceived(*_LAST_RECEIVED.unpack(facts))
+    except (AttributeError, struct.error) as why:
+        raise OSError("this system has no tcp_info") from why
