@@ -75,7 +75,7 @@ class CheckMethods:
         certificates = {name: each.history.certificate for name, each in keeper.standings.items()}
         return (
             [
-                (each.verdict.state, each.verdict.hosts, each.answer, each.pause.is_on)
+                (each.verdict.state, each.verdict.hosts, each.answer, each.pause.is_on, each.awaited)
                 for each in keeper.standings.values()
             ],
             [name for name, each in certificates.items() if each and now_ms >= each.expiring_at_ms],

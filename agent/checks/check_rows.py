@@ -96,6 +96,7 @@ def check_rows(
                 paused=standing.pause.is_on,
                 last_lines=_last_lines(keeper, standing),
                 history=history.listed(now.ms) if query.name else None,
+                in_doubt=bool(standing.awaited),
             )
         )
     return rows

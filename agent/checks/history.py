@@ -76,11 +76,17 @@ class History(msgspec.Struct, omit_defaults=True):
     """Time since which each host has to report a heartbeat, by its id. One that joins later gets a whole period."""
     moves: dict[int, UnixMs] = {}
     """Time at which a heartbeat got other times or hosts, by the checksum of these keys."""
+    failed: list[str] = []
+    """Ids of the hosts that failed while it was down. Empty once that is known to be over."""
 
     @property
     def state(self) -> str:
         """The last verdict; empty if there was none yet."""
         return self.changes[-1].state if self.changes else ""
+
+    @property
+    def changed_ms(self) -> int:
+        return self.changes[-1].at_ms if self.changes else 0
 
     def _tiers(self) -> tuple[tuple[Summaries, int, int], ...]:
         return (self.half_hours, HALF_HOUR_MS, HALF_HOURS), (self.days, DAY_MS, DAYS)
@@ -124,6 +130,8 @@ class History(msgspec.Struct, omit_defaults=True):
             self.certificate = self.certificate or other.certificate
         self.required |= {key: min(ms, self.required.get(key, ms)) for key, ms in other.required.items()}
         self.moves |= {key: min(ms, self.moves.get(key, ms)) for key, ms in other.moves.items()}
+        if other.failed and (not self.failed or other.changed_ms >= self.changed_ms):
+            self.failed = other.failed
         merged: list[StateChange] = []
         theirs = (
             each for each in other.changes if each.at_ms <= now_ms + HALF_HOUR_MS and each.state in JUDGED

@@ -16,8 +16,10 @@ from agent.checks.pauses import PauseSpan, pause_at
 from agent.checks.probers import Roster, Target
 from agent.checks.reports import Probed, Runs, Verdict
 from agent.checks.verdict import FRESH_PERIODS, judge_results
-from agent.core.lists.checks import DOWN, PENDING, UNKNOWN
+from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UNKNOWN, UP
+from agent.spec.check_rules import COUNT
 from agent.spec.spec_file import CheckSpec
+from discovery.wording import some_names
 
 SETTLE_S = 5.0
 """Time in which a new keeper, or one that was out of contact, may not have heard from all hosts."""
@@ -68,6 +70,8 @@ class Standing:
     due_s: float = -inf
     """Time at which it has to be judged again."""
     pause: PauseSpan = field(default_factory=PauseSpan)
+    awaited: tuple[str, ...] = ()
+    """Ids of the hosts that saw it down and are away, if it is no longer down only because their results are missing."""
 
     @property
     def kind(self) -> str:
@@ -106,6 +110,7 @@ class Keeper:
             history = old.history if old is not None else History(stamp, now.ms)
             if history.stamp != stamp:
                 history.stamp, history.known_ms, history.certificate = stamp, now.ms, None
+                history.failed = []
             if old is not None and check.url is None and _timing(old.check) != _timing(check):
                 history.moves = {_timing(check): now.ms}
             target = None if check.url is None else Target.of(check)
@@ -129,6 +134,7 @@ class Keeper:
         for standing in self.standings.values():
             self.count_time(standing, now)
             standing.verdict, standing.heard, standing.since_s = Verdict(PENDING), [], now.s
+            standing.awaited = ()
 
     # --- reports
 
@@ -245,10 +251,45 @@ class Keeper:
             return Verdict(UNKNOWN, WAITING) if history.state else Verdict(PENDING)
         named = [(hosts[heard.host].name, heard.result) for heard in fresh]
         by_name = target.is_name and target.endpoint.scheme != "dns"
-        verdict = judge_results(named, was_down=history.state == DOWN, by_name=by_name)
+        verdict = judge_results(
+            named, was_down=history.state == DOWN or bool(history.failed), by_name=by_name
+        )
         if not fresh:
             verdict = self._without_results(standing, fresh_s, now)
+        self._follow_outage(standing, verdict.state)
+        if standing.awaited:
+            missing = f"no result from {some_names(sorted(hosts[key].name for key in standing.awaited))}"
+            verdict = verdict._replace(
+                reason="; ".join(filter(None, (verdict.reason, f"{missing}, from where it was down")))
+            )
         return verdict._replace(hosts=standing.owners)
+
+    def _follow_outage(self, standing: Standing, state: str) -> None:
+        """Notes the hosts that fail while a check is down, until it is known to work again."""
+        history, failed = standing.history, standing.history.failed
+        standing.awaited = self._awaited(standing, state) if state in (UP, PARTIAL) else ()
+        if state == DOWN:
+            failed = sorted({*failed, *(heard.host for heard in standing.heard if heard.result.is_failing)})
+        elif state in JUDGED and not standing.awaited:
+            failed = []
+        if failed != history.failed:
+            history.failed = failed
+            self._note_change(standing.check.name)
+
+    def _awaited(self, standing: Standing, state: str) -> tuple[str, ...]:
+        """Returns `Standing.awaited`. One good probe by a host that had failed ends the wait, and so does a full set of
+        good ones by others."""
+        hosts, failed = self.roster.hosts, standing.history.failed
+        good = {heard.host for heard in standing.heard if not heard.result.failures}
+        if not good.isdisjoint(failed) or (state == UP and len(good) >= (standing.check.count or COUNT)):
+            return ()
+        voters = {heard.host for heard in standing.heard if not heard.result.is_first}
+
+        def is_missing(key: str) -> bool:
+            is_wanted = key in standing.probers or not standing.is_planned
+            return not hosts[key].present or (is_wanted and key not in voters)
+
+        return tuple(key for key in failed if key in hosts and is_missing(key))
 
     def _without_results(self, standing: Standing, fresh_s: float, now: Now) -> Verdict:
         has_probers = bool(standing.probers) or not standing.is_planned

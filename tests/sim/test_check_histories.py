@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agent.checks.probers import POOL, Host, Roster
 from agent.checks.reports import Runs
-from agent.core.lists.checks import Fault
+from agent.core.lists.checks import Fault, check_troubles
 from agent.core.lists.listing import Query
 from agent.spec.spec_file import CheckSpec, Pause
 from tests.sim.checks.world import World
@@ -375,3 +375,57 @@ def test_large_mesh_keeps_three_probers_and_its_other_hosts_talk_only_to_keepers
     world.probed.clear()
     world.run(5)
     assert [(len(probers(world, name)), row.state) for name, row in world.rows().items()] == [(3, "up")] * 2
+
+
+def down_from_two(addresses: dict[str, str]) -> tuple[World, list[str]]:
+    """Returns a world in which two of the three probers fail, and these two."""
+    world = started(addresses, check("shop", "shop.example"))
+    failing = sorted(probers(world, "shop"))[:2]
+    for name in failing:
+        world.machines[name].names = {"shop.example": "203.0.113.9"}
+    world.statuses["203.0.113.9"] = 502
+    world.run(20)
+    assert world.rows()["shop"].state == "down"
+    return world, failing
+
+
+def would_end(world: World) -> list[bool]:
+    """Returns for each keeper if its row is evidence for the end of the alert."""
+    troubles = (next(check_troubles(world.rows(keeper)["shop"])) for keeper in world.keepers())
+    return [each.is_current and each.state != "down" for each in troubles]
+
+
+@pytest.mark.parametrize(("addresses", "dying"), [(HOME, 1), (HOME, 2), (SITES, 1)])
+def test_loss_and_return_of_hosts_that_fail_ends_no_alert(addresses: dict[str, str], dying: int) -> None:
+    (world, failing), ends = down_from_two(addresses), []
+    for name in failing[:dying]:
+        world.kill(name)
+    world.run(CALM_S, lambda: ends.extend(would_end(world)))
+    row = world.rows()["shop"]
+    assert row.state != "down" and row.in_doubt
+    assert row.reason.endswith(f"no result from {', '.join(failing[:dying])}, from where it was down")
+
+    for keeper in world.keepers():
+        world.kill(keeper.name)
+        world.start(keeper.name)
+        world.run(20, lambda: ends.extend(would_end(world)))
+    world.start(*failing[:dying])
+    world.run(CALM_S, lambda: ends.extend(would_end(world)))
+    assert world.rows()["shop"].state == "down" and ends and not any(ends)
+
+
+def test_good_probe_by_a_host_that_failed_ends_the_alert_while_another_is_away() -> None:
+    world, failing = down_from_two(HOME)
+    world.kill(failing[0])
+    world.run(CALM_S)
+    world.statuses.clear()
+    world.run(10)
+    assert set(would_end(world)) == {True} and world.rows()["shop"].reason is None
+
+
+def test_hosts_that_take_over_and_all_succeed_end_the_alert() -> None:
+    world, failing = down_from_two(SITES)
+    for name in failing:
+        world.kill(name)
+    world.run(CALM_S)
+    assert set(would_end(world)) == {True}

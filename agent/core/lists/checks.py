@@ -191,6 +191,9 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
             "and `changes`, each with `at_ms`, `state`, `reason`"
         ),
     ] = None
+    in_doubt: Annotated[
+        bool, Doc("true if it is no longer down only because hosts that failed are away; its alert continues")
+    ] = False
 
 
 def expiry_text(check: ListedCheck) -> str:
@@ -218,7 +221,8 @@ def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
         yield found._replace(title=f"{name} is down", text=reason, more="qd checks", state=LINE_STATE)
         return
     named = name if check.kind == "heartbeat" else f"{name} ({shorten(check.target, 200)})"
-    found = found._replace(title=name, more=f"qd check {name}", is_current=state not in (PENDING, UNKNOWN))
+    is_current = state not in (PENDING, UNKNOWN) and not check.in_doubt
+    found = found._replace(title=name, more=f"qd check {name}", is_current=is_current)
     lag_ms, left_ms = max(LAG_PERIODS, (check.failures or 0) + 1) * (check.every_ms or 0), check.cert_left_ms
     same_certificate = (same_row("checks", EXPIRING, str(check.cert_expires_at_ms)),)
     has_expired = left_ms is not None and left_ms <= 0
