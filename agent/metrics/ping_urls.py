@@ -25,6 +25,7 @@ WRONG_BURST, WRONG_PER_S = 30, 5.0
 ADDRESSES_MAX = 4096
 METHODS = ("GET", "HEAD", "POST")
 
+_FAILURE = re.compile(r"(?i)(?:^|[&?])(?:status=(?:down|fail|error)|success=(?:false|no|0))")
 _IN_URL = re.compile(rb"(/ping/|/api/push/)[\w-]{10,}")
 
 
@@ -40,7 +41,7 @@ class Ping(NamedTuple):
 def read_healthchecks(ending: str, query: str) -> Ping | None:
     """Returns the report of a URL with this ending behind its token; None if there is no such URL. A failure in the
     words of Kuma or Gatus is not taken for a success."""
-    if not ending and {"status=down", "success=false"} & set(query.split("&")):
+    if not ending and _FAILURE.search(query):
         return Ping("fail")
     if re.fullmatch(r"[0-9]{1,3}", ending) and int(ending) <= 255:
         return Ping(int(ending))

@@ -15,7 +15,17 @@ def test_ending_of_healthchecks_names_the_event(ending: str, event: str | int) -
     assert read_healthchecks(ending, "rid=1&create=1&status=up") == Ping(event)
 
 
-@pytest.mark.parametrize("query", ["status=down&msg=x", "success=false"])
+@pytest.mark.parametrize(
+    "query",
+    [
+        "status=down&msg=x",
+        "success=false",
+        "success=False",
+        "a=1&Status=DOWN",
+        "status=failed",
+        "status=up?status=down",
+    ],
+)
 def test_failure_in_the_words_of_another_tool_is_no_success(query: str) -> None:
     assert read_healthchecks("", query) == Ping("fail")
 
