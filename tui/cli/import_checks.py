@@ -92,7 +92,8 @@ def _read(file: str) -> Source:
     except LocalError as why:
         raise Fail(USAGE, f"{file}: {why}") from why
     if not source.monitors:
-        raise Fail(FAILED, f"{file}: its list of monitors is empty; is it the file that the tool uses?")
+        hint = "is it the file that the tool uses? A copy of kuma.db needs its kuma.db-wal"
+        raise Fail(FAILED, f"{file}: its list of monitors is empty; {hint}")
     return source
 
 

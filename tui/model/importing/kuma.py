@@ -199,7 +199,12 @@ def _read_window(monitor: Monitor, window: _Window, server_zone: str) -> None:
             f"its maintenance {window.title!r} is not carried over: a `pause` recurs as in a crontab, without an end"
         )
     else:
-        zone = server_zone if window.timezone == "SAME_AS_SERVER" else window.timezone
+        zone = window.timezone
+        if zone == "SAME_AS_SERVER":
+            zone = server_zone
+            monitor.notes.append(
+                f"its maintenance is in Kuma's own time zone, taken as {zone}; if Kuma runs with another `TZ`, write that"
+            )
         monitor.add_pause(" ".join(window.cron.split()), round(window.duration * 1000), zone)
 
 

@@ -59,7 +59,7 @@ class Monitor:
 
     def set_request(self, method: str, body: str, headers: Mapping[str, str | None]) -> None:
         """Sets what is sent. Of two spellings of a header, the later one counts."""
-        if (method := method.upper()) != "GET":
+        if (method := method.upper()) != "GET" or body:
             self.keys["method"] = method
         if method in ("POST", "PUT"):
             self.keys["count"] = 1  # it may change something, so no more hosts send it than before

@@ -130,6 +130,7 @@ def test_monitor_shares_pause_and_maintenance_of_its_group():
     conversion = convert(read_database(Database([GROUP, MEMBER], [NIGHTLY], "Europe/Berlin")))
     pause = {"schedule": "0 4 * * *", "for": "30m", "timezone": "Europe/Berlin"}
     assert checks(conversion.text)["router"]["pause"] == pause
+    assert "Kuma's own time zone, taken as Europe/Berlin" in conversion.text
     assert_commented_out(
         convert(read_database(Database([MEMBER, {**GROUP, "active": 0}], [], "UTC"))), "paused"
     )
