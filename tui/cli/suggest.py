@@ -50,7 +50,7 @@ async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
             + "; nothing was applied"
         )
     elif not found.missing.names:
-        say("nothing to suggest: no port of a service or container was found that lacks a check")
+        say("nothing to suggest: no TCP port of a running service or container was found that lacks a check")
     return say_missing(found, by_name=bool(nodes) or not rows)
 
 

@@ -40,12 +40,20 @@ async def read_listeners(services: HostServices) -> tuple[list[Listener], list[s
     what is missing."""
     containers, unread = await services.published_containers()
     scan = ProcessScan(0.0, await asyncio.to_thread(scan_processes), {})
-    found, others = await asyncio.to_thread(
+    found, others, high = await asyncio.to_thread(
         find_listeners, ListeningPorts(), scan.processes, services.owners(scan), containers
     )
     why = "no service is known to listen there" + ", and this agent isn't root" * bool(os.geteuid())
-    note = f"left out port{'s' * (len(others) > 1)} {some_names(list(map(str, others)), 10)}: {why}"
-    return found, [each.text for each in unread] + [note] * bool(others)
+    notes = [
+        *(each.text for each in unread),
+        *_left_out(list(map(str, others)), why),
+        *_left_out(high, "in the kernel's range for random ports; check a fixed one by hand"),
+    ]
+    return found, notes
+
+
+def _left_out(ports: Sequence[str], why: str) -> list[str]:
+    return [f"left out port{'s' * (len(ports) > 1)} {some_names(ports, 10)}: {why}"] if ports else []
 
 
 def find_listeners(
@@ -53,8 +61,9 @@ def find_listeners(
     processes: Mapping[int, Process],
     owners: ProcessOwners,
     containers: Sequence[Container],
-) -> tuple[list[Listener], list[int]]:
-    """Returns the listeners by port, and the ports of all else but agents. It blocks."""
+) -> tuple[list[Listener], list[int], list[str]]:
+    """Returns the listeners by port, the ports of all else but agents, and the services' ports in the kernel's range for
+    random ones, in words. It blocks."""
     holders: dict[Bound, list[Process]] = {}
     oldest: dict[str | None, int] = {}
     for process in sorted(processes.values(), key=lambda process: process.start):
@@ -91,7 +100,8 @@ def find_listeners(
             addresses=tuple(sorted({*first.addresses, *each.addresses}))
         )
     listeners = [each for _, each in sorted(merged.items()) if each.port < ports.first_random]
-    return listeners, sorted(port for port in others if port < ports.first_random)
+    high = [f"{port} of {service}" for port, service in sorted(merged) if port >= ports.first_random]
+    return listeners, sorted(port for port in others if port < ports.first_random), high
 
 
 def _published(

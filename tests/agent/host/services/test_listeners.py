@@ -60,7 +60,7 @@ def test_ports_of_units_and_containers_are_found_and_those_of_logins_and_agents_
     }
     engine: Any = None
     owners = ProcessOwners(ProcessScan(0.0, processes, {}), {}, ())
-    found, others = find_listeners(
+    found, others, high = find_listeners(
         ListeningPorts(tmp_path), processes, owners, [Container(engine, "ab", "db", details)]
     )
     assert found == [
@@ -69,4 +69,4 @@ def test_ports_of_units_and_containers_are_found_and_those_of_logins_and_agents_
         Listener(SYSTEMD, 9090, ("0.0.0.0",), frozenset({"systemd"})),
         Listener("db", 15000, ("0.0.0.0",), frozenset({"store", "postgres"}), 5000),
     ]
-    assert others == [6010, 8000]
+    assert (others, high) == ([6010, 8000], ["40000 of rpc-statd.service"])
