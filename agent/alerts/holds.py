@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from agent.core.lists.alerts import END_WAITS
+
 
 class Hold(NamedTuple):
     why: str
@@ -37,7 +39,7 @@ OUTAGE_COMES = Hold(
 )
 OTHER_SENDER = Hold("another host may have sent its end", "this host has been in contact again for 10 s")
 AGAIN = Hold("its trouble has come again, so its end would be untrue", "that is over, or has been reported")
-FLAPPING = Hold("it flaps, so its end waits", "it has been well for a while; 5 minutes at most")
+FLAPPING = Hold(END_WAITS, "it has been well for a while; 5 minutes at most")
 NO_RECEIVER = Hold("its rule has no receiver", "a contact or `to` is added")
 ON_ITS_WAY = Hold("it is on its way", "the receiver answers, or the attempt has failed")
 NOT_DELIVERED = Hold("{}", "the receiver takes it; a week after its end at most")

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from agent.core import formatting
 from agent.core.lists import LISTS, WATCHED
+from agent.core.lists.alerts import END_WAITS
 from agent.core.lists.trouble import DAEMON, Rank, Trouble, place, worst
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.safe_text import clean, width
@@ -299,9 +300,9 @@ def _alerts(
     found = []
     for name, of in names.items():
         title, word = (f"alert {name}", "fires") if for_scripts else (name, "")
-        why = of[0].reason
+        why = f"{of[0].subject} is well again; {END_WAITS}" if of[0].note == END_WAITS else of[0].reason
         if len(of) > 1:
-            word = f"{word} {len(of)} times".lstrip()
+            word = f"fires {len(of)} times" if for_scripts else f"({len(of)} alerts)"
             why = name_list([alert.subject for alert in of], NAMES_MAX)
         cases = tuple(_case(alert, title, now) for alert in of)
         found.append(TroubleLine(FIRING, "dead", (title,), word, "", why, "alerts", cases))

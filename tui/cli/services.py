@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 import click
@@ -183,7 +184,14 @@ def _all_well(rows: Sequence[Row]) -> str:
     """Returns how many services run on hosts where none is in trouble."""
     from agent.core.lists.services import once_per_host
 
-    count = sum(row.get("state") == "running" for row in once_per_host(rows))
+    words = Counter(
+        "degraded" if row.get("health") == "degraded" else str(row.get("state"))
+        for row in once_per_host(rows)
+    )
+    count = words.pop("running", 0)
+    if words:
+        others = ", ".join(f"{number} {word}" for word, number in sorted(words.items()))
+        return f"no service has failed: {count} running, {others}; --all lists them"
     if not count:
         return "no services run"
     return f"{f'all {count} services run' if count > 1 else 'the only service runs'}; --all lists them"

@@ -8,6 +8,8 @@ from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 
 STATES = ("firing", "acked", "silenced", "pending", "over")
 """States of an alert, trouble first."""
+END_WAITS = "it flaps, so its end waits"
+"""The `reason` of an alert that fires although its thing is well at the moment."""
 
 
 def _quotes(row: Row) -> bool:

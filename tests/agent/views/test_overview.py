@@ -8,8 +8,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+from agent.alerts.holds import FLAPPING
 from agent.views import overview as model
-from agent.views.alerts import Alerts
+from agent.views.alerts import AlertRow, Alerts
 from agent.views.chains import Chains
 from agent.views.daemons import Daemons
 from agent.views.fleet import Fleet, NodeRow
@@ -285,3 +286,12 @@ def test_few_services_with_different_errors_each_show_theirs() -> None:
     failed = [daemon(name, "web-1", 1, state="crash_looping", reason=f"no {name}") for name in "abc"]
     reported = overview_lines(row("web-1", 1), daemons=Daemons.read(failed))
     assert all(f"no {name}" in line for name, line in zip("abc", reported, strict=True))
+
+
+def test_alert_whose_end_waits_says_that_its_thing_is_well() -> None:
+    alert = {"id": "a1", "name": "host down", "subject": "web-1", "state": "firing", "text": "web-1 is dead"}
+    rows = [AlertRow({**alert, "reason": reason}, 0.0) for reason in (None, FLAPPING.why)]
+    assert [overview([], 0.0, alerts=[row])[0].reason for row in rows] == [
+        "web-1 is dead",
+        "web-1 is well again; it flaps, so its end waits",
+    ]
