@@ -258,10 +258,9 @@ class Keeper:
             verdict = self._without_results(standing, fresh_s, now)
         self._follow_outage(standing, verdict.state)
         if standing.awaited:
-            missing = f"no result from {some_names(sorted(hosts[key].name for key in standing.awaited))}"
-            verdict = verdict._replace(
-                reason="; ".join(filter(None, (verdict.reason, f"{missing}, from where it was down")))
-            )
+            names = some_names(sorted(hosts[key].name for key in standing.awaited))
+            parts = verdict.reason, f"no new result from {names}, where it last failed"
+            verdict = verdict._replace(reason="; ".join(filter(None, parts)))
         return verdict._replace(hosts=standing.owners)
 
     def _follow_outage(self, standing: Standing, state: str) -> None:

@@ -403,7 +403,7 @@ def test_loss_and_return_of_hosts_that_fail_ends_no_alert(addresses: dict[str, s
     world.run(CALM_S, lambda: ends.extend(would_end(world)))
     row = world.rows()["shop"]
     assert row.state != "down" and row.in_doubt
-    assert row.reason.endswith(f"no result from {', '.join(failing[:dying])}, from where it was down")
+    assert row.reason.endswith(f"no new result from {', '.join(failing[:dying])}, where it last failed")
 
     for keeper in world.keepers():
         world.kill(keeper.name)
