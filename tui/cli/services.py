@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Iterable, Sequence
 
 import click
@@ -184,14 +183,12 @@ def _all_well(rows: Sequence[Row]) -> str:
     """Returns how many services run on hosts where none is in trouble."""
     from agent.core.lists.services import once_per_host
 
-    words = Counter(
-        "degraded" if row.get("health") == "degraded" else str(row.get("state"))
-        for row in once_per_host(rows)
-    )
-    count = words.pop("running", 0)
-    if words:
-        others = ", ".join(f"{number} {word}" for word, number in sorted(words.items()))
-        return f"no service has failed: {count} running, {others}; --all lists them"
+    rows = once_per_host(rows)
+    running = [row for row in rows if row.get("state") == "running"]
+    count, degraded = len(running), sum(row.get("health") == "degraded" for row in running)
+    if count and (degraded or count < len(rows)):
+        some = f", {degraded} of them degraded" * bool(degraded)
+        return f"no service has failed: {count} running{some}; --all lists them, and those that are stopped"
     if not count:
         return "no services run"
     return f"{f'all {count} services run' if count > 1 else 'the only service runs'}; --all lists them"

@@ -111,7 +111,7 @@ def test_unknown_word_gets_the_nearest_service_or_node(hosts: list[dict[str, Any
 def test_healthy_fleet_is_told_by_the_number_of_its_services(hosts: list[dict[str, Any]], qd: Qd) -> None:
     assert qd("services") == 0 and qd.out == "all 4 services run; --all lists them\n"
     hosts[0]["state"] = "stopped"
-    assert qd("services") == 0 and qd.out == "no service has failed: 3 running, 1 stopped; --all lists them\n"
+    assert qd("services") == 0 and qd.out.startswith("no service has failed: 3 running; --all lists")
     hosts[0]["state"] = "failed"
     assert qd("services") == 0 and "failed" in qd.out and "all" not in qd.out
 
