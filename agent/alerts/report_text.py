@@ -39,7 +39,10 @@ def make_report(fleet: Fleet, found: MeshLists, tally: Tally, timezone: str) -> 
     patched = list(_patched(found, tally))
     idle = " or ".join(word for word, lines in (("rang", rang), ("was patched", patched)) if not lines)
     since = f"Since {local_text(tally.since_ms, timezone)}"
-    since += f" (nothing {idle})" * bool(idle) + ":" if rang or patched else f" nothing {idle}."
+    if rang or patched:
+        since += f" (nothing {idle}):" if idle else ":"
+    else:
+        since += f" nothing {idle}."
     sections = [
         Section("Problems:", problems),
         Section("Notes:", [*_waiting(found.lists.get(PATCHES.name, Listing())), *notes, *gap_notes(fleet)]),

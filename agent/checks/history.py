@@ -77,7 +77,7 @@ class History(msgspec.Struct, omit_defaults=True):
     moves: dict[int, UnixMs] = {}
     """Time at which a heartbeat got other times or hosts, by the checksum of these keys."""
     failed: list[str] = []
-    """Ids of the hosts that failed while it was down. Empty once that is known to be over."""
+    """Ids of the hosts whose last result was a failure while it was down. Empty once that is known to be over."""
 
     @property
     def state(self) -> str:

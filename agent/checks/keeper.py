@@ -78,6 +78,10 @@ class Standing:
         return "heartbeat" if self.target is None else self.target.endpoint.kind
 
     @property
+    def good_hosts(self) -> set[str]:
+        return {heard.host for heard in self.heard if not heard.result.failures}
+
+    @property
     def target_text(self) -> str:
         return self.check.url or str(self.check.heartbeat)
 
@@ -110,6 +114,7 @@ class Keeper:
             history = old.history if old is not None else History(stamp, now.ms)
             if history.stamp != stamp:
                 history.stamp, history.known_ms, history.certificate = stamp, now.ms, None
+            if old is not None and (old.check.url, old.check.on) != (check.url, check.on):
                 history.failed = []
             if old is not None and check.url is None and _timing(old.check) != _timing(check):
                 history.moves = {_timing(check): now.ms}
@@ -251,9 +256,8 @@ class Keeper:
             return Verdict(UNKNOWN, WAITING) if history.state else Verdict(PENDING)
         named = [(hosts[heard.host].name, heard.result) for heard in fresh]
         by_name = target.is_name and target.endpoint.scheme != "dns"
-        verdict = judge_results(
-            named, was_down=history.state == DOWN or bool(history.failed), by_name=by_name
-        )
+        was_down = history.state == DOWN or bool(history.failed)
+        verdict = judge_results(named, was_down=was_down, by_name=by_name)
         if not fresh:
             verdict = self._without_results(standing, fresh_s, now)
         self._follow_outage(standing, verdict.state)
@@ -268,7 +272,8 @@ class Keeper:
         history, failed = standing.history, standing.history.failed
         standing.awaited = self._awaited(standing, state) if state in (UP, PARTIAL) else ()
         if state == DOWN:
-            failed = sorted({*failed, *(heard.host for heard in standing.heard if heard.result.is_failing)})
+            failing = {heard.host for heard in standing.heard if heard.result.is_failing}
+            failed = sorted(failing.union(failed) - standing.good_hosts)
         elif state in JUDGED and not standing.awaited:
             failed = []
         if failed != history.failed:
@@ -278,8 +283,7 @@ class Keeper:
     def _awaited(self, standing: Standing, state: str) -> tuple[str, ...]:
         """Returns `Standing.awaited`. One good probe by a host that had failed ends the wait, and so does a full set of
         good ones by others."""
-        hosts, failed = self.roster.hosts, standing.history.failed
-        good = {heard.host for heard in standing.heard if not heard.result.failures}
+        hosts, failed, good = self.roster.hosts, standing.history.failed, standing.good_hosts
         if not good.isdisjoint(failed) or (state == UP and len(good) >= (standing.check.count or COUNT)):
             return ()
         voters = {heard.host for heard in standing.heard if not heard.result.is_first}

@@ -429,3 +429,14 @@ def test_hosts_that_take_over_and_all_succeed_end_the_alert() -> None:
         world.kill(name)
     world.run(CALM_S)
     assert set(would_end(world)) == {True}
+
+
+def test_host_that_recovered_while_the_check_stayed_down_is_no_evidence_later() -> None:
+    world, failing = down_from_two(HOME)
+    world.statuses["203.0.113.1"] = 502
+    world.run(20)
+    del world.statuses["203.0.113.1"]
+    world.run(20)
+    world.kill(failing[0])
+    world.run(CALM_S)
+    assert world.rows()["shop"].state == "partial" and set(would_end(world)) == {False}

@@ -191,9 +191,8 @@ def _may_be_newer(row: Row, hello: Row) -> bool:
     """Returns True for a running host that may be newer than the agent with this greeting, and that takes all commands."""
     if not (is_host(row) and is_up(row)):
         return False
-    if (
-        "level" not in row
-    ):  # an agent before 0.4.0 shows no versions, and a host with a `max_role` as cordoned
+    if "level" not in row:
+        # An agent before 0.4.0 shows no versions, and it shows a host with a `max_role` as cordoned.
         return row.get("build") != hello.get("build") and not row.get("cordoned")
     return level_of(row) > level_of(hello) and row.get("max_role") in (None, ADMIN)
 
