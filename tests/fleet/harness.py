@@ -167,7 +167,7 @@ class Agent:
             self.process.wait(3)
         except subprocess.TimeoutExpired:
             self.process.kill()
-            self.process.wait(5)
+            self.process.wait(DEFAULT_WAIT_S)
 
 
 @functools.cache

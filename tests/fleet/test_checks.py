@@ -108,7 +108,7 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
     assert "write `qd check shop`" in fleet.qd("checks", "shop").stderr
     page = fleet.qd("check", "shop").stdout
     assert page.count("200 OK") == 3 and "502 Bad Gateway" in page.partition("changes, newest first")[2]
-    receiver.wait("shop is ", "over")
+    assert receiver.wait("shop", "over")["message"].startswith(("shop is up ", "shop works again "))
     assert [each["word"] for each in receiver.received] == ["firing", "over"]
 
 
