@@ -199,6 +199,7 @@ class Fleet:
             "QD_IGNORE_HARDWARE": "*",
             "QD_REBOOT_COMMAND": "false",
             "QD_SSH_PORT": str(closed_port()),
+            "APT_CONFIG": str(Path(__file__).with_name("no_sources.apt.conf")),
             "HOME": str(home),
             "NO_COLOR": "1",
             "QD_NO_MDNS": "1",
