@@ -17,7 +17,7 @@ from agent.alerts.notifier_election import (
     rank_notifiers,
 )
 from agent.mesh.inventory.inventory import Inventory
-from agent.mesh.network.clock_skew import was_set_back
+from agent.mesh.network.clock_skew import has_wrong_clock, was_set_back
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from discovery.gossip_pool import GossipPool
@@ -28,8 +28,6 @@ from discovery.member import Member
 AGREE_S = 2.0
 """Seconds after a change of this node's capabilities in which the others may not have published theirs yet."""
 STEP_BACK_EVERY_S = 300.0
-CLOCK_JUDGED_S = 600.0
-"""Seconds after its start by which a node has compared its clock with those of the others."""
 
 
 class Candidacy:
@@ -62,10 +60,7 @@ class Candidacy:
     def set_behind(self, is_behind: bool) -> bool:
         """Ranks this node after the other hosts while its disk refuses records, or its clock is wrong. Returns True if that
         has changed."""
-        is_unjudged = time.monotonic() < self._started_s + CLOCK_JUDGED_S or not self._pool.swim.present
-        is_wrong = self._pool.swim.local.record.has_wrong_clock or (
-            is_unjudged and was_set_back(self._start_ms)
-        )
+        is_wrong = has_wrong_clock(self._pool.swim, self._start_ms, time.monotonic() - self._started_s)
         if (is_behind, is_wrong) == (self._is_behind, self.has_wrong_clock):
             return False
         self._is_behind, self.has_wrong_clock = is_behind, is_wrong

@@ -26,6 +26,7 @@ from agent.core.ops.probe_result import Expectation, ProbeResult
 from agent.core.planned_work import is_planned
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.network.clock_skew import has_wrong_clock
 from agent.process.event_log import wall_ms
 from agent.process.system.interfaces import interface_networks
 from agent.process.system.small_files import write_file
@@ -120,6 +121,7 @@ class CheckLoop:
         self._tasks = Tasks("checks")
         self._wake = asyncio.Event()
         self.has_met_keeper = asyncio.Event()
+        self._started_s = time.monotonic()
         self._hosts_changed = True
         self._hosts_from_s = -inf
         self._present: dict[int, tuple[Record, Host]] = {}
@@ -211,6 +213,7 @@ class CheckLoop:
     def turn(self) -> float:
         """Starts the work that is due, and returns the time of the next turn."""
         node, moment = self.node, now()
+        node.has_wrong_clock = has_wrong_clock(self._swim, self._context.start_ms, moment.s - self._started_s)
         if moment.s > self._next_s + STALL_S:
             node.keeper.unsettle(moment, is_gap=True)
         if self._hosts_changed and moment.s >= self._hosts_from_s:

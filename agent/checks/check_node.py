@@ -69,6 +69,8 @@ class CheckNode:
         self.own = OwnProbes()
         self.views: dict[str, HostView] = {}
         self.is_keeper = False
+        self.has_wrong_clock = False
+        """While True, no other keeper gets this host's histories: their times would date an outage."""
         self.has_unsaved_runs = False
         self._outboxes: dict[str, Outbox] = {}
         self._reported: set[str] = set()
@@ -85,11 +87,6 @@ class CheckNode:
         self._look_due_s = inf
         self._is_looking = False
         self._prune_due_s = -inf
-
-    @property
-    def has_wrong_clock(self) -> bool:
-        me = self.keeper.roster.hosts.get(self._me)
-        return me is not None and me.has_wrong_clock
 
     # --- news
 

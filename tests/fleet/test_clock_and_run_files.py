@@ -80,3 +80,29 @@ def test_host_whose_clock_is_a_year_back_sends_last_and_swallows_nothing(
         assert fail_and_mend(2) == "a"
         fleet.converged([a, b.start()])
         assert fail_and_mend(3) == "b"
+
+
+@pytest.mark.slow
+def test_outage_is_not_dated_by_a_host_whose_clock_is_back_and_not_yet_compared(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    a, b = fleet.boot("a", "b")
+    for agent in (a, b):
+        agent.signal(signal.SIGKILL)
+        agent.wait_exit()
+    library = libfaketime("libfaketimeMT.so.1")
+    a.env |= {"LD_PRELOAD": library, "FAKETIME": "-365d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    a.start().wait("node.ready")
+
+    def down(via: str) -> list[dict]:
+        return [row for row in fleet.qd_json("checks", "--via", via) if row["state"] == "down"]
+
+    with WebSite() as site:
+        site.statuses["/shop"] = 502
+        apply(fleet, tmp_path, CHECK.format(name="shop", url=site.url))
+        wait_for(lambda: down("a"), "a has the outage")
+        fleet.converged([a, b.start()])
+        wait_for(lambda: [len(row["results"]) for row in down("a")] == [2], "both probe")
+        a.stop()
+        (row,) = wait_for(lambda: down("b"), "b has the outage")
+        assert row["since_ms"] < 3_600_000

@@ -11,6 +11,7 @@ from typing import Any
 
 from agent.process.event_log import wall_ms
 from agent.process.system.boottime import boottime_s
+from discovery.swim import Swim
 
 SKEW_MIN_MS = 30_000
 """Least difference that is reported. The answer to a push/pull may take 10 s."""
@@ -18,6 +19,8 @@ SAME_MS = 10_000
 """Change of a reported difference that is no news."""
 DIFFERENCE_MAX_MS = 100 * 366 * 86_400_000
 """Difference above which a time is invalid."""
+JUDGED_S = 600.0
+"""Seconds after its start by which a node has compared its clock with those of the others."""
 
 
 class ClockSkew:
@@ -64,6 +67,12 @@ class ClockSkew:
 def was_set_back(start_ms: int) -> bool:
     """Returns True if this host's clock has been much further than it is now."""
     return wall_ms() < start_ms - SKEW_MIN_MS
+
+
+def has_wrong_clock(swim: Swim, start_ms: int, running_s: float) -> bool:
+    """Returns True if this host's clock differs from the others', or was set back and may not have been compared yet."""
+    is_unjudged = running_s < JUDGED_S or not swim.present
+    return swim.local.record.has_wrong_clock or (is_unjudged and was_set_back(start_ms))
 
 
 def skew_text(ahead_ms: int) -> str:
