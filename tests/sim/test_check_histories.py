@@ -423,6 +423,22 @@ def test_good_probe_by_a_host_that_failed_ends_the_alert_while_another_is_away()
     assert set(would_end(world)) == {True} and world.rows()["shop"].reason is None
 
 
+@pytest.mark.parametrize("change", ["forget", "on"])
+def test_host_that_failed_is_not_awaited_once_it_is_forgotten_or_on_has_changed(change: str) -> None:
+    world, failing = down_from_two(HOME)
+    world.kill(failing[0])
+    world.run(CALM_S)
+    assert set(would_end(world)) == {False}
+    if change == "forget":
+        del world.machines[failing[0]]
+    else:
+        for machine in world.running():
+            machine.node.set_checks([check("shop", "shop.example", on="node=nas,pi,tv")], world.now)
+    world.run(CALM_S)
+    assert set(would_end(world)) == {True}
+    assert next(check_troubles(world.rows()["shop"])).end[0] == "shop is still partly down"
+
+
 def test_hosts_that_take_over_and_all_succeed_end_the_alert() -> None:
     world, failing = down_from_two(SITES)
     for name in failing:

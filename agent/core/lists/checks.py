@@ -234,9 +234,7 @@ def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
         text=f"{named} is {reason if reason.startswith(state) else with_reason(state, reason)}",
         state=state,
         details=others or _output(check),
-        end=(f"{name} works again", f"; the last probes failed {reason}")  # a host hasn't probed again yet
-        if state == PARTIAL
-        else (f"{name} is {state}", reason and f": {reason}"),
+        end=_end(check),
         causes=causes,
         missing=tuple(host.node_id for host in check.hosts) if host and host.absent else (),
         answers_ms=_answers_ms(check),
@@ -263,6 +261,17 @@ def check_troubles(check: ListedCheck) -> Iterator[Trouble]:
             columns=("expiring", "cert_left", "cert_expires"),
             may_ring=not (state == PENDING and has_expired),  # it is about to be down, which says more
         )
+
+
+def _end(check: ListedCheck) -> tuple[str, str]:
+    """Returns `Trouble.end`. A check that recovers is partial until each host has probed again, which takes one period."""
+    name, reason = check.name, check.reason or ""
+    if check.state != PARTIAL:
+        return f"{name} is {check.state}", reason and f": {reason}"
+    recent_ms = (check.since_ms or 0) - (check.every_ms or 0)
+    if any(not result.ok and (result.age_ms or 0) < recent_ms for result in check.results):
+        return f"{name} is still partly down", f", but {reason}"
+    return f"{name} works again", f"; the last probes failed {reason}"
 
 
 def _answers_ms(check: ListedCheck) -> float | None:

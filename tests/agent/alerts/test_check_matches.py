@@ -74,6 +74,25 @@ def test_end_says_that_a_check_works_again_before_the_last_host_has_probed() -> 
     ]
 
 
+def test_end_of_a_check_that_a_host_keeps_failing_does_not_say_that_it_works() -> None:
+    mesh = watched()
+    mesh.checks = [check("down")]
+    assert mesh.titles(2) == ["a: check failed: shop"]
+    failing = [{"node": "n2", "ok": False, "age_ms": 1000, "node_id": id_text(2)}]
+    partial = {"reason": "only from n2: 502", "results": failing, "every_ms": 30_000, "since_ms": 60_000}
+    mesh.checks = [check("partial", in_doubt=True, **partial)]
+    assert mesh.titles(58) == []
+    mesh.checks = [check("partial", **partial)]
+    assert mesh.messages() == [("a", "over", "shop is still partly down after 60 s, but only from n2: 502")]
+
+
+def test_certificate_rings_while_its_check_waits_for_a_host_that_failed() -> None:
+    mesh = watched()
+    ending = {"cert_expires_at_ms": START_MS + DAY_MS, "cert_left_ms": DAY_MS, "expiring": True}
+    mesh.checks = [check("up", in_doubt=True, **ending)]
+    assert mesh.titles(120) == ["a: certificate expires: shop"]
+
+
 def test_check_of_a_host_that_dies_and_returns_is_part_of_its_messages() -> None:
     mesh = watched()
     mesh.checks = [check("down", hosts=on(2, absent=True))]
