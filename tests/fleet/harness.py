@@ -27,6 +27,7 @@ from agent.process.home import Home, RunEntry
 from agent.process.nursery import ForkedProcess
 from discovery.errors import Unreachable
 from tests.fleet import preloaded
+from tests.fleet.stand_in_apt import NO_SOURCES
 from tui.client.client import Client
 from tui.client.connect import attach_entry
 
@@ -199,10 +200,10 @@ class Fleet:
             "QD_IGNORE_HARDWARE": "*",
             "QD_REBOOT_COMMAND": "false",
             "QD_SSH_PORT": str(closed_port()),
-            "APT_CONFIG": str(Path(__file__).with_name("no_sources.apt.conf")),
             "HOME": str(home),
             "NO_COLOR": "1",
             "QD_NO_MDNS": "1",
+            **NO_SOURCES,
             **env,
         }
 

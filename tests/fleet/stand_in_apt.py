@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+NO_SOURCES = {"APT_CONFIG": str(Path(__file__).with_name("no_sources.apt.conf"))}
+"""Environment in which the real apt has nothing to read."""
 SCRIPT = """#!/bin/sh
 case "$1" in
 indextargets) echo "http://deb.example.org stable Packages {folder}/stable_Packages" ;;

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fleet.stand_in_apt import NO_SOURCES
 from tests.needs import need
 
 COMMITS = {"0.1.0": "56eb9d7", "0.2.0": "2996f54", "0.3.0": "1c5a708", "0.4.0": "f7532ca"}
@@ -58,4 +59,5 @@ def environment(code: Path, home: Path) -> dict[str, str]:
         "QD_HOME": str(home),
         "QD_NO_MDNS": "1",
         "NO_COLOR": "1",
+        **NO_SOURCES,
     }
