@@ -3,6 +3,7 @@ run."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import shutil
 import signal
@@ -21,6 +22,8 @@ from tests.fleet.test_ssh_console import run_over_ssh
 from tests.needs import find
 from tests.stored.releases import COMMITS, argv, code_of, environment, is_since
 from tests.stored.test_started_modules import install_daemon
+from tui.client.any_host import attach_any
+from tui.client.console_source import ConsoleSource
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
 pytestmark = [pytest.mark.fleet, pytest.mark.slow]
@@ -400,6 +403,16 @@ def test_old_host_that_cannot_read_the_spec_leaves_commands_and_alerts_to_a_newe
     for path in home.run.glob("*.json"):
         path.rename(path.with_suffix(".elsewhere"))
     assert [row["name"] for row in fleet.qd_json("checks")] == ["port"]
+
+    async def host_of_console() -> str:
+        await (await attach_any(home, [KnownHosts(home).with_id(entries[0].id)], None)).close()
+        assert KnownHosts(home).of("alpha")[0].name == "a-old"
+        source = ConsoleSource(home, None, [], ["alpha"])
+        source._may_join = False  # as on a Mac, which has no node of its own
+        async with await source.connect() as client:
+            return client.name
+
+    assert asyncio.run(host_of_console()) == "new"
 
     new.stop()
     wait_for(lambda: fleet.qd("nodes").returncode == 0, "the old one answers when it is alone")
