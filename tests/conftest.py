@@ -101,6 +101,8 @@ def socket_folder() -> Iterator[Path]:
 FLEET_SHARE = 0.8
 """Part of a run over which the files with real agents are spread. Short files come last, so that all workers end at about
 the same time."""
+LONGEST_FILE = Path(__file__).parent / "fleet/test_calm.py"
+"""Has few tests, but they wait for four minutes. It comes first, or one worker would end that much after the others."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -115,7 +117,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for path, size in computing.most_common():
         turns[path] = before / total
         before += size
-    items.sort(key=lambda item: turns[item.path])
+    items.sort(key=lambda item: (item.path != LONGEST_FILE, turns[item.path]))
 
 
 @pytest.hookimpl(tryfirst=True)
