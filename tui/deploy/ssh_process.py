@@ -15,6 +15,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from types import FrameType
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
@@ -22,28 +23,30 @@ PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 BACKGROUND = re.compile(r"ssh: (.+) \[mux\]")
 """The command line of an ssh that waits in the background for further logins; with its ControlPath."""
 STOP_S = 5.0
+PARENT_ENDED = signal.SIGHUP
+"""Signal for the end of the parent. `getppid` changes only after the parent's last thread has ended, which may be later."""
 
 
 class Ended(Exception):
-    """Raised when this process shall end."""
+    """Raised when this process shall end, with the number of the signal."""
 
 
 def main() -> int:
     """Runs the command until it ends or a signal comes, and returns its exit status."""
     folder, *command = sys.argv[1:]
     parent = os.getppid()
-    signal.signal(signal.SIGTERM, _end)
+    _on_signals(_end)
     system = ctypes.CDLL(None)
     if hasattr(system, "prctl"):
-        system.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+        system.prctl(PR_SET_PDEATHSIG, PARENT_ENDED)
         system.prctl(PR_SET_CHILD_SUBREAPER, 1)
-    ssh = None
+    ssh, is_orphan = None, False
     try:
         ssh = subprocess.Popen(command, stdin=subprocess.DEVNULL)
         ssh.wait()
-    except Ended:
-        pass
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    except Ended as why:
+        is_orphan = why.args == (PARENT_ENDED,)
+    _on_signals(signal.SIG_IGN)
     if ssh is not None:
         ssh.terminate()
         ssh.wait()
@@ -52,13 +55,19 @@ def main() -> int:
     for process in psutil.Process().children():
         with contextlib.suppress(psutil.Error):
             _stop(" ".join(process.cmdline()).strip())
-    if os.getppid() != parent:
+    if is_orphan or os.getppid() != parent:
         shutil.rmtree(folder, ignore_errors=True)
     return 0 if ssh is None else ssh.returncode & 0xFF
 
 
+def _on_signals(handler: Callable[[int, FrameType | None], None] | signal.Handlers) -> None:
+    for number in (signal.SIGTERM, PARENT_ENDED):
+        signal.signal(number, handler)
+
+
 def _end(number: int, frame: FrameType | None) -> None:
-    raise Ended
+    _on_signals(lambda *_: None)  # the kernel sends one for each thread of the parent
+    raise Ended(number)
 
 
 def _stop(command: str) -> None:

@@ -173,6 +173,22 @@ def test_killed_deploy_leaves_neither_login_nor_folder(
     wait_for(lambda: not processes_of(socket.parent) and not socket.parent.exists(), "nothing is left", 5)
 
 
+def test_folder_goes_although_other_threads_of_a_killed_deploy_end_late(socket_folder: Path) -> None:
+    """The kernel signals the end of the thread that has started a process, and changes its parent after the last thread."""
+    folder = socket_folder / "login"
+    folder.mkdir()
+
+    def start() -> subprocess.Popen:
+        keeper = subprocess.Popen([sys.executable, "-m", "tui.deploy.ssh_process", folder, "sleep", "600"])
+        wait_for(psutil.Process(keeper.pid).children, "its command runs")
+        return keeper
+
+    with ThreadPoolExecutor() as thread:
+        started = thread.submit(start)
+    started.result().wait(60)
+    assert not folder.exists()
+
+
 def test_refused_login_is_reported_without_debug_lines(servers: tuple[Sshd, Sshd], config: Path) -> None:
     _, jump = servers
     with pytest.raises(HostError, match="Permission denied") as caught:
