@@ -36,6 +36,7 @@ BIN = Path(sys.executable).parent
 NULL = os.open(os.devnull, os.O_RDWR)
 NO_ARCHIVE = shutil.ignore_patterns("*.pyc.*", "modules.cpython-*")
 """Leaves half-written compiled files out of a copy of the code, and the archive of modules, which fits only one folder."""
+LOG_END_S = 5.0
 DEFAULT_WAIT_S = 120.0
 """Limit for everything that a test waits for. Long, because it is only reached if something never happens, and a busy
 machine takes long."""
@@ -76,6 +77,7 @@ class Agent:
         self.events: list[dict[str, Any]] = []
         self.lines: list[str] = []
         self.process: subprocess.Popen[bytes] | ForkedProcess | None = None
+        self._reader: threading.Thread | None = None
 
     def start(self) -> Agent:
         self.events, self.lines = [], []
@@ -93,7 +95,8 @@ class Agent:
                 )
         finally:
             os.close(written)
-        threading.Thread(target=self._read, args=(log,), daemon=True).start()
+        self._reader = threading.Thread(target=self._read, args=(log,), daemon=True)
+        self._reader.start()
         return self
 
     def _read(self, log: int) -> None:
@@ -122,8 +125,12 @@ class Agent:
         return at
 
     def wait_exit(self, timeout_s: float = DEFAULT_WAIT_S) -> int:
+        """Returns the exit status once the log has been read to its end. A child may keep the log open for longer."""
         assert self.process is not None
-        return self.process.wait(timeout_s)
+        status = self.process.wait(timeout_s)
+        if self._reader is not None:
+            self._reader.join(LOG_END_S)
+        return status
 
     def of(self, kind: str, **fields: Any) -> list[dict[str, Any]]:
         """Returns the events of this kind with these values, so far. `frm` stands for the key `from`."""
