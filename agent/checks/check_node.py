@@ -70,7 +70,7 @@ class CheckNode:
         self.views: dict[str, HostView] = {}
         self.is_keeper = False
         self.has_wrong_clock = False
-        """While True, no other keeper gets this host's histories: their times would date an outage."""
+        """While True, no other keeper gets this host's histories: they would give an outage a wrong start."""
         self.has_unsaved_runs = False
         self._outboxes: dict[str, Outbox] = {}
         self._reported: set[str] = set()

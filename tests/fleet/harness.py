@@ -37,6 +37,7 @@ NULL = os.open(os.devnull, os.O_RDWR)
 NO_ARCHIVE = shutil.ignore_patterns("*.pyc.*", "modules.cpython-*")
 """Leaves half-written compiled files out of a copy of the code, and the archive of modules, which fits only one folder."""
 LOG_END_S = 5.0
+"""Time to wait for the end of the log of an agent that has exited."""
 DEFAULT_WAIT_S = 120.0
 """Limit for everything that a test waits for. Long, because it is only reached if something never happens, and a busy
 machine takes long."""

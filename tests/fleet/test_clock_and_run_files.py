@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.fleet.alert_receiver import AlertReceiver
-from tests.fleet.harness import Fleet, wait_for
+from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.test_unwatched import CHECK, add_contact, apply
 from tests.fleet.web_site import WebSite
 from tests.needs import libfaketime
@@ -53,6 +53,15 @@ def test_damaged_run_files_block_neither_nodes_nor_commands(fleet: Fleet) -> Non
     wait_for(lambda: set(fleet.rows(a)) == {"a", "b"}, "a sees b and answers")
 
 
+def kill_both_and_start_first_a_year_back(a: Agent, b: Agent) -> None:
+    for agent in (a, b):
+        agent.signal(signal.SIGKILL)
+        agent.wait_exit()
+    library = libfaketime("libfaketimeMT.so.1")
+    a.env |= {"LD_PRELOAD": library, "FAKETIME": "-365d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    a.start().wait("node.ready")
+
+
 @pytest.mark.slow
 def test_host_whose_clock_is_a_year_back_sends_last_and_swallows_nothing(
     fleet: Fleet, tmp_path: Path
@@ -71,12 +80,7 @@ def test_host_whose_clock_is_a_year_back_sends_last_and_swallows_nothing(
             return next(row["by"] for row in rows if row["id"] == alert_id)
 
         fail_and_mend(1)
-        for agent in (a, b):
-            agent.signal(signal.SIGKILL)
-            agent.wait_exit()
-        library = libfaketime("libfaketimeMT.so.1")
-        a.env |= {"LD_PRELOAD": library, "FAKETIME": "-365d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
-        a.start().wait("node.ready")
+        kill_both_and_start_first_a_year_back(a, b)
         assert fail_and_mend(2) == "a"
         fleet.converged([a, b.start()])
         assert fail_and_mend(3) == "b"
@@ -87,12 +91,7 @@ def test_outage_is_not_dated_by_a_host_whose_clock_is_back_and_not_yet_compared(
     fleet: Fleet, tmp_path: Path
 ) -> None:
     a, b = fleet.boot("a", "b")
-    for agent in (a, b):
-        agent.signal(signal.SIGKILL)
-        agent.wait_exit()
-    library = libfaketime("libfaketimeMT.so.1")
-    a.env |= {"LD_PRELOAD": library, "FAKETIME": "-365d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
-    a.start().wait("node.ready")
+    kill_both_and_start_first_a_year_back(a, b)
 
     def down(via: str) -> list[dict]:
         return [row for row in fleet.qd_json("checks", "--via", via) if row["state"] == "down"]

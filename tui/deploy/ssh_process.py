@@ -66,7 +66,7 @@ def _on_signals(handler: Callable[[int, FrameType | None], None] | signal.Handle
 
 
 def _end(number: int, frame: FrameType | None) -> None:
-    _on_signals(lambda *_: None)  # the kernel sends one for each thread of the parent
+    _on_signals(lambda *_: None)  # the kernel repeats the signal for each thread of the parent
     raise Ended(number)
 
 
