@@ -27,7 +27,10 @@ LATE_MS = DAY_MS
 FIRST_SPAN_MS = 7 * DAY_MS
 CARRY_MS = 3 * DAY_MS
 """Age at which a tally is brought up to date and written again. The chain keeps records for a week only."""
-TITLES_MAX = 100
+OVERLAP_MS = 3_600_000
+"""How far before its own end a tally still takes alerts. The record of an alert is written after its details are fetched,
+maybe by another host, so a report can fall between its time and its record."""
+TITLES_MAX, COUNTED_MAX = 100, 2_000
 
 
 class Tally(msgspec.Struct, frozen=True):
@@ -38,6 +41,14 @@ class Tally(msgspec.Struct, frozen=True):
     rang: Annotated[dict[ShortText, Annotated[int, Meta(ge=1)]], Meta(max_length=TITLES_MAX)] = {}
     """Number by title, for the most frequent titles."""
     others: Annotated[int, Meta(ge=0)] = 0
+    closed_ms: UnixMs | None = None
+    """Alerts up to this time are no longer taken. None stands for `until_ms`."""
+    counted: Annotated[dict[ShortText, UnixMs], Meta(max_length=COUNTED_MAX)] = {}
+    """Time by id of the alerts after `closed_ms` that this tally or an earlier one has counted."""
+
+    def emptied(self) -> Tally:
+        """Returns the tally with which the next report begins."""
+        return msgspec.structs.replace(self, since_ms=self.until_ms, rang={}, others=0)
 
 
 class ReportRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -82,13 +93,19 @@ def due_time(schedule: str, timezone: str, begin_ms: int, now_ms: int) -> int | 
 
 def with_alerts(tally: Tally, alerts: Iterable[Alert], now_ms: int) -> Tally:
     """Returns the tally as of now. An alert counts when it is no longer muted, unless another one stood for it."""
-    rang = Counter(tally.rang)
-    rang.update(
-        alert_title(alert)
-        for alert in alerts
-        if tally.until_ms < (alert.owed_ms or 0) <= now_ms
-        and alert.state != REPORT
-        and (alert.told_ms is not None or not (alert.covered or alert.doubtful))
-    )
+    rang, counted = Counter(tally.rang), dict(tally.counted)
+    closed_ms = tally.until_ms if tally.closed_ms is None else tally.closed_ms
+    for alert in alerts:
+        if closed_ms < (at_ms := alert.owed_ms or 0) <= now_ms and alert.id not in counted and _rang(alert):
+            rang[alert_title(alert)] += 1
+            counted[alert.id] = at_ms
+    no_room_ms = sorted(counted.values())[:-COUNTED_MAX]
+    closed_ms = max(closed_ms, now_ms - OVERLAP_MS, *no_room_ms)
+    counted = {alert_id: at_ms for alert_id, at_ms in counted.items() if at_ms > closed_ms}
     kept = dict(rang.most_common(TITLES_MAX))
-    return Tally(tally.since_ms, now_ms, kept, tally.others + rang.total() - sum(kept.values()))
+    others = tally.others + rang.total() - sum(kept.values())
+    return Tally(tally.since_ms, now_ms, kept, others, closed_ms, counted)
+
+
+def _rang(alert: Alert) -> bool:
+    return alert.state != REPORT and (alert.told_ms is not None or not (alert.covered or alert.doubtful))

@@ -108,7 +108,7 @@ class ReportSender:
                 self._alerts.hand_over_reports()
             return False
         # with the claim again: the newest record of a host outlives a clock that jumps by weeks
-        await self._write(ReportRecord(self._name, due_ms, True, Tally(tally.until_ms, tally.until_ms)))
+        await self._write(ReportRecord(self._name, due_ms, True, tally.emptied()))
         return True
 
     async def _send(self, due_ms: int, report: Notification) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+from collections import Counter
 from datetime import datetime
 from typing import Any
 
@@ -10,7 +12,9 @@ import pytest
 
 from agent.alerts.alert_record import Alert
 from agent.alerts.report_record import (
+    COUNTED_MAX,
     DAY_MS,
+    OVERLAP_MS,
     TITLES_MAX,
     KnownReports,
     ReportRecord,
@@ -62,7 +66,8 @@ def test_tally_from_a_clock_that_is_ahead_is_ignored() -> None:
 
 
 def alert(subject: str, owed_ms: int | None, **more: Any) -> Alert:
-    return Alert(id="a", name="down", row=subject, subject=subject, began_ms=0, owed_ms=owed_ms, **more)
+    about = {"name": "down", "row": subject, "subject": subject}
+    return Alert(id=f"{subject} {owed_ms}", **about, began_ms=0, owed_ms=owed_ms, **more)
 
 
 def test_alert_counts_once_however_often_the_tally_is_carried() -> None:
@@ -73,7 +78,36 @@ def test_alert_counts_once_however_often_the_tally_is_carried() -> None:
         alert("window", 12, state="report"),
     ]
     carried = with_alerts(with_alerts(Tally(10, 10), alerts, 20), alerts, 30)
-    assert carried == with_alerts(Tally(10, 10), alerts, 30) == Tally(10, 30, {"down: shop": 2})
+    assert carried == with_alerts(Tally(10, 10), alerts, 30)
+    assert (carried.since_ms, carried.until_ms, carried.rang) == (10, 30, {"down: shop": 2})
+
+
+def test_alert_whose_record_comes_after_the_report_is_in_the_next_one() -> None:
+    early, late = alert("blog", 18), alert("shop", 19)
+    first = with_alerts(Tally(10, 10), [early], 20)
+    second = with_alerts(first.emptied(), [early, late], 30)
+    third = with_alerts(second.emptied(), [early, late], 40)
+    assert [each.rang for each in (first, second, third)] == [{"down: blog": 1}, {"down: shop": 1}, {}]
+
+
+def test_each_alert_is_in_one_report_however_late_its_record_comes(rng: random.Random) -> None:
+    alerts = [alert(f"c{number}", rng.randrange(1, DAY_MS)) for number in range(TITLES_MAX)]
+    written_ms = {each.id: each.owed_ms + rng.randrange(OVERLAP_MS) for each in alerts}
+    tally, told = Tally(0, 0), Counter()
+    for now_ms in (*sorted(rng.sample(range(DAY_MS), 200)), 2 * DAY_MS):
+        tally = with_alerts(tally, [each for each in alerts if written_ms[each.id] <= now_ms], now_ms)
+        if now_ms > DAY_MS or rng.random() < 0.5:
+            told.update(tally.rang)
+            tally = tally.emptied()
+    assert told == {f"down: {each.subject}": 1 for each in alerts} and not tally.counted
+
+
+def test_more_alerts_than_a_tally_remembers_are_not_counted_twice() -> None:
+    alerts = [alert("shop", at_ms) for at_ms in range(1, COUNTED_MAX + 8)]
+    first = with_alerts(Tally(0, 0), alerts, 2 * COUNTED_MAX)
+    stored = known((b"a", ReportRecord("phone", tally=first.emptied()))).tally(2 * COUNTED_MAX)
+    assert first.rang == {"down: shop": len(alerts)} and stored == first.emptied()
+    assert with_alerts(stored, alerts, 3 * COUNTED_MAX).rang == {}
 
 
 def test_titles_past_the_limit_are_counted() -> None:
