@@ -85,7 +85,7 @@ class AlertReceiver:
         """Waits for the notification number `count` of this kind and text, and returns it."""
         wait_for(
             lambda: len(self.of(text, word)) >= count,
-            f"{word} of {text} told {count} times: {self.received}",
+            lambda: f"{word} of {text} told {count} times: {self.received}",
             timeout_s,
         )
         return self.of(text, word)[count - 1]

@@ -122,13 +122,13 @@ class QdTerminal:
             os.execve(BIN / "qd", ["qd", *words], {**fleet.env, "TERM": "xterm-256color", **env})
 
     def until(self, text: str) -> None:
-        wait_for(lambda: self._read() or text in self.text, f"{text!r} in {self.text!r}")
+        wait_for(lambda: self._read() or text in self.text, lambda: f"{text!r} in {self.text!r}")
 
     def type(self, text: str) -> None:
         os.write(self._fd, text.encode())
 
     def status(self) -> int:
-        ended = wait_for(lambda: self._read() or self._ended(), f"the end of it: {self.text!r}")
+        ended = wait_for(lambda: self._read() or self._ended(), lambda: f"the end of it: {self.text!r}")
         os.close(self._fd)
         return os.waitstatus_to_exitcode(ended[1])
 

@@ -44,11 +44,14 @@ machine takes long."""
 
 
 def wait_for(
-    condition: Callable[[], Any], what: str, timeout_s: float = DEFAULT_WAIT_S, step_s: float = 0.02
+    condition: Callable[[], Any],
+    what: str | Callable[[], str],
+    timeout_s: float = DEFAULT_WAIT_S,
+    step_s: float = 0.02,
 ) -> Any:
     """Returns the first true value of `condition`, which is called again and again. Fails after `timeout_s` with the
-    text `what`. The pause is four times as long as the call took, so that a slow condition leaves processor time to
-    the agents."""
+    text `what`, or with what that function says then. The pause is four times as long as the call took, so that a slow
+    condition leaves processor time to the agents."""
     end = time.monotonic() + timeout_s
     while True:
         asked = time.monotonic()
@@ -56,7 +59,7 @@ def wait_for(
         if value:
             return value
         if time.monotonic() > end:
-            raise AssertionError(f"waited {timeout_s} s in vain: {what}")
+            raise AssertionError(f"waited {timeout_s} s in vain: {what() if callable(what) else what}")
         time.sleep(max(step_s, 4 * (time.monotonic() - asked)))
 
 
@@ -146,7 +149,7 @@ class Agent:
         """Waits for the first such event and returns it."""
         found: list[dict[str, Any]] = wait_for(
             lambda: self.of(kind, **fields),
-            f"{kind} {fields} in the log of {self.name}; last lines: {self.lines[-5:]}",
+            lambda: f"{kind} {fields} in the log of {self.name}; last lines: {self.lines[-5:]}",
             timeout_s,
         )
         return found[0]

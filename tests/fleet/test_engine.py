@@ -116,7 +116,7 @@ def test_controls_reach_sdk_programs_and_hook_commands(fleet: Fleet, tmp_path: P
                 line.startswith(begin) for line, begin in zip(found, begins, strict=False)
             )
 
-        wait_for(look, f"{begins} in {lines()}", step_s=0.2)
+        wait_for(look, lambda: f"{begins} in {lines()}", step_s=0.2)
 
     send_op(fleet, one, "drain", deadline_ms=60_000)
     each(reported, "DrainStart(grace_period_ms=", "Shutdown(grace_period_ms=")
@@ -139,9 +139,9 @@ def test_controls_reach_sdk_programs_and_hook_commands(fleet: Fleet, tmp_path: P
         text = (spec + ghosts(mark)).encode()
         assert apply_spec_bytes(fleet, one, text)["result"] == "done"
     hooked = again["one", "hooked"]["pid"]
-    wait_for(lambda: f"on 1 {hooked}" in hooks(), f"backpressure on in {hooks()}", 40, 0.1)
+    wait_for(lambda: f"on 1 {hooked}" in hooks(), lambda: f"backpressure on in {hooks()}", 40, 0.1)
     assert apply_spec_bytes(fleet, one, spec.encode())["result"] == "done"
-    wait_for(lambda: f"off {hooked}" in hooks(), f"backpressure off in {hooks()}", 40, 0.1)
+    wait_for(lambda: f"off {hooked}" in hooks(), lambda: f"backpressure off in {hooks()}", 40, 0.1)
     found = wait_for(
         lambda: (lines := reported()) and "BackpressureOff()" in lines and lines, "the SDK hears it"
     )
