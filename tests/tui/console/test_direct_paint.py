@@ -5,6 +5,10 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+import time
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -99,12 +103,25 @@ def random_changes(rng: random.Random, rows: list[dict[str, Any]]) -> dict[str, 
     return delta(changed, events=happened)
 
 
+@pytest.fixture
+def next_moment(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Stops the console's clocks, so that no age changes between two drawings. Returns what sets them to the present."""
+    clocks = SimpleNamespace()
+
+    def advance() -> None:
+        clocks.monotonic, clocks.time = partial(float, time.monotonic()), partial(float, time.time())
+
+    advance()
+    monkeypatch.setattr("tui.console.app.time", clocks)
+    return advance
+
+
 @pytest.mark.parametrize(
     ("size", "steps"), [(NORMAL, 100), (WIDE, 25), pytest.param(WIDE, 100, marks=pytest.mark.soak)]
 )
 @pytest.mark.slow
 def test_terminal_shows_what_textual_would_have_drawn(
-    size: tuple[int, int], steps: int, rng: random.Random
+    size: tuple[int, int], steps: int, rng: random.Random, next_moment: Callable[[], None]
 ) -> None:
     terminal, written = CellTerminal(), 0
 
@@ -120,6 +137,7 @@ def test_terminal_shows_what_textual_would_have_drawn(
             each["name"] = name
         async with console(first_frame(rows), size=size, drawn=True) as here:
             for step in range(steps):
+                next_moment()
                 if not written or rng.random() < 0.6:  # no key until numbers were written directly
                     here.client.put(random_changes(rng, rows))
                 else:
@@ -135,6 +153,7 @@ def test_terminal_shows_what_textual_would_have_drawn(
     assert written, "all was drawn by Textual"
 
 
+@pytest.mark.usefixtures("next_moment")
 def test_wide_character_across_the_edge_of_a_panel_is_whole_again_when_that_shrinks() -> None:
     terminal = CellTerminal()
 
