@@ -58,14 +58,18 @@ def run_released_qd(code: Path, fleet: Fleet, *words: str) -> subprocess.Complet
 
 def replace_code(code: Path, agent: Agent) -> None:
     """Puts today's code in place of the one that an agent runs. The agent is stopped meanwhile: if it imported a module
-    between two steps, Python would create the deleted folders again for the compiled file."""
+    between two steps, Python would create the missing folders again for the compiled file. The files are copied before
+    that, or on a busy machine the others would find it dead."""
+    new, old = copy_code(code.with_suffix(".new")), code.with_suffix(".old")
+    old.mkdir()
     agent.signal(signal.SIGSTOP)
     process = psutil.Process(agent.pid)
     wait_for(lambda: process.status() == psutil.STATUS_STOPPED, "it is stopped")
     for package in ("agent", "discovery", "tui"):
-        shutil.rmtree(code / package)
-    copy_code(code)
+        (code / package).rename(old / package)
+        (new / package).rename(code / package)
     agent.signal(signal.SIGCONT)
+    shutil.rmtree(old)
 
 
 def use_started_modules(fleet: Fleet, agent: Agent, folder: Path) -> None:
@@ -366,8 +370,14 @@ def test_old_host_that_came_after_a_spec_that_it_cannot_read_is_trouble(
     fleet.converged(
         [new, *(released_agent(fleet, f"v{n}", released[f"0.{n}.0"], new).start() for n in (3, 4))]
     )
-    status = json.loads(fleet.qd("status", "--json", "--via", "new").stdout)
-    assert [(each["node"], each["subject"]) for each in status["trouble"]] == [("v3", "spec")]
+    status = {}
+
+    def troubles() -> list[tuple[str | None, str]]:
+        status.update(fleet.qd_json("status", "--via", "new"))
+        return [(each["node"], each["subject"]) for each in status["trouble"]]
+
+    # an old agent compiles its modules at the first question, and may answer that too late
+    wait_for(lambda: troubles() == [("v3", "spec")], lambda: f"only this trouble: {status['trouble']}")
     old = {(row["node"], row["lost"]) for row in status["unwatched"] if row["subject"] == "agent"}
     assert old == {("v3", False), ("v4", False)}
 
