@@ -86,10 +86,18 @@ def need(*programs: str, root: bool = False) -> None:
     pytest.skip(reason)
 
 
-def libfaketime(name: str = "libfaketime.so.1") -> str:
-    """Returns the path of the library that changes a process's clock. Skips the test if it isn't installed."""
+def wrong_clock(offset: str | Path) -> dict[str, str]:
+    """Returns the variables that move the clock of a process by `offset`, such as `+1h`, or by what that file says at the
+    time. Skips the test if libfaketime isn't installed."""
     need("faketime")
-    return str(next(Path("/usr/lib").glob(f"*/faketime/{name}")))
+    return {
+        "LD_PRELOAD": str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))),
+        "FAKETIME_TIMESTAMP_FILE" if isinstance(offset, Path) else "FAKETIME": str(offset),
+        "FAKETIME_CACHE_DURATION": "1",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        # With that fix, Python's threads spin while they wait for each other, and take ten times as long.
+        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
+    }
 
 
 @contextlib.contextmanager

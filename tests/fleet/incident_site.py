@@ -14,7 +14,7 @@ from typing import Any
 from tests.fleet.harness import BIN, Agent, copy_code, wait_for
 from tests.fleet.namespaces import Host, Lan
 from tests.fleet.terminal import Terminal
-from tests.needs import libfaketime
+from tests.needs import wrong_clock
 
 ALPHA = ("gate", "db-1", "web-1", "web-2", "job-1")
 BETA = ("east", "cache-1")
@@ -152,11 +152,9 @@ class Site:
         agent = self.agents[name]
         agent.signal(signal.SIGTERM)
         agent.wait_exit()
-        for key in ("LD_PRELOAD", "FAKETIME", "FAKETIME_DONT_FAKE_MONOTONIC"):
-            agent.env.pop(key, None)
+        agent.env.pop("LD_PRELOAD", None)
         if offset:
-            library = libfaketime("libfaketimeMT.so.1")
-            agent.env |= {"LD_PRELOAD": library, "FAKETIME": offset, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+            agent.env |= wrong_clock(offset)
         self.switch_on(name)
 
     @contextlib.contextmanager

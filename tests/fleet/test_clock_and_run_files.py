@@ -13,17 +13,16 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.test_unwatched import CHECK, add_contact, apply
 from tests.fleet.web_site import WebSite
-from tests.needs import libfaketime
+from tests.needs import wrong_clock
 
 pytestmark = pytest.mark.fleet
 
 
 def test_node_whose_clock_was_set_back_is_heard_at_once(fleet: Fleet) -> None:
-    library = libfaketime("libfaketimeMT.so.1")
     a = fleet.agent("a").start()
     a.wait("node.ready")
     b = fleet.agent("b", join=a)
-    b.env |= {"LD_PRELOAD": library, "FAKETIME": "+1h", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    b.env |= wrong_clock("+1h")
     b.start()
     a.wait("node.joined", node="b")
     b.signal(signal.SIGKILL)
@@ -57,8 +56,7 @@ def kill_both_and_start_first_a_year_back(a: Agent, b: Agent) -> None:
     for agent in (a, b):
         agent.signal(signal.SIGKILL)
         agent.wait_exit()
-    library = libfaketime("libfaketimeMT.so.1")
-    a.env |= {"LD_PRELOAD": library, "FAKETIME": "-365d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    a.env |= wrong_clock("-365d")
     a.start().wait("node.ready")
 
 

@@ -17,7 +17,7 @@ import pytest
 from tests.fleet.harness import BIN, Agent, wait_for
 from tests.fleet.namespaces import Host, Lan, Segment, lan
 from tests.nats_server import NatsServer
-from tests.needs import libfaketime, need
+from tests.needs import need, wrong_clock
 
 pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
@@ -69,9 +69,8 @@ def mesh_is_live(host: Host, via: Agent, name: str, nodes: int) -> bool:
 
 
 def test_clocks_an_hour_apart_change_nothing_between_meshes(tmp_path: Path, kind: str) -> None:
-    library, began = libfaketime(), time.monotonic()
+    ahead, began = wrong_clock("+1h"), time.monotonic()
     with lan(tmp_path) as net, contextlib.ExitStack() as stack:
-        ahead = {"LD_PRELOAD": library, "FAKETIME": "+1h", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         one, two = first_host(net), net.host(**ahead)
         flags = stack.enter_context(backbone_flags(kind, net, one))
         a = one.agent("a", *NO_TIMER, *flags, kind="gateway").start()

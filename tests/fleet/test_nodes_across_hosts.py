@@ -11,7 +11,7 @@ import pytest
 
 from tests.fleet.harness import wait_for
 from tests.fleet.namespaces import Host, lan
-from tests.needs import libfaketime
+from tests.needs import wrong_clock
 
 pytestmark = [pytest.mark.fleet, pytest.mark.slow]
 
@@ -78,9 +78,8 @@ def test_op_crosses_hosts_and_is_left_in_every_view(tmp_path: Path) -> None:
 
 
 def test_clock_an_hour_off_changes_nothing_and_is_reported(tmp_path: Path) -> None:
-    library = libfaketime()
+    ahead = wrong_clock("+1h")
     with lan(tmp_path) as net:
-        ahead = {"LD_PRELOAD": library, "FAKETIME": "+1h", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         one, two = net.host(), net.host(**ahead)
         a = one.agent("a").start()
         a.wait("node.ready")

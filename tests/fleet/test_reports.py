@@ -14,7 +14,7 @@ from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.fleet.test_unwatched import CHECK, apply
 from tests.fleet.test_upgrade import released_agent
 from tests.fleet.web_site import WebSite
-from tests.needs import libfaketime
+from tests.needs import wrong_clock
 from tests.stored.releases import code_of
 
 pytestmark = pytest.mark.fleet
@@ -102,8 +102,7 @@ def test_report_comes_late_but_once_over_an_outage_and_the_death_of_each_sender(
 def test_clock_that_jumps_ahead_sends_no_early_report_and_none_twice(fleet: Fleet, tmp_path: Path) -> None:
     (offset := tmp_path / "offset").write_text("+0")
     a = fleet.agent("a")
-    a.env |= {"LD_PRELOAD": libfaketime("libfaketimeMT.so.1"), "FAKETIME_TIMESTAMP_FILE": str(offset)}
-    a.env |= {"FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    a.env |= wrong_clock(offset)
     fleet.converged([a.start(), fleet.agent("b", join=a).start()])
     with AlertReceiver() as phone, AlertReceiver() as clock:
         add(fleet, "clock", clock.url, OFTEN, "--no-builtin")

@@ -21,7 +21,7 @@ from agent.core.lists import LISTS
 from agent.process.home import read_identity
 from discovery.identity import id_text
 from tests.fleet.harness import Agent, Fleet, wait_for
-from tests.needs import libfaketime
+from tests.needs import wrong_clock
 from tests.stored.record_release import CHECK_PAGES, INCIDENT, SECRET, SPEC, spec_of
 from tests.stored.releases import COMMITS, is_since
 from tests.stored.surface import (
@@ -281,11 +281,7 @@ def test_past_of_a_check_and_run_of_a_heartbeat_of_0_4_0_are_known(tmp_path: Pat
     home = unpack_home("0.4.0", tmp_path)
     stored = json.loads((home / CHECK_PAGES).read_text())
     recorded_s = stored["backup"]["history"]["changes"][0]["at_ms"] / 1000
-    clock = {
-        "LD_PRELOAD": libfaketime("libfaketimeMT.so.1"),
-        "FAKETIME": f"{recorded_s + 3600 - time.time():+.0f}",
-        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-    }
+    clock = wrong_clock(f"{recorded_s + 3600 - time.time():+.0f}")
     with Fleet(home, **clock) as fleet:
         fleet.agent("n1", mesh="lab").start().wait("node.ready")
         states = {name: page["state"] for name, page in stored.items()}
