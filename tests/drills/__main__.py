@@ -93,6 +93,9 @@ def run_all(
                     print_log(", ".join(which), outcome)
                 else:
                     print(f"{len(outcomes)} of {len(runs)}: {', '.join(which)}: ok", flush=True)
+            # Without this the pool ends its workers by a signal, and waits for ever for one that misses it.
+            pool.close()
+            pool.join()
     return outcomes
 
 
