@@ -67,6 +67,8 @@ EVENTS_BEFORE_S = 600
 EVENTS_AFTER_S = 5
 """Time before and after the end of a container from which its events are read."""
 EVENTS_TIMEOUT_S = 0.5
+END_TIMEOUT_S = 10.0
+"""Time for the events that tell a stop from a crash. Meanwhile the last list is shown, with its age."""
 CAUSE_CHARS = 200
 NAMES_FRESH_S = 60.0
 """Time for which the list of processes may show the old name of a container that was renamed."""
@@ -181,6 +183,8 @@ class Containers:
         self._stopped_by = stopped_by
         self._ends: dict[str, tuple[object, bool]] = {}
         """Last end of each container that ended badly, and True if somebody had stopped it."""
+        self._ends_without_events = BoundedDict[str, int]()
+        """Time of the last end of each container whose events didn't come. Only one list waits long for them."""
         self._podman_stops = BoundedDict[tuple[str, object], bool]()
         """True for each end that `podman stop` brought about, by container and time."""
         self.needs_polling = False
@@ -240,12 +244,13 @@ class Containers:
                 raise
             return
         self._watched_ends.engine_answers(socket)
+        ended_just_now = {each.name for each in containers if _ended_just_now(each)}
         listed = await self._describe_all(engine, containers)
         before = {each.row.name for each in reading.value if each.row.bad} - self.unsettled
         restarts = {each.id: each.row.restarts or 0 for each in reading.value}
         # One that crashes several times a second has always ended just now.
         before |= {each.name for each in containers if (each.restarts or 0) > restarts.get(each.id, inf)}
-        self.unsettled = {each.name for each in containers if _ended_just_now(each)} - before
+        self.unsettled = ended_just_now - before
         reading.succeed(listed)
 
     async def _was_given_up(self, socket: Path, *, is_there: bool) -> bool:
@@ -370,9 +375,10 @@ class Containers:
             return known[1]
         if await self.has_podman_stopped(container):
             return True
-        until_s = min(ended_ms, wall_ms() - EVENTS_AFTER_S * 1000) // 1000 + EVENTS_AFTER_S
-        events = await _past_events(container, ended_ms // 1000 - EVENTS_BEFORE_S, until_s)
-        if not events and wall_ms() - ended_ms > EVENTS_AFTER_S * 1000:
+        until_ms = ended_ms + EVENTS_AFTER_S * 1000
+        is_past = until_ms < wall_ms()
+        events = await self._events_of_end(container, ended_ms, min(until_ms, wall_ms()))
+        if not events and is_past:
             policy = (
                 "no" if container.engine.is_libpod else container.policy
             )  # Podman starts none after a boot
@@ -383,9 +389,19 @@ class Containers:
             return False
         ends = [end for event in events if (end := end_event(event, ended_ms)) is not None]
         stopped = ended_on_request(container.details, ends)
-        if wall_ms() - ended_ms > EVENTS_AFTER_S * 1000:
+        if is_past:
             self._ends[container.id] = ended_at, stopped
         return stopped
+
+    async def _events_of_end(
+        self, container: Container, ended_ms: int, until_ms: int
+    ) -> list[dict[str, object]] | None:
+        has_waited = self._ends_without_events.get(container.id) == ended_ms
+        timeout_s = EVENTS_TIMEOUT_S if has_waited else END_TIMEOUT_S
+        events = await _past_events(container, ended_ms / 1000 - EVENTS_BEFORE_S, until_ms / 1000, timeout_s)
+        if events is None:
+            self._ends_without_events[container.id] = ended_ms
+        return events
 
     async def has_podman_stopped(self, container: Container) -> bool:
         """Returns True if `podman stop` has ended a container. Podman 5 has no event for that, but a mark."""
@@ -557,7 +573,7 @@ async def _has_stop_mark(container: Container) -> bool:
     if not mapping(details.get("State")).get("StoppedByUser"):
         return False
     started_s = (parse_time_ms(container.state.get("StartedAt")) or 0) / 1000
-    return not await _past_events(container, started_s, wall_ms() / 1000, LIST_TIMEOUT_S, event=["kill"])
+    return not await _past_events(container, started_s, wall_ms() / 1000, END_TIMEOUT_S, event=["kill"])
 
 
 def _ended_just_now(container: Container) -> bool:

@@ -287,6 +287,50 @@ def test_restart_is_a_crash_while_events_are_late_unless_the_last_known_end_was_
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+def test_stopped_container_is_no_failure_while_a_busy_engine_looks_for_its_events(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        there.stop_code, there.past_events_s = 1, 2 * containers_module.EVENTS_TIMEOUT_S
+        await containers.control("stop", "box", "n1")
+        assert await containers.failed() == []
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_crash_is_a_failure_if_events_never_come_and_only_the_first_list_waits_long_for_them(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        there.policy, there.past_events_s = "on-failure", 3600
+        there.ends(3)
+        for limit_s in (0.1, 3600):
+            monkeypatch.setattr(containers_module, "END_TIMEOUT_S", limit_s)
+            assert [(row.reason, row.ago_ms) for row in await containers.failed()] == [
+                ("exit status 3", None)
+            ]
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_end_that_podman_may_still_explain_is_unsettled_however_long_the_list_takes(
+    socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DockerApi, "is_libpod", True)
+
+    async def scenario(there: FakeEngine, containers: Containers) -> None:
+        def clock_ms() -> int:
+            """A minute passes with the question for events."""
+            return ended_ms + 60_000 * any("/events" in target for target in there.targets)
+
+        there.ends(1)
+        ended_ms = parse_time_ms(there.state["FinishedAt"])
+        monkeypatch.setattr(containers_module, "wall_ms", clock_ms)
+        assert await containers.failed() == [] and containers.unsettled == {"box"}
+
+    run_scenario(socket_folder, monkeypatch, scenario)
+
+
 def test_containers_of_a_silent_engine_stay_listed_with_their_age(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
