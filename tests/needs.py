@@ -95,7 +95,7 @@ def wrong_clock(offset: str | Path) -> dict[str, str]:
         "FAKETIME_TIMESTAMP_FILE" if isinstance(offset, Path) else "FAKETIME": str(offset),
         "FAKETIME_CACHE_DURATION": "1",
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-        # With that fix, Python's threads spin while they wait for each other, and take ten times as long.
+        # Unless this is 0, Python's threads spin while they wait for each other, and take ten times as long.
         "FAKETIME_FORCE_MONOTONIC_FIX": "0",
     }
 

@@ -28,8 +28,8 @@ FIRST_SPAN_MS = 7 * DAY_MS
 CARRY_MS = 3 * DAY_MS
 """Age at which a tally is brought up to date and written again. The chain keeps records for a week only."""
 OVERLAP_MS = 3_600_000
-"""How far before its own end a tally still takes alerts. The record of an alert is written after its details are fetched,
-maybe by another host, so a report can fall between its time and its record."""
+"""How far a report looks back into the time of the one before. An alert is stored a moment after it fires, so the earlier
+report may have missed it."""
 TITLES_MAX, COUNTED_MAX = 100, 2_000
 
 
@@ -99,8 +99,8 @@ def with_alerts(tally: Tally, alerts: Iterable[Alert], now_ms: int) -> Tally:
         if closed_ms < (at_ms := alert.owed_ms or 0) <= now_ms and alert.id not in counted and _rang(alert):
             rang[alert_title(alert)] += 1
             counted[alert.id] = at_ms
-    no_room_ms = sorted(counted.values())[:-COUNTED_MAX]
-    closed_ms = max(closed_ms, now_ms - OVERLAP_MS, *no_room_ms)
+    too_many_ms = sorted(counted.values())[:-COUNTED_MAX]  # the oldest, whose ids don't fit into the record
+    closed_ms = max(closed_ms, now_ms - OVERLAP_MS, *too_many_ms)
     counted = {alert_id: at_ms for alert_id, at_ms in counted.items() if at_ms > closed_ms}
     kept = dict(rang.most_common(TITLES_MAX))
     others = tally.others + rang.total() - sum(kept.values())
