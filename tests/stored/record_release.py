@@ -1,7 +1,7 @@
 """Records the home and the interface of a released version, for the tests in this folder.
 
     unshare --net --uts --pid --fork --mount-proc \\
-        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.4.0'
+        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.5.0'
 
 Writes `home.tar.xz` and `surface.json` into the folder of that version. The home holds the path of that Python, the
 running processes, and lists of packages, mounts and files in /etc. So record it on a fresh system.
@@ -18,8 +18,11 @@ import sys
 import tarfile
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
 
+from tests.fleet.stand_in_apt import StandInApt
+from tests.stored.piped_headers import TABLE_COMMANDS, piped_headers
 from tests.stored.releases import argv, code_of, environment, is_since
 from tests.stored.surface import (
     HOST_QUESTIONS_0_4,
@@ -75,6 +78,36 @@ name = "backup"
 heartbeat = "1d"
 """
 """Added to the spec since 0.4.0."""
+CHECKS_0_5 = """
+[[check]]
+name = "api"
+url = "http://127.0.0.1:9/status"
+every = "2s"
+method = "POST"
+body = "deep"
+headers = { Content-Type = "text/plain" }
+absent = "maintenance"
+redirects = 0
+failures = 1
+
+[[check]]
+name = "nas"
+heartbeat = "1d"
+token = "nas-ping"
+good = [0, 24]
+pause = { schedule = "0 4 29 2 *", for = "1m", timezone = "UTC" }
+
+[[alert]]
+name = "huge disk"
+when = "disks size>900000GB"
+to = ["oncall"]
+"""
+"""Added to the spec since 0.5.0."""
+PING_TOKEN = "stored-ping-token"
+"""Value of the secret `nas-ping`, since 0.5.0."""
+PING_ADDRESS = "127.0.0.1:9420"
+REPORT_SCHEDULE = "0 8 * * mon"
+"""Schedule of the contact `weekly`, since 0.5.0."""
 SECRET = "open sesame"
 """Value of the secret `db`, since 0.4.0."""
 CHECK_PAGES = "checks.json"
@@ -126,7 +159,8 @@ class ReleasedBuild:
 
 def spec_of(version: str) -> str:
     """Returns the spec that is in force in the home of that version."""
-    return SPEC + ALERTS * is_since(version, "0.2.0") + CHECKS * is_since(version, "0.4.0")
+    additions = {"0.1.0": SPEC, "0.2.0": ALERTS, "0.4.0": CHECKS, "0.5.0": CHECKS_0_5}
+    return "".join(text for first, text in additions.items() if is_since(version, first))
 
 
 def make_key(folder: Path, name: str) -> Path:
@@ -136,7 +170,7 @@ def make_key(folder: Path, name: str) -> Path:
 
 
 def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object]:
-    """Creates something of everything that a home can hold. Returns the keys of that version's answers."""
+    """Creates something of everything that a home can hold. Returns the JSON keys and table headers of the output."""
     later = version != "0.1.0"
     qd.qd("init", "--mesh", "lab")
     (qd.home / "config" / "config.toml").write_text(CONSOLE_TOML)
@@ -147,10 +181,19 @@ def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object
     if later:
         (qd.home / "config" / "contacts").mkdir()
         (qd.home / "config" / "contacts" / "oncall").write_text("json://127.0.0.1:9/alerts\n")
-    with qd.agent():
+    output: dict[str, object] = {}
+    flags = []
+    if is_since(version, "0.5.0"):
+        flags = ["--metrics", PING_ADDRESS]
+        apt = StandInApt(folder / "apt")
+        apt.offer(2)
+        qd.env |= apt.env
+    with qd.agent("n1", *flags):
         qd.qd("operators", "grant", str(make_key(folder, "ops2")), "--role", "operate", "--yes")
         qd.qd("operators", "grant", str(make_key(folder, "ops3")), "--role", "admin", "--yes")
         qd.qd("operators", "revoke", "ops3", "--yes")
+        if is_since(version, "0.5.0"):
+            qd.qd("secrets", "set", "nas-ping", text=PING_TOKEN)
         qd.qd("apply", str(old), "--yes")
         qd.qd("apply", str(spec), "--yes")
         qd.qd("put", str(motd), "--name", "motd", "--replicas", "1")
@@ -169,9 +212,12 @@ def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object
         if is_since(version, "0.4.0"):
             fill_features_of_0_4(qd)
             found |= answer_keys(qd, QUESTIONS_0_4 | HOST_QUESTIONS_0_4)
+        if is_since(version, "0.5.0"):
+            fill_features_of_0_5(qd)
+            output["headers"] = {command: piped_headers(command, qd.qd) for command in TABLE_COMMANDS}
         qd.qd("cordon", "n1", "--yes")
         qd.qd("audit", "--export", str(qd.home / "audit"))
-    return found
+    return output | {"answers": found}
 
 
 def answer_keys(qd: ReleasedBuild, questions: dict[str, tuple[str, ...]]) -> dict[str, object]:
@@ -210,7 +256,9 @@ def fill_features_of_0_4(qd: ReleasedBuild) -> None:
     qd.qd("contacts", "add", "phone", "json://127.0.0.1:9/phone", "--no-test")
     qd.qd("heartbeat", "backup", "--", "echo", "3 files saved")
     states = {"shop": "down", "backup": "up"}
-    qd.wait("checks", until=lambda rows: {row["name"]: row["state"] for row in rows} == states)
+    qd.wait(
+        "checks", until=lambda rows: {row["name"]: row["state"] for row in rows}.items() >= states.items()
+    )
     for name, state in states.items():
         qd.wait(
             "check",
@@ -219,6 +267,14 @@ def fill_features_of_0_4(qd: ReleasedBuild) -> None:
         )
     pages = {name: json.loads(qd.qd("check", name, "--json")) for name in states}
     (qd.home / CHECK_PAGES).write_text(json.dumps(pages))
+
+
+def fill_features_of_0_5(qd: ReleasedBuild) -> None:
+    """Creates what 0.5.0 added: a contact with a regular report, and a heartbeat run that was reported by URL."""
+    qd.qd("contacts", "add", "weekly", "json://127.0.0.1:9/weekly", "--report", REPORT_SCHEDULE, "--no-test")
+    urllib.request.urlopen(f"http://{PING_ADDRESS}/ping/{PING_TOKEN}/24", b"2 files vanished").close()
+    qd.wait("check", "nas", until=lambda page: page["state"] == "up")
+    qd.wait("check", "api", until=lambda page: page["state"] == "down")
 
 
 def pack(home: Path, file: Path) -> None:
@@ -243,13 +299,18 @@ def main(version: str) -> None:
     try:
         qd = ReleasedBuild(code_of(version, folder / "code"), folder / "home")
         qd.home.mkdir()
-        answers = fill_home(qd, folder, version)
+        output = fill_home(qd, folder, version)
         shutil.rmtree(qd.home / "run")
         pack(qd.home, to / "home.tar.xz")
+        flags = [] if is_since(version, "0.5.0") else ["--before-0.5"]
         offered = subprocess.run(
-            [sys.executable, HERE / "surface.py"], env=qd.env, capture_output=True, text=True, check=True
+            [sys.executable, HERE / "surface.py", *flags],
+            env=qd.env,
+            capture_output=True,
+            text=True,
+            check=True,
         )
-        surface = {**json.loads(offered.stdout), "answers": answers}
+        surface = {**json.loads(offered.stdout), **output}
         (to / "surface.json").write_text(json.dumps(surface, indent=1, sort_keys=True) + "\n")
     finally:
         print((folder / "agent.log").read_text()[-3000:], file=sys.stderr)

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import ast
 import importlib
+import inspect
 import json
+import pkgutil
+import sys
 import warnings
 from pathlib import Path
 from typing import Any
@@ -65,6 +68,8 @@ HOST_QUESTIONS_0_4: dict[str, tuple[str, ...]] = {
     "patches": ("patches",),
 }
 """Lists of 0.4.0 whose rows depend on the machine. The tests compare their keys with the declared ones."""
+RUNTIME_CLASSES = ("agent.programs.engine_runtime:EngineRuntime", "agent.programs.loop:MeshLoop")
+"""The daemon runtime, and the class of its `loop`."""
 
 
 def offered() -> dict[str, Any]:
@@ -123,6 +128,76 @@ def offered() -> dict[str, Any]:
         "ops": {name: verb.wire for name, verb in opmessage.VERBS.items()},
         "exit_status": {code: failures.refusal_status(code) for code in sorted(codes)}
         | {name: getattr(failures, name) for name in STATUSES},
+    }
+
+
+def offered_since_0_5() -> dict[str, Any]:
+    """Returns the parts of the surface that are recorded since 0.5.0."""
+    from tui.cli.json_keys import ANSWERS, keys_of
+
+    return {
+        "columns": declared_columns(),
+        "json_keys": {name: list(keys_of(name)) for name in ANSWERS},
+        "python_api": python_api(),
+    }
+
+
+def declared_columns() -> dict[str, dict[str, list[str]]]:
+    """Returns the column titles of each list command and each `qd view`, in order. An `optional` column is printed only if
+    a row has a value for it."""
+    from agent.views.fleet_columns import RELEASED_COLUMNS
+    from agent.views.registry import LIST_VIEWS, VIEWS
+
+    tables = {}
+    for name, view in VIEWS.items():
+        columns = {column.key: column for column in view.columns}
+        optional = [_title(column) for column in view.columns if column.needs]
+        first = []
+        if name in ("fleet", "map"):  # their order in a pipe differs from the console's
+            first = [columns.pop(key) for key in RELEASED_COLUMNS]
+            optional += ["FAIL", "REASON"]
+        titles = [_title(column) for column in (*first, *columns.values())]
+        tables[f"view {name}"] = {"titles": titles, "optional": optional}
+    tables["meshes"] = tables["view meshes"]
+    for name, view in LIST_VIEWS.items():
+        command = view.of.command_name
+        if view.printed:
+            tables[command] = {"titles": [_title(column) for column in view.printed], "optional": []}
+        elif command:
+            tables[command] = tables[f"view {name}"]
+    return tables
+
+
+def _title(column: Any) -> str:
+    return str(column.title or column.key.upper())
+
+
+def python_api() -> dict[str, Any]:
+    """Returns the public functions and classes of the SDK and the daemon runtime, with their members and parameters."""
+    from agent.daemons import sdk
+
+    found = {}
+    sdk_paths = [f"agent.daemons.sdk:{name}" for name in sdk.__all__]
+    for path in (*sdk_paths, *RUNTIME_CLASSES):
+        value = pkgutil.resolve_name(path)
+        found[path] = _parameters(value)
+        if not inspect.isclass(value):
+            continue
+        for name, member in inspect.getmembers(value):
+            is_builtin = inspect.isbuiltin(member) or inspect.ismethoddescriptor(member)
+            if not name.startswith("_") and not is_builtin:
+                found[f"{path}.{name}"] = _parameters(member)
+    return found
+
+
+def _parameters(function: object) -> dict[str, int | None] | None:
+    """Returns the position of each parameter of a function; a keyword-only parameter has none."""
+    if not inspect.isfunction(function) and not inspect.ismethod(function):
+        return None
+    parameters = inspect.signature(function).parameters.values()
+    return {
+        parameter.name: None if parameter.kind is parameter.KEYWORD_ONLY else position
+        for position, parameter in enumerate(parameters)
     }
 
 
@@ -201,4 +276,7 @@ def missing_paths(old: Any, new: Any, at: str = "") -> list[str]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(offered()))
+    surface = offered()
+    if "--before-0.5" not in sys.argv:
+        surface |= offered_since_0_5()
+    print(json.dumps(surface))

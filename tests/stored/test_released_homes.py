@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tarfile
 import time
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,7 +23,15 @@ from agent.process.home import read_identity
 from discovery.identity import id_text
 from tests.fleet.harness import Agent, Fleet, wait_for
 from tests.needs import wrong_clock
-from tests.stored.record_release import CHECK_PAGES, INCIDENT, SECRET, SPEC, spec_of
+from tests.stored.record_release import (
+    CHECK_PAGES,
+    INCIDENT,
+    PING_TOKEN,
+    REPORT_SCHEDULE,
+    SECRET,
+    SPEC,
+    spec_of,
+)
 from tests.stored.releases import COMMITS, is_since
 from tests.stored.surface import (
     HOST_QUESTIONS_0_4,
@@ -108,7 +117,8 @@ def test_chains_of_the_released_build_say_the_same(opened: OpenedHome, tmp_path:
     jobs = {row["op_id"] for row in rows if row["op"] == "job"}
     for row in rows:
         reported = {key: now[row["op_id"], row["op"]][key] for key in row}
-        if row["op"] == "run" and row["op_id"] in jobs:  # only the job is signed
+        is_run_of_job = row["op"] == "run" and row["op_id"] in jobs
+        if is_run_of_job or row["op"] == "reach":  # these are not signed
             assert reported == row
         else:  # 0.1.0 recorded no fingerprint for a put
             assert reported == row | {"fingerprint": key_of_ops1} and row["verified"]
@@ -232,7 +242,9 @@ def offered() -> Any:
 def test_commands_settings_spec_sdk_and_methods_of_a_released_build_are_still_there(
     version: str, offered: Any
 ) -> None:
-    released = {key: each for key, each in RELEASED[version].items() if key != "answers"}
+    released = {
+        key: each for key, each in RELEASED[version].items() if key not in ("answers", "headers", "columns")
+    }
     released["methods"] = dict.fromkeys(released["methods"])  # test_permissions.py compares their kinds
     assert missing_paths(released, offered) == []
     assert missing_paths(released, {**offered, "ops": {}})
@@ -259,11 +271,12 @@ def test_incident_file_order_and_job_of_0_3_0_open(opened: OpenedHome) -> None:
     assert (fleet.qd_json("jobs")[-1]["state"], fleet.qd_json("jobs")[-1]["done"]) == ("done", 1)
 
 
-def test_secret_and_contact_of_0_4_0_have_their_values(tmp_path: Path) -> None:
-    with Fleet(unpack_home("0.4.0", tmp_path)) as fleet:
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_stored_secret_and_contact_have_their_values(tmp_path: Path, version: str) -> None:
+    with Fleet(unpack_home(version, tmp_path)) as fleet:
         fleet.agent("n1", mesh="lab").start().wait("node.ready")
-        assert [(row["name"], row["by"]) for row in fleet.qd_json("secrets")] == [("db", "ops1@host1")]
-        assert [(row["name"], row["service"]) for row in fleet.qd_json("contacts")] == [("phone", "json")]
+        assert ("db", "ops1@host1") in [(row["name"], row["by"]) for row in fleet.qd_json("secrets")]
+        assert ("phone", "json") in [(row["name"], row["service"]) for row in fleet.qd_json("contacts")]
         tried = fleet.qd("contacts", "test", "phone")  # nothing listens at its URL
         assert tried.returncode == 1 and "refused" in tried.stderr, tried.stderr
 
@@ -276,9 +289,10 @@ def test_secret_and_contact_of_0_4_0_have_their_values(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_past_of_a_check_and_run_of_a_heartbeat_of_0_4_0_are_known(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_stored_check_history_and_heartbeat_run_are_known(tmp_path: Path, version: str) -> None:
     """Both expire, so the clock is set to an hour after the recording."""
-    home = unpack_home("0.4.0", tmp_path)
+    home = unpack_home(version, tmp_path)
     stored = json.loads((home / CHECK_PAGES).read_text())
     recorded_s = stored["backup"]["history"]["changes"][0]["at_ms"] / 1000
     clock = wrong_clock(f"{recorded_s + 3600 - time.time():+.0f}")
@@ -286,9 +300,12 @@ def test_past_of_a_check_and_run_of_a_heartbeat_of_0_4_0_are_known(tmp_path: Pat
         fleet.agent("n1", mesh="lab").start().wait("node.ready")
         states = {name: page["state"] for name, page in stored.items()}
         wait_for(
-            lambda: {row["name"]: row["state"] for row in fleet.qd_json("checks")} == states, "the states"
+            lambda: {row["name"]: row["state"] for row in fleet.qd_json("checks")}.items() >= states.items(),
+            "the states",
         )
         pages = {name: fleet.qd_json("check", name) for name in stored}
+        if is_since(version, "0.5.0"):
+            assert fleet.qd_json("check", "nas")["last_lines"] == ["2 files vanished"]
 
     for name, page in pages.items():
         [change] = stored[name]["history"]["changes"]
@@ -299,3 +316,22 @@ def test_past_of_a_check_and_run_of_a_heartbeat_of_0_4_0_are_known(tmp_path: Pat
     assert after["down_ms"] >= before["down_ms"]
     assert (backup["last_lines"], backup["took_ms"]) == (["3 files saved"], stored["backup"]["took_ms"])
     assert [(run["node"], run["ok"]) for run in backup["results"]] == [("n1", True)]
+
+
+def test_report_schedule_and_ping_token_of_0_5_0_still_apply(tmp_path: Path) -> None:
+    with Fleet(unpack_home("0.5.0", tmp_path)) as fleet:
+        node = fleet.agent("n1", "--metrics", "0", mesh="lab").start()
+        node.wait("node.ready")
+        address = node.wait("metrics.ready")["addr"]
+        reports = {row["name"]: row["report"] for row in fleet.qd_json("contacts")}
+        assert reports["weekly"].startswith(REPORT_SCHEDULE)
+
+        def is_ping_recorded() -> bool:
+            try:
+                urllib.request.urlopen(f"http://{address}/ping/{PING_TOKEN}/24", b"again", timeout=10).close()
+            except OSError:  # the agent hasn't loaded its checks yet
+                return False
+            page = fleet.qd_json("check", "nas")
+            return page["state"] == "up" and page["last_lines"] == ["again"]
+
+        wait_for(is_ping_recorded, "exit status 24 counts as a success")

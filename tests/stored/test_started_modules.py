@@ -1,7 +1,7 @@
-"""Tests of the 13 modules that a running agent of 0.4.0 starts by name, and of the SDK.
+"""Tests of the 14 modules that a running agent of 0.4.0 or 0.5.0 starts by name, and of the SDK.
 
 After an upgrade has replaced its files, such an agent starts today's modules. The command lines and requests here are
-those of 0.4.0, written out, so that they don't follow a change of today's code. The code of 0.4.0 decodes the answers.
+the released ones, written out, so that they don't follow a change of today's code. The released code decodes the answers.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import pytest
 
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import DEFAULT_WAIT_S, Fleet, closed_port, wait_for
-from tests.stored.releases import ROOT, argv, code_of, environment
+from tests.stored.releases import ROOT, argv, code_of, environment, is_since
 
 Decode = Callable[[str, str], Any]
 
@@ -114,14 +114,21 @@ def env(tmp_path: Path) -> dict[str, str]:
     return Fleet(tmp_path).env | environment(ROOT, tmp_path) | {"PATH": str(tmp_path / "bin")}
 
 
+@pytest.fixture(scope="module", params=["0.4.0", "0.5.0"])
+def version(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def decode(tmp_path_factory: pytest.TempPathFactory) -> Decode:
-    """Returns a function that decodes JSON as a type of 0.4.0, and returns the fields that 0.4.0 has seen. Without the
-    code of 0.4.0 a test is skipped only there, after it has started its module."""
+def decode(version: str, tmp_path_factory: pytest.TempPathFactory) -> Decode:
+    """Returns a function that decodes JSON as a type of that version, and returns the fields that it has seen. Without
+    the released code a test is skipped only there, after it has started its module."""
     folder = tmp_path_factory.mktemp("code")
-    code = functools.cache(lambda: code_of("0.4.0", folder))
+    code = functools.cache(lambda: code_of(version, folder))
 
     def decode_as(kind: str, text: str) -> Any:
+        if version == "0.4.0":
+            kind = kind.replace("agent.patches.", "agent.host.patches.")
         return json.loads(
             run([sys.executable, "-P", "-c", DECODER, kind], environment(code(), folder), text).stdout
         )
@@ -205,13 +212,19 @@ def test_folder_sizes_lists_the_largest_entries(env: dict[str, str], tmp_path: P
 
 @pytest.mark.parametrize("drives", ["none", "used", "all"])
 def test_read_host_finds_a_broken_array_and_keeps_the_known_drives(
-    env: dict[str, str], tmp_path: Path, decode: Decode, drives: str
+    env: dict[str, str], tmp_path: Path, decode: Decode, drives: str, version: str
 ) -> None:
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/mdstat").write_text("md0 : active raid1 sda1[0]\n      1024 blocks [2/1] [U_]\n")
     known = [{"name": "sda", "at_ms": 1, "serial": "S1", "passed": True}]
     request = {"drives": drives, "known": known, "busy": ["sda"], "ignored": ["md1"], "root": str(tmp_path)}
-    answer = read(env, "agent.host.hardware.read_host:read_host", request)
+    priority = []
+    if is_since(version, "0.5.0"):
+        request["past"] = {"counts": {}, "arrays": {}, "logged": {}, "in_use": ["sdb"]}
+        request["errors"] = [["sdc", "I/O error", 1, 7]]
+        request["drive_types"] = ["/dev/sdb=sat"]
+        priority = [""]
+    answer = read(env, "agent.host.hardware.read_host:read_host", request, *priority)
     found = decode("agent.host.hardware.readings:Hardware", answer)
     assert [(each["kind"], each["name"], each["state"]) for each in found["devices"]] == [
         ("raid", "md0", "failing")
@@ -223,7 +236,7 @@ def test_reading_returns_and_stores_the_state_of_the_packages(
     env: dict[str, str], tmp_path: Path, decode: Decode
 ) -> None:
     answer = read(env, "agent.host.patches.reading:read_state", str(tmp_path), "idle")
-    state = decode("agent.host.patches.package_state:PackageState", answer)
+    state = decode("agent.patches.package_state:PackageState", answer)
     assert "neither apt nor dnf" in state["reason"] and state["reboot_needed"] is not None
     assert json.loads((tmp_path / "patches.json").read_text()) == json.loads(answer)
 
@@ -234,6 +247,13 @@ def test_reboot_need_returns_its_reason_or_an_empty_text(env: dict[str, str], tm
     (tmp_path / "run").mkdir()
     (tmp_path / "run/reboot-required").touch()
     assert "reboot-required" in json.loads(read(env, function, str(tmp_path), "idle"))
+
+
+def test_replaced_code_returns_the_stale_units(env: dict[str, str], decode: Decode, version: str) -> None:
+    answer = read(env, "agent.patches.replaced_code:read_stale_units", ["*"], "")
+    assert json.loads(answer).keys() >= {"pids", "restartable", "error"}
+    if is_since(version, "0.5.0"):
+        assert decode("agent.patches.package_state:StaleUnits", answer)["restartable"] == []
 
 
 def patch(env: dict[str, str], folder: Path, step: str, *options: str, status: int = 0) -> list[str]:
@@ -253,7 +273,7 @@ def patch(env: dict[str, str], folder: Path, step: str, *options: str, status: i
 
 def test_patch_main_refreshes_the_lists(env: dict[str, str], tmp_path: Path, decode: Decode) -> None:
     assert patch(env, tmp_path, "refresh") == ["fetched lists"]
-    refresh = decode("agent.host.patches.package_state:Refresh", (tmp_path / "refresh.json").read_text())
+    refresh = decode("agent.patches.package_state:Refresh", (tmp_path / "refresh.json").read_text())
     assert refresh["fetched_ms"] and refresh["error"] is None
 
 
@@ -265,17 +285,26 @@ def test_patch_main_does_its_step_and_stores_the_plan(
     env: dict[str, str], tmp_path: Path, decode: Decode, step: str, options: list[str], done: list[str]
 ) -> None:
     assert patch(env, tmp_path, step, f"--plan={tmp_path}/plan.json", *options) == done
-    plan = decode("agent.host.patches.package_state:Plan", (tmp_path / "plan.json").read_text())
+    plan = decode("agent.patches.package_state:Plan", (tmp_path / "plan.json").read_text())
     assert plan["packages"] == [{"name": "tea", "from": "1", "to": "2", "security": bool(options)}]
+
+
+@pytest.mark.parametrize("step", ["prepare", "upgrade", "clean"])
+def test_patch_main_takes_the_steps_and_options_of_0_5_0(
+    env: dict[str, str], tmp_path: Path, decode: Decode, step: str
+) -> None:
+    patch(env, tmp_path, step, f"--plan={tmp_path}/plan.json", "--keep=6.1.0-9-amd64", "--security")
+    plan = decode("agent.patches.package_state:Plan", (tmp_path / "plan.json").read_text())
+    assert plan["error"] is None
 
 
 def test_patch_main_that_fails_stores_its_reason(env: dict[str, str], tmp_path: Path, decode: Decode) -> None:
     patch(env | {"DISK_IS_FULL": "1"}, tmp_path, "upgrade", f"--plan={tmp_path}/plan.json", status=1)
-    plan = decode("agent.host.patches.package_state:Plan", (tmp_path / "plan.json").read_text())
+    plan = decode("agent.patches.package_state:Plan", (tmp_path / "plan.json").read_text())
     assert plan["error"] == "no space left"
 
 
-def send(env: dict[str, str], url: str, action: str, status: int = 0) -> str:
+def send(env: dict[str, str], url: str, action: str, status: int = 0, **fields: object) -> str:
     """Runs apprising, and returns its standard error."""
     request = {
         "url": url,
@@ -285,6 +314,7 @@ def send(env: dict[str, str], url: str, action: str, status: int = 0) -> str:
         "id": "a1",
         "action": action,
         "as_json": True,
+        **fields,
     }
     return run(argv("agent.alerts.apprising"), env, json.dumps(request), status).stderr
 
@@ -295,6 +325,13 @@ def test_apprising_does_each_action(env: dict[str, str], action: str) -> None:
         address = receiver.url.partition("://")[2]
         send(env, f"{'http' if action == 'ping' else 'json'}://{address}", action)
         assert ("is down" in str(receiver.received)) == (action == "send")
+
+
+def test_apprising_takes_the_delivered_targets_of_0_5_0(env: dict[str, str]) -> None:
+    with AlertReceiver() as receiver:
+        address = receiver.url.partition("://")[2]
+        send(env, f"json://{address}", "send", done=["digest of another target"])
+        assert "is down" in str(receiver.received)
 
 
 def test_apprising_tells_a_failure_in_its_last_line(env: dict[str, str], decode: Decode) -> None:
