@@ -11,7 +11,7 @@ from discovery.wording import some_names
 if TYPE_CHECKING:
     from discovery.member import Record
 
-LEVEL = 5
+LEVEL = 6
 """Level of this version. Raise it with a release that can do something which others have to know of."""
 JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = KEEPING_COPIES = 3
 STANDING_IN = 2
@@ -40,6 +40,8 @@ REPORTS = 5
 NEWER_CONDITIONS = 5
 """A node reads `10GB` and `sunday`, the views, columns and states that alerts have got since 0.4.0, and the keys that
 checks have."""
+MESH_WATCH = 6
+"""A node remembers other meshes, and knows the alert `mesh down` and the op `forget_mesh`."""
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:

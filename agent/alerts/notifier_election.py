@@ -20,9 +20,10 @@ from agent.spec.assignment_bits import HASH_BYTES, AssignmentBits
 START_BYTES = 6
 STOPPED = 2 ** (8 * START_BYTES) - 1
 """Start time of a node that is ending. Its record still says what it could send, for the time that it is away."""
-HOST_TICK_MS = 16
+HOST_TICK_MS = 32
 """Hosts publish their start in this unit, and so rank before all nodes of earlier versions and before workstations, in the
-eyes of those too. An earlier version would close the built-in alerts whose rules it doesn't know."""
+eyes of those too. An earlier version would close the built-in alerts whose rules it doesn't know. The unit of 0.5.0
+is 16 ms."""
 BEHIND, WRONG_CLOCK = 12 * 10**11, 15 * 10**11
 """Added by such a host. Hosts of 0.4.0 publish about 7 * 10**11, and 12 * 10**11 if behind; workstations Unix time."""
 CAPABILITIES_MAX, FURTHER_MAX = 256, 16

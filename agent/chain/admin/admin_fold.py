@@ -32,7 +32,7 @@ from agent.chain.hlc import BEGINNING, Position, is_too_far_ahead, stamp_after
 from agent.core.ops.message import VERBS, ulid_bytes
 from discovery.errors import Refused
 
-FOLD_VERSION = 14
+FOLD_VERSION = 15
 """Version of the result. A change that gives the same records another state needs a new version, which makes
 all stored checkpoints void."""
 CHECKPOINT_EVERY = 32
@@ -175,6 +175,7 @@ class AdminFold:
             now.secrets,
             now.contacts,
             now.contacts_since_ms,
+            now.forgotten_meshes,
         )
 
     @property

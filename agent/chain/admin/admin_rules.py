@@ -38,6 +38,7 @@ from agent.core.ops.message import (
     Ack,
     ApplySpec,
     Forget,
+    ForgetMesh,
     Op,
     Revoke,
     Service,
@@ -61,6 +62,7 @@ MAINTENANCE_STATES = frozenset(
 
 ACKS_MAX = 2_000
 SILENCES_MAX = 256
+FORGOTTEN_MESHES_MAX = 2_000
 SPECS_KEPT = 50
 """Number of the last specs that stay listed, however old they are."""
 SPECS_KEPT_MS = 90 * 24 * 3_600_000
@@ -178,6 +180,8 @@ class Rules:
             for op_id in waiting_for(state.orders, args.node, at_ms):
                 why = f"{by} has forgotten or replaced its host"
                 state.orders = with_end(state.orders, op_id, "withdrawn", why) or state.orders
+        elif isinstance(args, ForgetMesh):
+            _forget_mesh(state, args.name, event.position)
         elif isinstance(args, Ack):
             acks = {**state.acks, **{alert: Acked(by, at_ms, args.reason) for alert in args.ids}}
             state.acks = dict(list(acks.items())[-ACKS_MAX:])
@@ -322,6 +326,14 @@ def _add_silence(state: Folded, new: Silence) -> None:
     state.silences = {each.locator: each for each in lasting[-SILENCES_MAX:]}
 
 
+def _forget_mesh(state: Folded, name: str, position: Position) -> None:
+    forgotten = dict(state.forgotten_meshes)
+    previous = forgotten.pop(name, 0)
+    # A plain count would repeat a number after a revocation has voided an earlier op.
+    forgotten[name] = max(previous + 1, position.wall_ms)
+    state.forgotten_meshes = dict(list(forgotten.items())[-FORGOTTEN_MESHES_MAX:])
+
+
 def _add_job(state: Folded, job_id: str, job: Job) -> None:
     state.jobs = dict(list({**state.jobs, job_id: job}.items())[-JOBS_KEPT:])
 
@@ -441,6 +453,7 @@ _BRANCHES = (
     ApplySpec,
     Service,
     Forget,
+    ForgetMesh,
     Ack,
     Silencing,
     OrderArgs,

@@ -203,6 +203,8 @@ class AdminState(msgspec.Struct, frozen=True):
     contacts: dict[str, Contact] = {}
     contacts_since_ms: int | None = None
     """Time since which the mesh has had a contact that gets messages; None if it has none."""
+    forgotten_meshes: dict[str, int] = {}
+    """Serial number of the last `forget_mesh` for each mesh name. A later op has a higher number."""
 
     def desired(self, node: str) -> Desired:
         """Returns the desired state of a node. Without any op it is the default."""
@@ -228,6 +230,7 @@ class Folded(msgspec.Struct):
     secrets: dict[str, Secret] = {}
     contacts: dict[str, Contact] = {}
     contacts_since_ms: int | None = None
+    forgotten_meshes: dict[str, int] = {}
 
     def copy(self) -> Folded:
         return Folded(
@@ -245,6 +248,7 @@ class Folded(msgspec.Struct):
             self.secrets,
             self.contacts,
             self.contacts_since_ms,
+            self.forgotten_meshes,
         )
 
 

@@ -177,6 +177,11 @@ class Forget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Last known incarnation of the forgotten node. If the node returns, it counts as any other."""
 
 
+class ForgetMesh(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,63}\Z")]
+    """The other mesh, which is no longer watched until it is seen again."""
+
+
 class Service(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: Annotated[
         str, Meta(pattern=r"^((daemon|unit|container):)?[^\s:/\x00-\x1f\x7f\ud800-\udfff]{1,255}\Z")
@@ -250,6 +255,7 @@ Args = (
     | Put
     | Service
     | Forget
+    | ForgetMesh
     | Ack
     | Silence
     | Tags
@@ -358,6 +364,8 @@ VERBS: dict[str, Verb] = {
     "restart": Verb("restart_service", "operate", "restart", "restarted", "a service on {node}", Service,
         title="Restart {n}", relieves_disk=True),
     "forget": Verb("forget_node", "operate", "remove", "removed", "a node that was away", Forget,
+        title="Forget {n}", mesh_wide=True),
+    "forget_mesh": Verb("forget_mesh", "operate", "forget", "forgot", "another mesh", ForgetMesh,
         title="Forget {n}", mesh_wide=True),
     "ack": Verb("ack_alerts", "operate", "acknowledge", "acknowledged", "an alert", Ack, title="Ack {n}", mesh_wide=True),
     "silence": Verb("silence_alerts", "operate", "silence", "silenced", "alerts", Silence,

@@ -74,6 +74,7 @@ class NodeHandlers:
             "append",
             "ack",
             "silence",
+            "forget_mesh",
             "withdraw_order",
         )
         return {

@@ -97,6 +97,7 @@ def test_order_of_versions_full_disks_and_wrong_clocks() -> None:
     year_ms, able = 365 * 86_400_000, BOTH.needs
     in_order = [
         BOTH.pack(NOW_MS, able),
+        BOTH.pack((NOW_MS - year_ms) // 16, able, is_host=False),  # as a host of 0.5.0 publishes it
         BOTH.pack(NOW_MS - year_ms - 2**40, able, is_host=False),  # as a host of 0.4.0 publishes it
         BOTH.pack(NOW_MS, able, handicap=BEHIND),
         BOTH.pack(NOW_MS - year_ms, able, handicap=WRONG_CLOCK),

@@ -251,6 +251,7 @@ OPS: dict[str, Need] = {
     **dict.fromkeys(("clear_avoid", "invalidate_placement"), Need("operate")),
     **dict.fromkeys(("start", "stop", "restart"), Need("operate", HERE, {"name": "web"})),
     "tag": Need("operate", HERE, {"add": {"rack": "3"}}),
+    "forget_mesh": Need("operate", EVERYWHERE, {"name": "shop"}),
     "forget": Need("operate", EVERYWHERE, {"node": "0" * 16, "name": "web3", "incarnation": 1}),
     "ack": Need("operate", EVERYWHERE, {"ids": ["k3f9a2"]}),
     "silence": Need("operate", EVERYWHERE, {"locator": "fleet web-1", "for_ms": 1000}),

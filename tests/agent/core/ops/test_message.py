@@ -34,6 +34,7 @@ GONE = {"node": "0" * 16, "name": "web3", "incarnation": 7}
 JOB = {"batches": [["0" * 16]], "argv": ["uptime"], "drain": True, "reboot": "needed", "until_ms": NOW}
 ARGS = {
     "forget": {"fields": GONE},
+    "forget_mesh": {"fields": {"name": "shop"}},
     **{verb: {"fields": WEB} for verb in ("start", "stop", "restart")},
     "drain": {"deadline_ms": 300_000},
     "maintenance_enter": {"deadline_ms": 5},
@@ -85,6 +86,7 @@ def altered(message: bytes, **fields: object) -> bytes:
         ("append", "append", RECORD),
         ("tag", "set_tags", TAGS),
         ("forget", "forget_node", GONE),
+        ("forget_mesh", "forget_mesh", {"name": "shop"}),
         ("start", "start_service", WEB),
         ("stop", "stop_service", WEB),
         ("restart", "restart_service", WEB),
