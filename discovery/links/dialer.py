@@ -17,7 +17,7 @@ import asyncssh
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity, node_id, raw_ed25519
 from discovery.links.frames import one_line
-from discovery.links.limits import Limits, Login
+from discovery.links.limits import Limits, Login, LoginKind
 from discovery.links.link import Handler, Link
 from discovery.links.ssh_channel import (
     ALGORITHMS,
@@ -281,7 +281,11 @@ async def _open(
 ) -> Link:
     pub = raw_ed25519(pin.shown_key)
     assert pub is not None
-    login = Login("member", node_id(pub), pub, fingerprint(pin.shown_key), None, key_line(pin.shown_key))
+    # The other end can call back over this link. A backbone member belongs to another mesh, so it must not get the
+    # rights of a member just because this node dialled.
+    is_backbone = conn.get_extra_info("username") == "backbone"
+    kind: LoginKind = "backbone" if is_backbone else "member"
+    login = Login(kind, node_id(pub), pub, fingerprint(pin.shown_key), None, key_line(pin.shown_key))
     session = ClientSession()
     chan: Any
     chan, _ = await conn.create_session(lambda: session, subsystem=SUBSYSTEM, env={}, send_env=[], **CHANNEL)
