@@ -115,7 +115,7 @@ RIGHTS: dict[str, Right] = {
     "greet": Right(READERS, ADMIN),
     "own_greet": Right(MEMBERS),
     # Between nodes.
-    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "arrive", "keyring"),
+    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "keyring"),
     **_each(
         Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin", "job_lacks", "connect_back"
     ),
@@ -124,6 +124,7 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(MEMBERS), "keep_copies", "kept_copy", "snapshot", "newest_snapshot", "offer_snapshot"),
     **_each(Right(MEMBERS, max_role=ADMIN), "secret_values", "keep_secret"),
     "relay": Right(ANYBODY),
+    "arrive": Right({MEMBER, BACKBONE}),
     "directory": Right(CARRIERS),
     "backbone_push_pull": Right({BACKBONE}),
     "knock": Right({KNOCK}),

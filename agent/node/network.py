@@ -12,6 +12,7 @@ from agent.mesh.admission.key_rotation import KeyRotation
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.known_meshes import KnownMeshes
 from agent.mesh.federation.name_conflict import NameConflicts
+from agent.mesh.federation.publisher_routes import PublisherRoutes
 from agent.mesh.network.advertise import AdvertisedAddrs
 from agent.mesh.network.connections import ConnectionPool, usable_addrs
 from agent.mesh.network.nat_watch import NatWatch
@@ -38,6 +39,7 @@ class Network(msgspec.Struct, frozen=True):
     paths: PathChecks
     federation: Federation
     name_conflicts: NameConflicts
+    publisher_routes: PublisherRoutes
 
 
 def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
@@ -92,4 +94,5 @@ def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
         PathChecks(swim, connections, router, advertised),
         federation,
         NameConflicts(context, gossip.port, swim, keys, seeds),
+        PublisherRoutes(swim, router, federation),
     )

@@ -72,6 +72,7 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
         name=context.name,
         mesh=context.mesh,
         find=find_node,
+        other_meshes=network.publisher_routes,
         usable_addrs=connections.usable_addrs,
         open_link=connections.open_link,
         accept_socket=listener.accept_socket,

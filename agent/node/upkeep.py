@@ -88,6 +88,7 @@ def upkeep_loops(parts: Parts, member_events: MemberEvents) -> list[Callable[[],
         network.connections.close_idle,
         network.router.close_idle,
         network.nat.keep_links,
+        network.publisher_routes.keep_links,
         partial(_look_after_disk, parts),
         Announcements(parts).check,
     )

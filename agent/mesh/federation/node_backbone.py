@@ -11,6 +11,7 @@ import contextlib
 import functools
 import time
 from collections import Counter
+from collections.abc import Iterable
 from math import inf
 from typing import TYPE_CHECKING, Protocol
 
@@ -113,6 +114,11 @@ class NodeBackbone:
         if self._pool is None:
             return None
         return "pool (nats away)" if self._urls else "pool"
+
+    @property
+    def connections(self) -> ConnectionPool | None:
+        """Links to the members of the gossip pool; None while this node is not in the pool."""
+        return self._pool_connections
 
     @property
     def has_readers(self) -> bool:
@@ -243,6 +249,10 @@ class NodeBackbone:
     def member(self, node: int) -> Member | None:
         """Returns a current member of the backbone pool, or None."""
         return self._pool.members.get(node) if self._pool is not None else None
+
+    def members(self) -> Iterable[Member]:
+        """Returns the other members of the backbone pool; none while NATS is used."""
+        return self._pool.members.values() if self._pool is not None else ()
 
     def add_link(self, link: Link) -> None:
         """Adds a link that a backbone member has opened."""

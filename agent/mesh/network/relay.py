@@ -4,6 +4,9 @@ A caller names a member by its id, never a host or a port. The bytes go to an ad
 SSH server answers there, or over a link that the member keeps to this node. They are an SSH connection in which caller
 and member prove their keys to each other: this node can cut it, but not read it.
 
+The publisher of another mesh is a valid target even if that mesh shares only its counts. An operator's request for it
+is forwarded once, to a gateway of this mesh, because only nodes on the backbone have links to other meshes.
+
 Refusals, each counted as `relay_CODE`: `login` this login may not · `unknown` no current member ·
 `full` too many tunnels · `share` too many tunnels of this login · `no_route` the member can't be reached from here.
 Also counted: `relay_idle`, closed without a byte for `idle_s`.
@@ -13,26 +16,37 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import re
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from typing import Any, Literal, Protocol
 
 import msgspec
 
+from agent.core.rights import READERS
 from agent.mesh.network.happy_eyeballs import AllFailed, first_success
 from discovery.errors import QuarterdeckError, Refused, Unreachable
-from discovery.links import Handler, IdleTimeout, Link, SocketStream, Tunnel, TunnelMethod, splice
+from discovery.identity import id_text
+from discovery.links import Handler, IdleTimeout, Link, Login, SocketStream, Tunnel, TunnelMethod, splice
 from discovery.links.ssh_channel import set_tcp_options
 from discovery.links.tunnel import Stream
 from discovery.member import Addr, Member, addr_text
 from discovery.nat import is_behind_nat
 
+_log = logging.getLogger(__name__)
+
+Way = Literal["dialled", "held", "forwarded"]
+
 CONNECT_TIMEOUT_S = 1.5
 """For all addresses of a member together, up to the banner of its SSH server."""
 HEAD_START_S = 0.1
 HELD_LINK_TIMEOUT_S = 3.0
+FORWARD_TIMEOUT_S = 4.0
+"""For all gateways together. It leaves time to dial within the 6 s that callers wait."""
+FORWARD_HEAD_START_S = 0.4
 SSH_BANNER = b"SSH-2.0-"
 
 _NODE_ID = re.compile(r"[0-9a-f]{16}")
@@ -49,6 +63,16 @@ class RelayLimits(msgspec.Struct, frozen=True):
     idle_s: float = 120.0
 
 
+class OtherMeshes(Protocol):
+    """The routes to other meshes that a relay uses; see `agent.mesh.federation.publisher_routes`."""
+
+    async def find_publisher(self, node: int) -> Member | None: ...
+    def backbone_link(self, node: int) -> Link | None: ...
+    def is_backbone_member(self, node: int) -> bool: ...
+    def next_hops(self) -> list[Member]: ...
+    async def link_to(self, hop: Member) -> Link: ...
+
+
 class Relay:
     """Serves the methods `relay` and `arrive` of one node.
 
@@ -63,6 +87,7 @@ class Relay:
         name: str,
         mesh: str,
         find: Callable[[int], Member | None],
+        other_meshes: OtherMeshes,
         usable_addrs: Callable[[Member], list[Addr]],
         open_link: Callable[[int], Link | None],
         accept_socket: Callable[[socket.socket, Addr], str | None],
@@ -71,6 +96,7 @@ class Relay:
         self._name = name
         self._mesh = mesh
         self._find = find
+        self._other_meshes = other_meshes
         self._usable_addrs = usable_addrs
         self._open_link = open_link
         self._accept_socket = accept_socket
@@ -96,45 +122,88 @@ class Relay:
 
     async def _relay(self, link: Link, params: Any, tunnel: Tunnel) -> None:
         """Serves `{"target": id}`; with `"held": true` only over a link that the target keeps to this node. Accepts
-        with `{"way": "dialled" | "held"}`."""
-        target = self._authorize(link, params)
+        with `{"way": "dialled" | "held" | "forwarded"}`."""
+        target = await self._authorize(link, params)
+        ways = self._choose_ways(link.login, target, only_held=bool(params.get("held")))
         with self._tunnel_slot(link.login.fingerprint):
-            stream, way = await self._open_route(target, only_held=bool(params.get("held")))
+            stream, way = await self._open_route(target, ways)
+            _log.debug("relaying a %s login to %s: %s", link.login.kind, target.record.name, way)
             tunnel.accept({"way": way})
             await self._copy(tunnel, stream)
 
-    def _authorize(self, link: Link, params: Any) -> Member:
+    async def _authorize(self, link: Link, params: Any) -> Member:
         """Returns the member that the caller asked for, if this login may reach it."""
-        login, name = link.login, self._name
         text = params.get("target") if isinstance(params, dict) else None
         if not isinstance(text, str) or not _NODE_ID.fullmatch(text):
             raise self._refusal("unknown", "not a node id: a relay connects only to members")
-        member = self._find(int(text, 16))
+        node = int(text, 16)
+        is_foreign_caller = link.login.kind == "mesh"
+        member = self._find(node)
+        if member is None and not is_foreign_caller:
+            member = await self._other_meshes.find_publisher(node)
         if member is None or not member.present:
-            raise self._refusal("unknown", f"{text}: no current member of a mesh that {name} sees")
-        if login.kind == "mesh" and member.record.mesh != self._mesh:
+            raise self._refusal("unknown", f"{text}: no current member of a mesh that {self._name} sees")
+        if is_foreign_caller and member.record.mesh != self._mesh:
             raise self._refusal("unknown", f"{member.record.name}: no member of {self._mesh}")
         return member
 
-    async def _open_route(self, target: Member, *, only_held: bool) -> tuple[Stream, str]:
-        """Returns a stream to the target, and the way that it takes: `dialled` or `held`."""
-        ways = (
-            ["held"] if only_held else ["held", "dialled"] if is_behind_nat(target) else ["dialled", "held"]
-        )
+    def _choose_ways(self, login: Login, target: Member, *, only_held: bool) -> list[Way]:
+        """Returns the ways to the target in the order in which they are tried."""
+        if only_held:
+            return ["held"]
+        is_other_mesh = target.record.mesh != self._mesh
+        # Only requests of operators are forwarded. The next hop sees a member, so no request can loop.
+        if is_other_mesh and login.kind in READERS:
+            # Dialling comes last: a private address of another site may belong to a different host here.
+            return ["held", "forwarded", "dialled"]
+        if is_other_mesh or is_behind_nat(target):
+            return ["held", "dialled"]
+        return ["dialled", "held"]
+
+    async def _open_route(self, target: Member, ways: list[Way]) -> tuple[Stream, Way]:
+        """Returns a stream to the target, and the first of `ways` that worked."""
+        openers: dict[Way, Callable[[Member], Awaitable[Stream]]] = {
+            "dialled": self._connect,
+            "held": self._over_held_link,
+            "forwarded": self._forward,
+        }
         failures = []
         for way in ways:
             try:
-                return await (
-                    self._connect(target) if way == "dialled" else self._over_held_link(target)
-                ), way
-            except QuarterdeckError as why:
-                failures.append(str(why))
+                return await openers[way](target), way
+            except QuarterdeckError as error:
+                _log.debug("no %s route to %s: %s", way, target.record.name, error)
+                failures.append(str(error))
         raise self._refusal(
             "no_route", f"{self._name} can't reach {target.record.name}: {', and '.join(failures)}"
         )
 
+    async def _forward(self, target: Member) -> Tunnel:
+        """Returns a tunnel to a node of another mesh through a host of this mesh that is on the backbone."""
+
+        async def through(hop: Member) -> Tunnel:
+            link = await self._other_meshes.link_to(hop)
+            return await link.tunnel("relay", {"target": id_text(target.id)}, FORWARD_TIMEOUT_S)
+
+        attempts = [partial(through, hop) for hop in self._other_meshes.next_hops()]
+        if not attempts:
+            raise Unreachable(f"{self._mesh} has no other gateway")
+        try:
+            async with asyncio.timeout(FORWARD_TIMEOUT_S):
+                return await first_success(
+                    attempts, head_start_s=FORWARD_HEAD_START_S, dispose=lambda tunnel: tunnel.close()
+                )
+        except AllFailed as error:
+            raise error.errors[-1] from error
+        except TimeoutError as error:
+            raise Unreachable(f"no gateway answered within {FORWARD_TIMEOUT_S:g} s") from error
+
     async def _over_held_link(self, target: Member) -> Tunnel:
-        if (held := self._open_link(target.id)) is None:
+        if target.record.mesh == self._mesh:
+            held = self._open_link(target.id)
+        else:
+            held = self._other_meshes.backbone_link(target.id)
+        if held is None:
             raise Unreachable(f"it has no open link to {self._name}")
         try:
             return await held.tunnel("arrive", {}, HELD_LINK_TIMEOUT_S)
@@ -160,15 +229,17 @@ class Relay:
     # --- calls from relays
 
     async def _arrive(self, link: Link, params: Any, tunnel: Tunnel) -> None:
-        """Takes a caller that a member relays to this node. The listener sees a connection from that member's
-        address."""
+        """Takes a caller that a member of this mesh or of the backbone relays to this node. The listener sees a
+        connection from that member's address, and authenticates it like any other."""
         login = link.login
-        member = self._find(login.node) if login.kind == "member" and login.node is not None else None
-        if member is None or member.record.mesh != self._mesh or member.record.pub != login.pub:
+        if not self._may_relay_here(login):
             raise self._refusal(
-                "login", f"only a member of {self._mesh} may relay connections to {self._name}"
+                "login",
+                f"only a member of {self._mesh} or of the backbone may relay connections to {self._name}",
             )
-        with self._tunnel_slot(None):
+        # A node of another mesh gets one login's share, so that it can't use up the tunnels of this mesh.
+        share = login.fingerprint if login.kind == "backbone" else None
+        with self._tunnel_slot(share):
             ours, theirs = socket.socketpair()
             code = self._accept_socket(theirs, link.addr)
             if code is not None:
@@ -176,6 +247,16 @@ class Relay:
                 raise self._refusal("full", f"{self._name} accepts no connection now ({code})")
             tunnel.accept()
             await self._copy(tunnel, SocketStream(ours))
+
+    def _may_relay_here(self, login: Login) -> bool:
+        if login.node is None:
+            return False
+        if login.kind == "backbone":
+            return self._other_meshes.is_backbone_member(login.node)
+        member = self._find(login.node)
+        if login.kind != "member" or member is None:
+            return False
+        return member.record.mesh == self._mesh and member.record.pub == login.pub
 
     # --- tunnels
 

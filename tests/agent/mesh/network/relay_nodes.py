@@ -81,6 +81,7 @@ class NetworkNode:
             name=name,
             mesh=mesh,
             find=self.find,
+            other_meshes=self,
             usable_addrs=self.usable_addrs,
             open_link=lambda node: self.contacts.open_link(node),
             accept_socket=lambda sock, addr: self.listener.accept_socket(sock, addr),
@@ -91,6 +92,7 @@ class NetworkNode:
         self.methods = methods
         self.contacts = ConnectionPool(cast("GossipPool", self.gossip), self.identity, self.usable_addrs)
         self.contacts.serve(methods, {})
+        self.backbone = self.contacts.for_pool(cast("GossipPool", Gossip()), "backbone")
         self.reach = Router(
             mesh,
             self.identity,
@@ -111,7 +113,7 @@ class NetworkNode:
             host_key=self.identity,
             authorise=self.authorise,
             methods=self.methods,
-            on_link=lambda link: self.contacts.add_link(link) if link.login.kind == "member" else None,
+            on_link=self.add_link,
         )
         self.network.stations[self.name] = self
         for station in self.network.stations.values():
@@ -120,7 +122,7 @@ class NetworkNode:
                     station.gossip.members[other.member.id] = other.member
 
     async def close(self) -> None:
-        for part in (self.reach, self.contacts, self.relay, self.listener):
+        for part in (self.reach, self.contacts, self.backbone, self.relay, self.listener):
             await part.close()
 
     @property
@@ -146,6 +148,28 @@ class NetworkNode:
         others = (s.member for s in self.network.stations.values() if s is not self)
         return next((m for m in others if m.id == node), None)
 
+    def add_link(self, link: Link) -> None:
+        if link.login.kind == "member":
+            self.contacts.add_link(link)
+        elif link.login.kind == "backbone":
+            self.backbone.add_link(link)
+
+    async def find_publisher(self, node: int) -> Member | None:
+        return None  # `find` knows every node
+
+    def backbone_link(self, node: int) -> Link | None:
+        return self.backbone.open_link(node)
+
+    def is_backbone_member(self, node: int) -> bool:
+        member = self.find(node)
+        return member is not None and member.record.kind == "gateway"
+
+    def next_hops(self) -> list[Member]:
+        return relays_among(self.members(self.mesh))
+
+    async def link_to(self, hop: Member) -> Link:
+        return await self.contacts.link_to(hop)
+
     def usable_addrs(self, member: Member) -> list[Addr]:
         pair = (self.name, member.record.name)
         if pair in self.network.wrong:
@@ -160,6 +184,8 @@ class NetworkNode:
                 continue
             if username == "member" and station.identity.pub == pub and station.mesh == self.mesh:
                 return Login("member", node_id(pub), pub, f"of {station.name}", None, key_line)
+            if username == "backbone" and station.identity.pub == pub:
+                return Login("backbone", node_id(pub), pub, f"of {station.name}", None, key_line)
             if username == "mesh" and station.mesh_identity.pub == pub and station.mesh in self.listed:
                 return Login("mesh", None, pub, f"of {station.mesh}", "observe", key_line)
         if username in ("home", "op", "backbone", "join"):

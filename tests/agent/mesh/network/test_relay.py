@@ -213,3 +213,77 @@ def test_closing_target_closes_callers_link() -> None:
             await until(lambda: len(gateway.relay.tunnels) == 0)
 
     asyncio.run(run())
+
+
+async def ask_as_operator(relay: NetworkNode, target: NetworkNode) -> Tunnel:
+    return await ask(relay, Identity.from_seed(b"p" * 32), "op", {"target": id_text(target.member.id)})
+
+
+async def hold_backbone_link(publisher: NetworkNode, gateway: NetworkNode) -> Link:
+    """Has the publisher dial the gateway, and returns the gateway's end of the link."""
+    await publisher.backbone.link_to(gateway.member)
+    await until(lambda: gateway.backbone_link(publisher.member.id) is not None)
+    return gateway.backbone.links.all[0]
+
+
+def test_backbone_member_that_was_dialled_calls_back_without_member_rights() -> None:
+    async def run() -> None:
+        async with network("alpha-gateway", "beta-gateway") as (_, gateway, publisher):
+            link = await hold_backbone_link(publisher, gateway)
+            _, login_kind, _ = await link.call("who", {}, 30.0)
+            assert login_kind == "backbone"
+
+    asyncio.run(run())
+
+
+def test_relay_to_other_mesh_behind_nat_uses_the_held_link_despite_equal_addresses() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "beta-gateway") as (net, host, gateway, publisher):
+            await hold_backbone_link(publisher, gateway)
+            for relay, way in ((gateway, "held"), (host, "forwarded")):
+                net.wrong[relay.name, publisher.name] = [host.addr]
+                tunnel = await ask_as_operator(relay, publisher)
+                assert tunnel.answer == {"way": way}
+                assert (await tunnel.read()).startswith(b"SSH-2.0-")
+            assert publisher.listener.waiting == 2
+
+    asyncio.run(run())
+
+
+def test_relay_to_other_mesh_dials_if_the_gateway_refuses() -> None:
+    async def run() -> None:
+        async with network("alpha-node", "alpha-gateway", "beta-gateway") as (net, host, gateway, publisher):
+            net.part((gateway.name, publisher.name))
+            tunnel = await ask_as_operator(host, publisher)
+            assert tunnel.answer == {"way": "dialled"}
+
+    asyncio.run(run())
+
+
+def test_relay_to_unreachable_mesh_is_forwarded_only_once() -> None:
+    async def run() -> None:
+        async with network("alpha-gateway", "alpha-gateway-2", "beta-gateway") as (
+            net,
+            first,
+            second,
+            target,
+        ):
+            net.part((first.name, target.name), (second.name, target.name))
+            with pytest.raises(Refused):
+                await ask_as_operator(first, target)
+            assert first.relay.counters == second.relay.counters == {"relay_no_route": 1}
+
+    asyncio.run(run())
+
+
+def test_arrive_by_backbone_member_is_limited_to_one_share() -> None:
+    async def run() -> None:
+        limits = RelayLimits(max_tunnels_per_login=1)
+        async with network("alpha-gateway", "beta-gateway", limits=limits) as (_, gateway, publisher):
+            link = await hold_backbone_link(publisher, gateway)
+            await link.tunnel("arrive", {}, 30.0)
+            with pytest.raises(Refused) as refused:
+                await link.tunnel("arrive", {}, 30.0)
+            assert refused.value.code == "share"
+
+    asyncio.run(run())

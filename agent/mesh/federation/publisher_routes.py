@@ -1,0 +1,103 @@
+"""Routes to the publishers of other meshes, for operators who reach a mesh only through this one.
+
+A mesh's signed summary names its publisher, so a relay can find that one node even if the meshes share only counts.
+Nobody can dial a publisher behind NAT. It therefore keeps backbone links open, over which other meshes relay to it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Container, Iterable
+
+from agent.mesh.federation.directory_client import publisher_member
+from agent.mesh.federation.federation import Federation
+from agent.mesh.network.router import Router
+from discovery.links import Link
+from discovery.member import Member, Record
+from discovery.nat import has_only_private_ipv4, public_hosts
+from discovery.swim import Swim
+
+_log = logging.getLogger(__name__)
+
+MAX_HELD_LINKS = 8
+"""Number of other meshes to which a publisher behind NAT keeps a link."""
+MAX_NEXT_HOPS = 3
+
+
+class PublisherRoutes:
+    """Implements `agent.mesh.network.relay.OtherMeshes`, and keeps this node reachable while it is a publisher."""
+
+    def __init__(self, swim: Swim, router: Router, federation: Federation) -> None:
+        self._swim = swim
+        self._router = router
+        self._federation = federation
+        self._held: tuple[int, ...] = ()
+
+    async def find_publisher(self, node: int) -> Member | None:
+        """Returns the node if it publishes another mesh that has not expired."""
+        federation = self._federation
+        # A host that is not on the backbone loads the directory on demand.
+        await federation.directory_client.ready()
+        for listing in federation.directory.meshes.values():
+            if listing.expired or listing.summary.publisher_id != node:
+                continue
+            publisher = publisher_member(listing.summary)
+            on_backbone = federation.backbone.member(node)
+            if on_backbone is not None:
+                # Behind a port forwarding, the address that works is not among the advertised ones.
+                publisher.addr = on_backbone.addr
+            return publisher
+        return None
+
+    def backbone_link(self, node: int) -> Link | None:
+        """Returns an open backbone link with that node, whichever end dialled it."""
+        connections = self._federation.backbone.connections
+        if connections is None:
+            return None
+        return connections.open_link(node)
+
+    def is_backbone_member(self, node: int) -> bool:
+        return self._federation.backbone.member(node) is not None
+
+    def next_hops(self) -> list[Member]:
+        """Returns the other hosts of this mesh that are on the backbone, best first."""
+        hosts = [member for member in self._federation.candidates.sources() if member.record.is_host]
+        return hosts[:MAX_NEXT_HOPS]
+
+    async def link_to(self, hop: Member) -> Link:
+        link, _ = await self._router.link_to(hop)
+        return link
+
+    def keep_links(self) -> None:
+        """Chooses the backbone members to which links are kept. Call it every few seconds."""
+        federation = self._federation
+        connections = federation.backbone.connections
+        if connections is None:
+            return
+        held: tuple[int, ...] = ()
+        if federation.lease.is_holder:
+            publishers = {listing.summary.publisher_id for listing in federation.directory.meshes.values()}
+            held = choose_held_links(self._swim.local.record, federation.backbone.members(), publishers)
+        if held != self._held:
+            _log.debug("keeping backbone links to %d other meshes", len(held))
+            self._held = held
+        connections.keep_outside_links(held)
+
+
+def choose_held_links(
+    local: Record, backbone: Iterable[Member], publishers: Container[int]
+) -> tuple[int, ...]:
+    """Returns the backbone members to which the publisher `local` keeps links: one public host per other mesh, and
+    none if `local` has a public address itself."""
+    if not has_only_private_ipv4(local):
+        return ()
+    by_mesh: dict[str, int] = {}
+    for member in public_hosts(backbone):
+        mesh = member.record.tags.get("mesh")
+        if mesh is None or mesh == local.mesh:
+            continue
+        # A former stand-in stays on the backbone, but the hosts of its mesh no longer ask it to relay.
+        is_next_hop = member.record.kind == "gateway" or member.id in publishers
+        if is_next_hop:
+            by_mesh.setdefault(mesh, member.id)
+    return tuple(by_mesh.values())[:MAX_HELD_LINKS]
