@@ -121,14 +121,18 @@ async def attach(home: Home) -> Client:
 
 async def draw_picture(home: Home, connect: Connect, name: str, keys: Sequence[str], folder: Path) -> None:
     """Opens the console, presses the keys, and writes the picture."""
-    from tui.client.mesh_clients import MeshClients
+    from functools import partial
+
+    from tui.client.host_shell import shell_command
     from tui.console.app import QuarterdeckApp
     from tui.console.options import ConsoleOptions
 
     async def send(*words: Any) -> Any:
         raise RuntimeError("a picture sends nothing")
 
-    options = ConsoleOptions(signer="the operator key of this home", elsewhere=MeshClients(home, None))
+    options = ConsoleOptions(
+        signer="the operator key of this home", shell_command=partial(shell_command, home, None)
+    )
     app = QuarterdeckApp(connect, send, options)
     async with app.run_test(size=SIZE) as pilot:
         while not app.fleet.rows:

@@ -10,6 +10,16 @@ from discovery.levels import too_old
 from discovery.wording import counted
 
 REASON_CHARS = 200
+_MESH_PREFIX = "mesh "
+
+
+def mesh_source(mesh: str) -> str:
+    """Returns the name under which a whole mesh is listed as missing. No node's name has a space."""
+    return f"{_MESH_PREFIX}{mesh}"
+
+
+def is_mesh_source(name: str) -> bool:
+    return name.startswith(_MESH_PREFIX)
 
 
 @dataclass
@@ -59,8 +69,13 @@ class Unanswered:
 
     def lines(self) -> list[str]:
         """Returns a line for people about each cause."""
-        count = counted(len(self.silent), "node")
-        lines = [f"no answer from {count}: {', '.join(sorted(self.silent))}"] if self.silent else []
+        meshes = sorted(filter(is_mesh_source, self.silent))
+        nodes = sorted(self.silent.difference(meshes))
+        lines = []
+        if meshes:
+            lines.append(f"no answer from {', '.join(meshes)}")
+        if nodes:
+            lines.append(f"no answer from {counted(len(nodes), 'node')}: {', '.join(nodes)}")
         by_cause: dict[str, list[str]] = {}
         for name, why in sorted(self.refused.items()):
             by_cause.setdefault(f"{why.sentence} ({why.code})", []).append(name)

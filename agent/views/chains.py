@@ -9,6 +9,7 @@ from agent.core import formatting
 from agent.core.formatting import number
 from agent.core.lists.chains import ADMIN_CHAIN, CHAINS, is_system_chain
 from agent.core.safe_text import clean, shorten, width
+from agent.core.unanswered import mesh_source
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, list_view
 from agent.views.locator import Locator, Term
@@ -153,11 +154,6 @@ class ChainRow(ReportedRow):
         if not self.holders:
             return None
         return Locator("fleet", (Term("compare", "\0".join(self.holders), "name"),))
-
-
-def mesh_source(mesh: str) -> str:
-    """Returns the name under which a mesh is listed as silent, so that its old rows stay for a while."""
-    return f"mesh {mesh}"
 
 
 def read_chain(data: Mapping[str, Any], now: float) -> ChainRow | None:

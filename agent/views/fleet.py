@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from agent.core.formatting import age, countdown, list_of, minute, number
-from agent.core.lists.contacts import GAP, AlertGap
+from agent.core.lists.contacts import GAP, GAPS, AlertGap
 from agent.core.safe_text import clean
 from agent.views.events import EventRow, RecentEvents
 from agent.views.glyphs import RANK, UNICODE, UNSEEN
@@ -438,9 +438,9 @@ class Fleet:
         """Number of hosts by (mesh, state). Other nodes count with an empty state."""
         self._counted = 0
         self.firing = 0
-        """Number of alerts in the attached node's mesh that fire and are neither acked nor silenced."""
-        self.alert_gap: AlertGap | None = None
-        """Why trouble may reach nobody, if that is so."""
+        """Number of alerts in the connected meshes that fire and are neither acked nor silenced."""
+        self.alert_gaps: dict[str, AlertGap | None] = {}
+        """For each connected mesh: why its alerts may reach nobody, or None."""
         self.acked: list[str] = []
         """A sentence for each alert there that fires and is acked: the operator, the alert, and the reason."""
         self.silences: list[str] = []
@@ -501,7 +501,10 @@ class Fleet:
             self.me = dict(me)
         if change.full or "alerts" in frame:
             self.firing = int(number(frame.get("alerts")) or 0)
-            self.alert_gap = AlertGap.read(frame.get(GAP))
+            gaps = frame.get(GAPS)
+            if not isinstance(gaps, Mapping):
+                gaps = {self.mesh: frame.get(GAP)}
+            self.alert_gaps = {clean(mesh): AlertGap.read(gap) for mesh, gap in gaps.items()}
             self.acked = [
                 acked_text(alert) for alert in list_of(frame.get("acked")) if isinstance(alert, Mapping)
             ]
@@ -562,6 +565,16 @@ class Fleet:
     def find(self, node: str) -> NodeRow | None:
         """Returns the row of a node, in view or away."""
         return self.rows.get(node) or self.away.get(node)
+
+    def has_equal_names(self) -> bool:
+        """Returns True if two meshes have a node of the same name."""
+        nodes = {(row.mesh, row.name) for row in (*self.rows.values(), *self.away.values())}
+        return len({name for _, name in nodes}) < len(nodes)
+
+    def unique_name(self, node: str, name: str) -> str:
+        """Returns the name of the node with this id, or the id if a node of another mesh has the same name."""
+        meshes = {row.mesh for row in (*self.rows.values(), *self.away.values()) if row.name == name}
+        return node if len(meshes) > 1 else name
 
     def add_spawned(self, data: Doc, now: float) -> FleetChange:
         """Shows a node that this console has started, until its mesh reports it."""

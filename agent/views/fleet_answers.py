@@ -10,9 +10,10 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from agent.core import formatting
 from agent.core.lists.list_spec import ListSpec
-from agent.core.lists.listing import Listing
+from agent.core.lists.listing import PENDING, Listing
 from agent.core.lists.trouble import Trouble
 from agent.core.safe_text import clean, elide
+from agent.core.unanswered import mesh_source
 from agent.views.locator import Locator
 from agent.views.spans import Line, line_width
 
@@ -88,6 +89,7 @@ class NodeAnswer(Protocol):
 
     id: str
     node: str
+    mesh: str
     received: float
 
 
@@ -104,6 +106,8 @@ class FleetAnswers(Generic[T]):
         """Number of answers that changed anything."""
         self.silent: tuple[str, ...] = ()
         """Names of the nodes that were missing in the last answer."""
+        self.loading: tuple[str, ...] = ()
+        """Meshes whose first answer is still to come."""
         self._gaps = Listing()
         """Missing nodes and cut rows of the last answer."""
         self._most: int | None = ROWS_MAX
@@ -129,9 +133,15 @@ class FleetAnswers(Generic[T]):
             found[made.id] = made
         self._gaps = Listing(missing=given.missing, notes=given.notes)
         self.silent = tuple(sorted({clean(name) for name in given.missing.names[:SILENT_MAX]} - {""}))
+        pending = [mesh_source(mesh) for mesh in formatting.list_of(given.more.get(PENDING))]
+        self.loading = tuple(mesh for mesh in pending if self.answered_at is None or mesh in self.loading)
         quiet = set(self.silent) - {row.node for row in found.values()}
-        for old in self.rows.values():
-            if old.node in quiet and old.id not in found and now - old.received <= SILENT_KEPT_S:
+        for old in self.rows.values() if quiet or pending else ():
+            is_unanswered = old.node in quiet or mesh_source(old.mesh) in quiet
+            is_kept = mesh_source(old.mesh) in pending or (
+                is_unanswered and now - old.received <= SILENT_KEPT_S
+            )
+            if is_kept and old.id not in found:
                 found[old.id] = old
         self.rows = found
         self.version += 1
@@ -194,6 +204,8 @@ class FleetAnswers(Generic[T]):
         lines = Listing(notes=self._gaps.notes).lines()
         if self.silent:
             lines.insert(0, f"{'; '.join(self._gaps.missing.lines())}: their data is old or missing")
+        if self.loading:
+            lines.append(f"waiting for {', '.join(self.loading)}")
         if self._left_out:
             lines.append(f"{self._left_out:,} more rows are not shown; `qd view` lists all")
         return clean("; ".join(lines))

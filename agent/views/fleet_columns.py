@@ -353,6 +353,8 @@ def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
 def detail_for_scripts(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
     """Returns that line with the node's own words."""
     if row.state == UNSEEN:
+        if row.text("access") == "refused":
+            return f"unknown: your key has no access to mesh {row.mesh}"
         since = (mesh.age_ms(now) if mesh is not None and mesh.expired else None) or row.since_ms(now)
         heard = "" if since is None else f" for {formatting.age(since)}"
         return f"unreachable{heard}: no reports from mesh {row.mesh}"

@@ -91,6 +91,7 @@ VIEW = list_view(
     field("done", "", (5, 9), 0, cell=text_cell(lambda j: j.progress), ideal=lambda j, s: width(j.progress)),
     field("failed", "", (6,), 1, cell=_failed, needs="failed"),
     field("started_at_ms", "", (14,), cell=_started),
+    field.mesh(2),
     field("by", "", (8, 32), 3, grows=()),
     text_column(
         "command", "COMMAND", (10, 60), 1, lambda j: j.command, "the command that each host runs, or reboot",
@@ -111,7 +112,7 @@ VIEW = list_view(
     summary=STATES.summary,
     every_s=1,
     empty=(
-        "no job was started in this mesh",
+        "no job was started",
         "`qd patch`, `qd reboot` and `qd run --rolling` take one host after the other",
     ),
 )  # fmt: skip

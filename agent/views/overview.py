@@ -40,7 +40,7 @@ class Case(NamedTuple):
     """One of the nodes, services or other things that share a trouble."""
 
     id: str
-    """Id of its row in the trouble's view."""
+    """Id of its row in the trouble's view; empty if that view needn't select it."""
     subject: str
     node: str
     mesh: str
@@ -79,7 +79,7 @@ class TroubleLine:
 
     @property
     def ids(self) -> tuple[str, ...]:
-        return tuple(case.id for case in self.cases)
+        return tuple(case.id for case in self.cases if case.id)
 
     @property
     def since_ms(self) -> tuple[float | None, ...]:
@@ -123,6 +123,9 @@ def overview(
             listed.setdefault(name, set()).add("")
         for case in trouble.cases:
             listed.setdefault(case.subject, set()).add(case.node if case.node != case.subject else "")
+    for mesh in meshes.values():
+        if mesh.expired:  # it has a line of its own, which `mesh down` would repeat
+            listed.setdefault(mesh.name, set()).add("")
     for name, of in lists.items():
         for each in (t for row in of for t in row.troubles if t.rank > Rank.NOTE):
             listed.setdefault(each.subject, set()).add((LISTS[name].asks != "nobody" and each.node) or "")

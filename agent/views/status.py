@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import ALERTS
+from agent.core.lists.contacts import AlertGap
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.listing import Listing
 from agent.views.fleet import Fleet
@@ -70,9 +71,19 @@ def verdict(fleet: Fleet, troubles: Sequence[TroubleLine]) -> str:
     return f"{counted(count_hosts(fleet), 'host')}: {words}"
 
 
-def gap_notes(fleet: Fleet) -> list[str]:
-    """Returns the sentence that trouble may reach nobody, if that is so."""
-    return [fleet.alert_gap.sentence] if fleet.alert_gap and not out_of_reach(fleet) else []
+def gap_notes(fleet: Fleet, *, name_meshes: bool = False) -> list[str]:
+    """Returns a sentence for each reason why alerts may reach nobody, the worst first. The meshes are named if the fleet has
+    several, or with `name_meshes`."""
+    if out_of_reach(fleet):
+        return []
+    meshes_by_gap: dict[AlertGap, list[str]] = {}
+    for mesh, gap in fleet.alert_gaps.items():
+        if gap is not None:
+            meshes_by_gap.setdefault(gap, []).append(mesh)
+    gaps = sorted(meshes_by_gap, key=lambda gap: gap.code == "one_sender")
+    if name_meshes or len(fleet.meshes()) > 1:
+        return [gap.sentence_for(meshes_by_gap[gap]) for gap in gaps]
+    return [gap.sentence for gap in gaps]
 
 
 def plain_sentence(trouble: TroubleLine, cells: int = SENTENCE_CELLS) -> str:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from agent.core import formatting
 from agent.core.safe_text import clean, elide, width
+from agent.core.unanswered import mesh_source
 from agent.views.fleet import Fleet, NodeRow
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.meshes import MeshRow, impostor_text
-from agent.views.overview import DEAD, EXPIRED, IMPOSTOR, NOTED, TroubleLine, notice
+from agent.views.overview import AWAY, DEAD, EXPIRED, IMPOSTOR, NOTED, Case, TroubleLine, notice
 from agent.views.spans import Line
 from agent.views.table import Table
 from discovery.wording import counted
@@ -121,20 +123,8 @@ def ranked_notices(
     found += [
         notice(IMPOSTOR, "events", impostor_text(name), f"another key publishes {name}") for name in impostors
     ]
-    gone = [mesh for mesh in meshes if mesh.expired]
-    if len(gone) > 2:
-        brief = f"{len(gone)} meshes expired, their nodes are unreachable"
-        found.append(notice(EXPIRED, "meshes", f"{brief}: {', '.join(m.name for m in gone)}", brief))
-    else:
-        found += [
-            notice(
-                EXPIRED,
-                "meshes",
-                f"{mesh.expiry_text(now)}; its nodes are unreachable",
-                f"mesh {mesh.name} expired",
-            )
-            for mesh in gone
-        ]
+    found += _unreachable_meshes([mesh for mesh in meshes if mesh.expired], now)
+    found += [_hidden_mesh(mesh) for mesh in meshes if mesh.text("access") and not mesh.expired]
     found += [notice(NOTED, "alerts", sentence, "an acked alert") for sentence in fleet.acked]
     found += [notice(NOTED, "alerts", sentence, "a silence") for sentence in fleet.silences]
     found += [notice(NOTED, "", sentence) for sentence in unconfirmed_texts(fleet.unconfirmed, now)]
@@ -145,6 +135,47 @@ def ranked_notices(
         found.append(notice(NOTED, "events", f"{brief} {sentence}: update the older one", brief))
     of_nodes = _of_nodes(fleet, update_key, now, not incompatible)
     return found + [notice(NOTED, "", f"{what}: {advice}", what) for what, advice in of_nodes]
+
+
+def _unreachable_meshes(meshes: Sequence[MeshRow], now: float) -> list[TroubleLine]:
+    """Returns a problem for each unreachable mesh, or one for many."""
+    cases = [
+        Case("", f"mesh {mesh.name} expired", "", mesh.name, _outage_text(mesh, now), mesh.age_ms(now))
+        for mesh in meshes
+    ]
+    if len(cases) <= TEXTS_MAX:
+        return [
+            replace(notice(EXPIRED, "meshes", case.reason, case.subject), cases=(case,)) for case in cases
+        ]
+    brief = f"{len(cases)} meshes expired, their nodes are unreachable"
+    names = ", ".join(mesh.name for mesh in meshes)
+    return [replace(notice(EXPIRED, "meshes", f"{brief}: {names}", brief), cases=tuple(cases))]
+
+
+def _outage_text(mesh: MeshRow, now: float) -> str:
+    advice = f"if it is gone for good: `qd meshes forget {mesh.name}`"
+    if mesh.text("access") != "unreachable":
+        return f"{mesh.expiry_text(now)}; its nodes are unreachable; {advice}"
+    age_ms = mesh.age_ms(now)
+    extent = "from this machine" if age_ms is None else f"for {formatting.age(age_ms)}"
+    cause = mesh.text("reason").partition("; ")[0]
+    return f"mesh {mesh.name} is unreachable {extent}: {cause}; {advice}"
+
+
+def _hidden_mesh(mesh: MeshRow) -> TroubleLine:
+    """Returns a note about a mesh that isn't known to be down, but whose hosts this machine can't query."""
+    what, reason = {
+        "connecting": ("is connecting", ""),
+        "refused": (
+            "refuses your key",
+            f"an admin can run `qd operators grant KEY.pub --role ROLE --mesh {mesh.name}`",
+        ),
+    }.get(mesh.text("access"), ("is out of reach", mesh.text("reason")))
+    name = mesh_source(mesh.name)
+    case = Case("", name, "", mesh.name, reason, None)
+    return TroubleLine(
+        AWAY, "degraded", (name,), what, "meshes", reason, "meshes", (case,), is_blind_spot=True
+    )
 
 
 def unconfirmed_texts(changes: Sequence[Mapping[str, Any]], now: float) -> list[str]:

@@ -147,7 +147,12 @@ def test_home_without_a_running_node_asks_an_agent_that_it_met_before(fleet: Fle
     met = fleet.qd("nodes", "--via", addr, home=tmp_path)
     assert met.returncode == 0 and "first connection" in met.stderr
     assert fleet.qd_json("nodes", home=tmp_path)[0]["name"] == "dee"
-    assert_one_line_error(fleet.qd("nodes", "--mesh", "alpha", home=tmp_path), 3)
+    wait_for(
+        lambda: "bee-1" in fleet.qd("nodes", "--mesh", "alpha", home=tmp_path).stdout,
+        "the directory leads on",
+    )
+    assert fleet.qd("init", "--mesh", "empty", home=tmp_path).returncode == 0
+    assert_one_line_error(fleet.qd("nodes", "--mesh", "empty", home=tmp_path), 3)
 
 
 def test_home_without_a_running_node_finds_one_on_the_lan(tmp_path: Path) -> None:

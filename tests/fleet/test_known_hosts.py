@@ -227,7 +227,7 @@ def test_spec_does_not_go_to_another_mesh_because_the_first_is_off(site: Site, l
     remember(laptop, site.host("a", addr=("127.0.0.1", free_port())), site.host("s"))
     (spec := laptop.home / "fleet.toml").write_text("daemon = []\n")
     done = laptop.qd("apply", str(spec))
-    assert done.returncode == 3 and "mesh alpha is left out" in done.stderr and "--mesh" in done.stderr
+    assert done.returncode == 3 and "using mesh alpha" in done.stderr and "--mesh" in done.stderr
 
 
 def test_workstation_says_done_only_of_what_a_host_has(site: Site, laptop: Fleet) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.wording import counted, some_names, span_text, with_advice
 from tui.cli.common import STDIN, document, out, read_text, run, scoped
+from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import asks, print_failure, require_yes, send_op
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
 from tui.ops.scope import Scope, say
@@ -51,7 +52,7 @@ def invite(scope: Scope) -> None:
     Example:
       qd invite --ttl 1h
     """
-    run(_invite(scope))
+    run(_invite(choose_mesh(scope)))
 
 
 async def _invite(scope: Scope) -> None:
@@ -324,7 +325,7 @@ def rotate_key(scope: Scope) -> int:
     Example:
       qd rotate-key
     """
-    return run(_rotate(scope))
+    return run(_rotate(choose_mesh(scope)))
 
 
 async def _rotate(scope: Scope) -> int:

@@ -12,11 +12,13 @@ import click
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.listing import Listing, Query
-from discovery.errors import QuarterdeckError, Refused
+from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list
+from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
 from tui.cli.send_op import reason_field, report, send_op
+from tui.cli.targets import matches_elsewhere
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.scope import Scope, say
@@ -45,7 +47,7 @@ def alerts(scope: Scope, name: str | None, rules: bool) -> int:
         raise Fail(USAGE, "alerts: --rules and --test do different things; give one of them")
     if rules:
         return run(_rules(scope))
-    return run(_alerts(scope) if name is None else _test(scope, name))
+    return run(_alerts(scope) if name is None else _test(choose_mesh(scope), name))
 
 
 @retry_on_lost_link
@@ -60,25 +62,8 @@ async def _alerts(scope: Scope) -> int:
 
 
 async def all_alerts(scope: Scope, client: Client) -> Listing:
-    """Returns the alerts of all meshes that the agent sees. Other meshes of this home are asked themselves."""
-    found = await client.fetch(ALERTS, Query(mesh=scope.mesh))
-    if scope.mesh is None and scope.via is None:
-        for other in await _of_home(scope, {client.mesh, *(str(row["mesh"]) for row in found.rows)}):
-            async with other:
-                with contextlib.suppress(QuarterdeckError):
-                    found = Listing.join(found, await other.fetch(ALERTS, Query(mesh=other.mesh)))
-    return found
-
-
-async def _of_home(scope: Scope, known: set[str]) -> list[Client]:
-    from tui.client.connect import attach_entry
-
-    found: dict[str, Client] = {}
-    for entry in scope.home.running():
-        if entry.mesh not in known and entry.mesh not in found:
-            with contextlib.suppress(QuarterdeckError):
-                found[entry.mesh] = await attach_entry(scope.home, entry, scope.operator_key)
-    return list(found.values())
+    """Returns the alerts of `--mesh`, or of all meshes."""
+    return await client.fetch(ALERTS, Query(mesh=scope.mesh))
 
 
 def _require_own_mesh(scope: Scope, client: Client, flag: str) -> None:
@@ -95,6 +80,7 @@ async def _rules(scope: Scope) -> int:
 
     async with await scope.attach() as client:
         _require_own_mesh(scope, client, "--rules")
+        say_omitted(scope, client.mesh)
         rules = await fetch_rules(client)
     if scope.json:
         document([rule.spec_keys() | {"builtin": rule.builtin} for rule in rules])
@@ -231,9 +217,20 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
         for_ms = duration_ms(lasting)
     except ValueError as why:
         raise Fail(USAGE, f"silence: --for {lasting}: {why}") from why
-    async with await scope.attach() as client:
-        mesh = scope.mesh or (locator.mesh if locator.view != "meshes" else None) or client.mesh
-        alert = await _alert_of(scope, client, text, mesh, locator)
+    async with scope.resolver() as resolver:
+        client = await resolver.first()
+        named_mesh = scope.mesh or (locator.mesh if locator.view != "meshes" else None)
+        named_mesh = named_mesh or await _mesh_of_host(scope, client, text)
+        alert = await _alert_of(scope, client, text, named_mesh or client.mesh, locator)
+        if named_mesh is None and alert is None:
+            mesh = choose_mesh(scope).mesh or client.mesh
+            elsewhere = (
+                await matches_elsewhere(resolver, [mesh], locator, False) if locator.view == "fleet" else ""
+            )
+            if elsewhere:
+                say(elsewhere)
+        else:
+            mesh = named_mesh or client.mesh
         target = text
         if alert is not None:
             mesh = str(alert["mesh"])
@@ -251,6 +248,24 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
     return report(scope, "silence", [{**result, "target": text, "state": None}])
 
 
+async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:
+    """Returns the mesh that has a host with exactly this name, preferring the default mesh; None if none has."""
+    from tui.client.all_nodes import all_nodes
+
+    choices = mesh_choices(scope)
+    if not choices:
+        return None
+    client.check_name(name)
+    meshes = sorted({str(row["mesh"]) for row in (await all_nodes(client))["rows"] if row["name"] == name})
+    if len(meshes) <= 1:
+        return next(iter(meshes), None)
+    if client.mesh not in meshes:
+        raise Refused("ambiguous", f"{name}: the meshes {', '.join(meshes)} have such a host; add --mesh")
+    meshes.remove(client.mesh)
+    say(f"{name}: using the node of mesh {client.mesh}; for {', '.join(meshes)} add --mesh")
+    return client.mesh
+
+
 async def _alert_of(
     scope: Scope, client: Client, text: str, mesh: str, locator: Locator
 ) -> dict[str, Any] | None:
@@ -265,7 +280,7 @@ async def _alert_of(
     if about := _about(text, rows):
         return _meant(text, about)
     with contextlib.suppress(Refused):  # an agent of 0.3.0 has no checks
-        if not (await client.fetch(CHECKS, Query(mesh=mesh, name=text))).rows:
+        if not (await client.fetch(CHECKS, Query(mesh=scope.mesh, name=text))).rows:
             return None
         raise Fail(
             USAGE, f"silence {text}: this check has no alert now; for later ones write `checks name={text}`"
@@ -287,6 +302,7 @@ async def _node_of(client: Client, mesh: str) -> Target:
     """Returns the node that commits an op to the admin chain of a mesh."""
     from tui.ops.sender import Target, target_of
 
+    client = await client.closest_to(mesh)
     if mesh == client.mesh:
         return Target.agent(client)
     up = [

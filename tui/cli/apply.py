@@ -11,6 +11,7 @@ from discovery.errors import LocalError
 from discovery.wording import counted
 from tui.cli.common import document, out, read_text, run, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
+from tui.cli.mesh_choice import choose_mesh, say_omitted
 from tui.cli.mesh_client import connect_to_mesh, tell_split
 from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
 from tui.cli.specs import print_spec
@@ -58,7 +59,7 @@ def apply(scope: Scope, spec: str | None, restore: str | None, confirm: int | No
     asks.
 
     SPEC.toml: the spec file; - reads standard input. The file is the whole spec: what it no longer has is removed, and
-    such daemons are stopped. Without --mesh it is for the mesh of the node that answers.
+    such daemons are stopped. With several meshes, name one with --mesh.
 
     \b
     Example:
@@ -74,11 +75,12 @@ def apply(scope: Scope, spec: str | None, restore: str | None, confirm: int | No
     if restore is not None:
         if spec is not None:
             raise Fail(USAGE, "apply: give either SPEC.toml or --restore ID")
-        return run(_restore(scope, restore, condition))
+        return run(_restore(choose_mesh(scope), restore, condition))
     if spec is None:
         raise Fail(USAGE, "apply: no file given; write `qd apply SPEC.toml`, or `qd apply --show`")
     text = _read(spec)
-    return run(_apply(scope, spec, text, _checked(spec, text), condition))
+    checked = _checked(spec, text)
+    return run(_apply(choose_mesh(scope), spec, text, checked, condition))
 
 
 async def _restore(scope: Scope, name: str, condition: Condition | None) -> int:
@@ -165,6 +167,7 @@ async def _show(scope: Scope) -> int:
     async with scope.resolver() as resolver:
         goal = await _goal(resolver, scope.mesh)
         now = await read_current(goal, scope.more["timeout"] / 1000)
+        say_omitted(scope, goal.mesh)
         await tell_split(scope, goal.client, goal.mesh)
     if now.unread is not None and now.text is None:
         raise Fail(FAILED, f"apply --show: {now.unread}; ask a node of mesh {goal.mesh} with --via")

@@ -17,6 +17,7 @@ import click
 from agent.core.formatting import size
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import attach_in_mesh, attach_to_keeper
 from tui.client.reconnect import ask_after_updates
 from tui.exit_codes import USAGE, Fail
@@ -64,6 +65,7 @@ def put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
     Example:
       qd put app.tar.gz
     """
+    scope = choose_mesh(scope)
     if file != STANDARD:
         run(_put(scope, file, replicas, name))
         return

@@ -16,12 +16,12 @@ from agent.core.lists.listing import Listing
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.specs import SPECS
-from agent.core.unanswered import Unanswered
 from discovery import levels
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.wording import counted
 from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing
+from tui.cli.mesh_choice import choose_mesh, is_for_script, mesh_choices, say_omitted
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
@@ -63,11 +63,11 @@ async def _audit(scope: Scope, place: Path | None) -> None:
 
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "audit")
-        answer = await client.audit(with_bytes=place is not None)
-    rows = answer["rows"]
-    for line in Unanswered.read(answer).lines():
+        found = await read_audit(scope, client, with_bytes=place is not None)
+    rows = found.rows
+    for line in found.missing.lines():
         say(f"{line}; what was run, copied or refused there may be missing")
-    say_missing(Listing(notes=Listing.join(answer).notes))
+    say_missing(Listing(notes=found.notes))
     if place is not None:
         from agent.chain.admin.audit_rows import export
 
@@ -83,7 +83,26 @@ async def _audit(scope: Scope, place: Path | None) -> None:
     if scope.json:
         document(shown)
     elif place is None:
-        out(audit_table(shown))
+        out(audit_table(shown, with_mesh=bool(mesh_choices(scope)) and not is_for_script(scope)))
+
+
+async def read_audit(
+    scope: Scope, client: Client, mesh: str | None = None, *, with_bytes: bool = False
+) -> Listing:
+    """Returns the signed commands of all meshes, oldest first. A script or an export gets one mesh, as in 0.5.0."""
+    from tui.client.mesh_requests import ask_meshes
+
+    meshes = await client.mesh_names()
+    if mesh is not None or len(meshes) == 1:
+        return Listing.join(await client.audit(mesh, with_bytes=with_bytes))
+    if with_bytes or is_for_script(scope):
+        say_omitted(scope, client.mesh)
+        return Listing.join(await client.audit(with_bytes=with_bytes))
+    responses = await ask_meshes(meshes, client.audit)
+    found = Listing.join(*responses.results.values(), Listing(missing=responses.missing()))
+    rows = [{**row, "mesh": name} for name, audit in responses.results.items() for row in audit["rows"]]
+    found.rows = sorted(rows, key=lambda row: row.get("at_ms") or 0)
+    return found
 
 
 def _keys() -> tuple[str, ...]:
@@ -92,7 +111,7 @@ def _keys() -> tuple[str, ...]:
     return COLUMNS
 
 
-def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
+def audit_table(rows: Sequence[Mapping[str, Any]], with_mesh: bool = False) -> str:
     """Formats audit rows for people."""
     from agent.core.formatting import UNKNOWN, date, number
     from agent.views.command_outcome import failure_text
@@ -101,12 +120,15 @@ def audit_table(rows: Sequence[Mapping[str, Any]]) -> str:
     if not rows:
         return "nothing recorded"
     verified = {True: "verified", False: "NOT VERIFIED", None: UNKNOWN}
+    keys = ["op", "target", "operator"]
+    if with_mesh:
+        keys.insert(0, "mesh")
     return table(
-        ["AT", "OP", "TARGET", "OPERATOR", "RESULT", "SIGNATURE", "REASON"],
+        ["AT", *map(str.upper, keys), "RESULT", "SIGNATURE", "REASON"],
         [
             [
                 date(number(row.get("at_ms"))),
-                *(str(row.get(key) or UNKNOWN) for key in ("op", "target", "operator")),
+                *(str(row.get(key) or UNKNOWN) for key in keys),
                 failure_text(row) or str(row.get("result") or UNKNOWN),
                 verified.get(row.get("verified"), UNKNOWN),
                 ": ".join(str(row[key]) for key in ("subject", "reason") if row.get(key)),
@@ -154,7 +176,7 @@ def grant(scope: Scope, key: str, role: str) -> None:
     """
     line = _grant_line(key, role)
     change = f"give the role {role} to {key if KEY_ITSELF.search(key) is None else line.split()[-1]} in"
-    raise click.exceptions.Exit(run(_change(scope, "grant_operator", {"line": line}, change)))
+    raise click.exceptions.Exit(run(_change(choose_mesh(scope), "grant_operator", {"line": line}, change)))
 
 
 @operators.command("revoke")
@@ -172,7 +194,7 @@ def revoke(scope: Scope, who: str, from_now: bool) -> None:
     Example:
       qd operators revoke ops@laptop
     """
-    raise click.exceptions.Exit(run(_revoke(scope, who, from_now)))
+    raise click.exceptions.Exit(run(_revoke(choose_mesh(scope), who, from_now)))
 
 
 async def _revoke(scope: Scope, who: str, from_now: bool) -> int:

@@ -21,13 +21,14 @@ from agent.spec.parser import read_spec
 from agent.views.overview import NAMES_MAX, name_list
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.follow import fleet_events
-from tui.client.all_nodes import watch
+from tui.client.mesh_requests import ask_meshes
 from tui.model.incident import Incident, ServiceLog, reported_logs
 from tui.model.secrets import remover, secrets_of
 from tui.ops.spec_history import read_history
 
 if TYPE_CHECKING:
     from tui.client.client import Client
+    from tui.client.multi_mesh import MultiMeshClient
 
 WINDOW_MS = 2 * 3_600_000
 """Longest span of one question about loads."""
@@ -43,28 +44,33 @@ SPECS_READ = 10
 class IncidentCollector:
     """Asks all nodes through one client. What they can't answer is named in `Incident.missing`."""
 
-    def __init__(self, client: Client, mesh: str | None, from_ms: int) -> None:
+    def __init__(self, client: MultiMeshClient, mesh: str | None, from_ms: int) -> None:
         self._client = client
         self._mesh = mesh
         self._from_ms = from_ms
         self._missing: dict[str, None] = {}
         self._gaps: dict[str, Row] = {}
+        self._agents: dict[str, Client] = {}
+        """A client of each mesh that accepts the operator."""
         self._slots = asyncio.Semaphore(SIDE_BY_SIDE)
 
     async def collect(self) -> Incident:
         """Returns everything but secrets. Refused `role` for a key that may not read processes."""
         client = self._client
+        self._agents = (await ask_meshes(await client.mesh_names(), client.in_mesh)).results
+        client.connections.is_frozen = True  # a later connection would not mask secrets
         await self._mask_stored_secrets()
         frame, found = await asyncio.gather(
             self._first_frame(), asyncio.gather(*map(self._rows, LISTS.values()))
         )
-        remove = remover(await self._secrets())
+        secrets = await asyncio.gather(*map(self._secrets, self._agents.values()))
+        remove = remover(set().union(*secrets))
         rows, now_ms = frame["rows"], int(frame["at_ms"])
         answers = dict(zip(LISTS, found, strict=True))
         changes = answers.pop(CHANGES.name)
         events, commands, loads, pages, logs = await asyncio.gather(
             self._or_missing("events", fleet_events(client), []),
-            self._or_missing("signed commands", client.audit(None), {"rows": []}),
+            self._commands(),
             self._loads(now_ms),
             self._pages(rows),
             self._logs([*answers["daemons"], *answers["services"]], remove),
@@ -75,7 +81,7 @@ class IncidentCollector:
             frame=frame,
             events=self._in_span(events),
             changes=self._in_span(changes),
-            commands=self._in_span({"mesh": client.mesh, **row} for row in commands["rows"]),
+            commands=self._in_span(commands),
             logs=[*logs, *reported_logs(pages, {(log.node_id, log.name) for log in logs})],
             loads=loads,
             pages=pages,
@@ -87,8 +93,7 @@ class IncidentCollector:
 
     async def _mask_stored_secrets(self) -> None:
         """Has the agent of each mesh mask the values of `qd secrets` in its answers, or says that it can't."""
-        meshes = [str(row.get("name")) for row in await self._or_missing("meshes", self._client.meshes(), [])]
-        for client in dict.fromkeys(map(self._client.for_mesh, (None, *meshes))):
+        for client in self._agents.values():
             try:
                 is_masked = not (await client.ask("mask_secrets")).get("lacking")
             except Refused:  # an older agent
@@ -96,6 +101,13 @@ class IncidentCollector:
             if not is_masked:
                 what = f"{client.name} can't mask the values of `qd secrets`, so the file may have some"
                 self._missing[f"{what}; save it --via an up-to-date host that has them"] = None
+
+    async def _commands(self) -> list[Row]:
+        commands: list[Row] = []
+        for mesh, client in self._agents.items():
+            audit = await self._or_missing("signed commands", client.audit(None), {"rows": []})
+            commands += [{"mesh": mesh, **row} for row in audit["rows"]]
+        return sorted(commands, key=lambda row: row.get("at_ms") or 0)
 
     def _in_span(self, rows: Iterable[Row]) -> list[Row]:
         return [
@@ -116,14 +128,7 @@ class IncidentCollector:
 
     async def _first_frame(self) -> Row:
         """Returns the nodes and meshes that the client's agent sees, as one frame of `watch`."""
-        async with contextlib.aclosing(watch(self._client, self._mesh, 0)) as frames:
-            frame = await anext(frames)
-            rows, more = list(frame["rows"]), frame.get("more")
-            while more:
-                part = await anext(frames)
-                rows, more = [*rows, *part["rows"]], part.get("more")
-        rows = [row for row in rows if self._mesh in (None, row.get("mesh"))]
-        return {**frame, "rows": rows, "more": False, "events": []}
+        return {**await self._client.snapshot(self._mesh), "events": []}
 
     async def _rows(self, spec: ListSpec[Any]) -> list[Row]:
         query = Query(mesh=self._mesh, all=spec is DAEMONS, since_ms=max(0, self._from_ms))
@@ -157,7 +162,9 @@ class IncidentCollector:
             async with self._slots:
                 try:
                     return await (
-                        self._client.last(row["name"]) if row.get("away") else self._client.node(row["id"])
+                        self._client.last(row["name"], row["mesh"])
+                        if row.get("away")
+                        else self._client.node(row["id"])
                     )
                 except QuarterdeckError:
                     return None
@@ -174,7 +181,7 @@ class IncidentCollector:
         for row in services:
             kind = row.get("kind") or "daemon"
             name = row["name"] if kind == "daemon" else f"{kind}:{row['name']}"
-            if (mesh := row.get("mesh")) != self._client.mesh:
+            if (mesh := row.get("mesh")) not in self._agents:
                 # The secrets of another mesh's spec are not known here, and may be in its logs.
                 self._missing[f"missing: the logs of mesh {mesh}; save them through one of its nodes"] = None
             elif isinstance(row.get("node_id"), str):
@@ -215,9 +222,9 @@ class IncidentCollector:
             self._missing[f"missing: the log of {name_list(sorted(labels), NAMES_MAX)}: {lack}"] = None
         return [log for log in logs if log.lines]
 
-    async def _secrets(self) -> set[str]:
+    async def _secrets(self, client: Client) -> set[str]:
         """Returns the secrets in the last specs of the agent's mesh."""
-        client, texts = self._client, list[str]()
+        texts: list[str] = []
         try:
             history = await read_history(client, client.mesh)
             for spec in history.specs[:SPECS_READ]:

@@ -21,7 +21,7 @@ from agent.process.home import Home
 from agent.process.host_text import with_host_text
 from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, say, suggest_mesh
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -61,6 +61,8 @@ def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable
                 bool(values.get("json")),
                 {name: values[name] for name in more},
             )
+            if scope.mesh is not None and len(home.meshes()) > 1:
+                suggest_mesh(scope.mesh)
             status = command(scope=scope, **given)
             if not status and click.get_current_context().meta.get(UNASKED):
                 say("no terminal: continued without confirmation, as with --yes")

@@ -24,6 +24,7 @@ from tui.ops.scope import Scope, say
 if TYPE_CHECKING:
     from agent.process.home import Home
     from tui.client.client import Client
+    from tui.client.session import Connect
 
 
 @click.command()
@@ -36,8 +37,8 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
     The console shows all meshes that it can reach. With --mesh it starts with one of them; Esc then shows the others.
 
-    It joins the mesh as a node of kind console, which runs no daemons. Where it can't, and with --attach or --via, it
-    uses a running agent instead.
+    It logs in to each mesh with your key, and joins one as a node of kind console, which runs no daemons. With --attach or
+    --via it joins none, and starts from that agent.
 
     \b
     Example:
@@ -57,8 +58,7 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
 
 def _on_own_node(scope: Scope, locator: str) -> int:
-    """Opens the console on a node of its own, or on a host where that can't join; in a home without a mesh after one was
-    made."""
+    """Opens the console on the meshes of this machine; in a home without a mesh, after one was made."""
     from tui.client.console_source import ConsoleSource
     from tui.keys.known_hosts import KnownHosts
 
@@ -118,7 +118,7 @@ async def _on_another(scope: Scope, locator: str, tell: Callable[[str], None]) -
     return await run_app(scope, connect, locator)
 
 
-async def run_app(scope: Scope, connect: Any, locator: str, tries: Sequence[tuple[str, str]] = ()) -> int:
+async def run_app(scope: Scope, connect: Connect, locator: str, tries: Sequence[tuple[str, str]] = ()) -> int:
     """Runs the screen until the user leaves. Never waits for an agent. `tries` are suggestions for a first start, see
     ConsoleOptions."""
     from agent.core.settings.config import custom_commands, read_section
@@ -130,7 +130,6 @@ async def run_app(scope: Scope, connect: Any, locator: str, tries: Sequence[tupl
     from tui.cli.splash import Splash
 
     with Splash():
-        from tui.client.mesh_clients import MeshClients
         from tui.client.spawner import Spawner
         from tui.console.app import QuarterdeckApp
         from tui.console.options import ConsoleOptions
@@ -152,11 +151,29 @@ async def run_app(scope: Scope, connect: Any, locator: str, tries: Sequence[tupl
             signer=signer.label(),
             rights=signer.rights,
             spawner=Spawner(scope.home),
-            elsewhere=MeshClients(scope.home, scope.operator_key),
+            shell_command=partial(_shell_command, scope),
         )
-        app = QuarterdeckApp(connect, signer.send, options)
+        app = QuarterdeckApp(partial(_connect_across, scope, connect), signer.send, options)
         status = await app.run_async()
         return status if isinstance(status, int) else app.return_code or 0
+
+
+async def _connect_across(scope: Scope, connect: Connect) -> Client:
+    """Returns the console's client, which follows the directory to every mesh that accepts the operator."""
+    from tui.client.attach_meshes import across_meshes
+    from tui.client.mesh_dialer import MeshDialer
+
+    client = across_meshes(await connect(), MeshDialer(scope.home, scope.operator_key))
+    client.follows_directory = True
+    return client
+
+
+async def _shell_command(
+    scope: Scope, client: Client, row: Mapping[str, Any], argv: Sequence[str]
+) -> list[str]:
+    from tui.client.host_shell import shell_command  # the first paint must not wait for the SSH library
+
+    return await shell_command(scope.home, scope.operator_key, client, row, argv)
 
 
 class LateSigner:

@@ -23,6 +23,7 @@ from discovery.levels import if_old
 from discovery.wording import span_text
 from tui.cli.common import STDIN, document, out, run, scoped
 from tui.cli.lists import print_list, read_list
+from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.secrets import check_name, checked_value, print_outcome, read_value, remove_named
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
@@ -77,7 +78,7 @@ def contacts(ctx: click.Context, scope: Scope) -> None:
     help="Also send it a report at these times, as in a crontab and in this machine's time zone: what `qd status` says, "
     "and what rang and was patched since the last one.",
 )
-@scoped()
+@scoped("yes")
 def add(
     scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping: str | None, report: str | None
 ) -> int:
@@ -116,7 +117,7 @@ def add(
         first_ms = next_time(times.schedule, times.timezone, round(time.time() * 1000)) or 0
         does = "gets only reports" if no_builtin else f"{does} and reports"
         does += f", the first on {local_text(first_ms, times.timezone)}"
-    return run(_add(scope, fields, url, does))
+    return run(_add(choose_mesh(scope), fields, url, does))
 
 
 def _report_times(what: str, schedule: str, service: str, *, is_ping: bool) -> ReportTimes:
@@ -176,7 +177,7 @@ def test(scope: Scope, name: str | None) -> int:
     Example:
       qd contacts test phone
     """
-    return run(_test(scope, name))
+    return run(_test(choose_mesh(scope), name))
 
 
 async def _test(scope: Scope, name: str | None) -> int:
@@ -217,7 +218,7 @@ def remove(scope: Scope, name: str) -> int:
     Example:
       qd contacts remove phone
     """
-    return run(remove_named(scope, "contact", name))
+    return run(remove_named(choose_mesh(scope), "contact", name))
 
 
 async def say_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:
@@ -227,5 +228,7 @@ async def say_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:
 
 
 def _say_gap(found: Listing) -> None:
-    if (gap := AlertGap.read(found.more.get(GAP))) is not None:
-        say(gap.sentence)
+    for mesh, more in (found.more_by_mesh or {"": found.more}).items():
+        gap = AlertGap.read(more.get(GAP))
+        if gap is not None:
+            say(gap.sentence_for([mesh]) if mesh else gap.sentence)

@@ -15,7 +15,7 @@ from tui.cli.tag import typed_tags
 from tui.deploy.host_task import host_tasks, passed
 from tui.deploy.node_settings import KIND, choose_settings
 from tui.exit_codes import FAILED, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, say, suggest_mesh
 
 
 @click.command()
@@ -181,6 +181,8 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
             place = f"-p {running[0].port} operator@{running[0].plan.host.name}"
             await console_keys.grant(place, new_hosts=any(each.plan.host.is_new for each in running))
             await membership.introduce_meshes()
+            if len(scope.home.meshes()) > 1:
+                suggest_mesh(membership.mesh)
             await offer_to_end(scope, membership.mesh, asks)
             if not membership.is_apart:
                 await say_alert_gap(membership.client)

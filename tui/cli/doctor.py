@@ -101,8 +101,8 @@ def brief_lines(checks: list[Check]) -> list[str]:
 
 async def _run_self_tests(scope: Scope) -> list[Check]:
     """Has the nodes of this home run their self-test, or the one of --via."""
-    from tui.client.attach import no_agent_text
     from tui.client.connect import BUSY_LIMIT_S, attach_entry
+    from tui.client.mesh_agent import no_agent_text
 
     if scope.via is not None:
         async with await scope.attach() as client:
@@ -137,14 +137,18 @@ async def _run_self_test(client: Client) -> Check:
 async def _of_home(scope: Scope) -> list[Check]:
     """Returns the checks of this home, of its running nodes, and of a host of each mesh that has none here."""
     from tui.cli.workstation_offer import needless_nodes
-    from tui.client.attach import meshes_with_hosts
+    from tui.client.mesh_config import local_agents, meshes_with_hosts
+    from tui.keys.known_hosts import KnownHosts
 
     home = scope.home
     known = [mesh for mesh in meshes_with_hosts(home) if scope.mesh in (None, mesh)]
     if scope.mesh is not None and scope.mesh not in (*home.meshes(), *known):
         has = ", ".join(home.meshes()) or "none"
         raise Fail(USAGE, f"mesh {scope.mesh}: not known on this machine; it has {has}")
-    entries = [e for e in home.running() if scope.mesh in (None, e.mesh)]
+    if scope.mesh is None:
+        forgotten = KnownHosts(home).forgotten_meshes()
+        known = [mesh for mesh in known if mesh not in forgotten]
+    entries = [e for e in local_agents(home, scope.mesh) if scope.mesh in (None, e.mesh)]
     asked = await asyncio.gather(
         *(_ask(home, entry) for entry in entries),
         *(_ask_a_host(scope, mesh) for mesh in known),
@@ -188,7 +192,7 @@ def local_checks(home: Home, entries: list[RunEntry], asks_hosts: bool = False) 
     ]
     checks += [_ports(), _multicast(home)]
     if not entries and not asks_hosts:
-        from tui.client.attach import no_agent_text
+        from tui.client.mesh_agent import no_agent_text
 
         checks.append(
             _check(

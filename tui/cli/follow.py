@@ -16,7 +16,7 @@ from discovery.errors import QuarterdeckError
 from tui.cli.common import is_terminal, json_line, out
 from tui.client.all_nodes import is_left, watch
 from tui.client.reconnect import reconnecting
-from tui.console.remote_events import known_others
+from tui.console.remote_events import EventCursors
 from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ async def watch_nodes(scope: Scope) -> None:
 
 async def fleet_events(client: Client) -> list[Event]:
     """Returns all events that the agent keeps, and those that only other nodes know, sorted by time."""
-    kept, (others, _) = await asyncio.gather(client.events(EVENTS_KEPT), known_others(client, None))
+    kept, others = await asyncio.gather(client.events(EVENTS_KEPT), EventCursors().read_known(client))
     return sorted([*kept, *others], key=_at_ms)
 
 
@@ -144,11 +144,10 @@ async def _live(client: Client, *, fleet: bool) -> AsyncGenerator[Event, None]:
             waiting.put_nowait(None)
 
     async def others() -> None:
-        after = None
+        cursors = EventCursors()
         while True:
             with contextlib.suppress(QuarterdeckError):  # one that has no answer now is asked again
-                events, after = await known_others(client, after)
-                for event in events:
+                for event in await cursors.read_known(client):
                     waiting.put_nowait(event)
             await asyncio.sleep(ASK_OTHERS_EVERY_S)
 

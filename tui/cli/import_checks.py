@@ -14,6 +14,7 @@ from agent.core.lists.secrets import SECRETS
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.wording import counted
 from tui.cli.common import STDIN, json_out, read_input, run, scoped
+from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.send_op import print_failure
 from tui.exit_codes import FAILED, OK, USAGE, Fail
@@ -49,6 +50,8 @@ def import_(scope: Scope, file: str, store_secrets: bool) -> int:
     from tui.model.importing.conversion import convert
 
     source = _read(file)
+    if store_secrets:
+        scope = choose_mesh(scope)
     try:
         conversion = convert(source, run(_checks_in_force(scope)))
     except LocalError as why:

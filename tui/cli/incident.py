@@ -63,7 +63,7 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
 
     path = output or Path(time.strftime("%Y-%m-%d-%H%M.incident"))
     signer = await find_signer(scope.home, scope.operator_key)
-    async with await scope.attach() as client:
+    async with await scope.attach_across() as client:
         found = await IncidentCollector(client, scope.mesh, from_ms).collect()
     for line in summary(found):
         say(line)

@@ -10,7 +10,7 @@ from discovery.levels import SETTLING, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list, read_list
-from tui.cli.mesh_client import attach_in_mesh
+from tui.cli.mesh_client import attach_to_meshes
 from tui.cli.send_op import print_failure, send_op
 from tui.client.reconnect import retry_on_lost_link
 from tui.ops.scope import Scope, say
@@ -58,7 +58,7 @@ async def _show(scope: Scope, text: str) -> None:
     from tui.model.job_plan import summary
     from tui.ops.job_client import find_job, list_jobs
 
-    async with await attach_in_mesh(scope) as client:
+    async with await attach_to_meshes(scope) as client:
         job = find_job(text, await list_jobs(client))
     if scope.json:
         document(job)
@@ -124,8 +124,9 @@ async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> in
     from tui.ops.job_client import change_fields, find_job, list_jobs
     from tui.ops.sender import Target
 
-    async with await attach_in_mesh(scope) as client:
-        job = find_job(text, await list_jobs(client))
+    async with await attach_to_meshes(scope) as meshes:
+        job = find_job(text, await list_jobs(meshes))
+        client = await meshes.in_mesh(job["mesh"])
         word, about = (
             verb.removeprefix("job_"),
             f"job {job['id']}, {job['done']} of {job['total']} hosts done",

@@ -202,6 +202,7 @@ ANSWERS: dict[str, Answer] = {
             "route": "how its publisher is reached: `direct`, `relay`",
             "rtt_ms": "round-trip time to its publisher",
             "listed": "true if this mesh may see its nodes",
+            "access": "`unreachable` or `refused` if this machine could not log in there; else null",
             "impostors": "other meshes that use its name with another key",
             "reason": "why it can't be reached",
         },

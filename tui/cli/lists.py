@@ -21,6 +21,7 @@ from agent.core.lists.services import SERVICES
 from agent.core.lists.unwatched import UNWATCHED
 from discovery.errors import Refused
 from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.mesh_choice import is_for_script
 from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
 from tui.cli.time_options import time_option
 from tui.client.reconnect import optional_answer, retry_on_lost_link
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
 
 Ask = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing]]
 """Asks one agent about the nodes with these ids, or about all."""
+ONE_MESH_FOR_SCRIPTS = ("contacts", "secrets", "specs", "operators")
+"""Lists that cover one mesh in a pipe and with --json, as scripts written for 0.5.0 expect."""
 some_nodes = click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 
 
@@ -49,7 +52,8 @@ async def read_list(scope: Scope, spec: ListSpec[Any], nodes: Sequence[str] = ()
         return await collect(scope, nodes, ask, wanted.mesh, asks_again=spec.asks == "hosts")
     if nodes:
         return await _ask_each(scope, nodes, ask, own_mesh=True)
-    async with await connect_to_mesh(scope, wanted.mesh) as client:
+    has_one_mesh = wanted.mesh is not None or (spec.name in ONE_MESH_FOR_SCRIPTS and is_for_script(scope))
+    async with await (connect_to_mesh(scope, wanted.mesh) if has_one_mesh else scope.attach()) as client:
         return await ask(client, None)
 
 
@@ -67,11 +71,13 @@ async def collect(
         if not found.rows:
             await tell_hidden(client, mesh)
         names = found.missing.names if asks_again else []
-        mesh_of = {row["name"]: row["mesh"] for row in await client.nodes()} if names else {}
-    if elsewhere := [name for name in names if mesh_of.get(name, client.mesh) != client.mesh]:
+        rows = await client.nodes() if names else []
+        asked = await client.mesh_names()
+    forwarded = {row["name"]: row["id"] for row in rows if row["name"] in names and row["mesh"] not in asked}
+    if forwarded:
         with contextlib.suppress(Refused):  # such as a node that has left since: it stays missing
-            more = await _ask_each(scope, elsewhere, ask)
-            found.missing = found.missing.without(elsewhere)
+            more = await _ask_each(scope, list(forwarded.values()), ask)
+            found.missing = found.missing.without(forwarded)
             return Listing.join(found, more)
     return found
 
@@ -148,8 +154,17 @@ def print_list(
     elif empty and not found.rows:
         say(empty)
     else:
-        out(list_table(spec.name, found.rows))
+        out(list_table(spec.name, found.rows, with_mesh=_has_mesh_column(scope, spec, found)))
     return say_missing(found, by_name=by_name)
+
+
+def _has_mesh_column(scope: Scope, spec: ListSpec[Any], found: Listing) -> bool | None:
+    """Returns True if a table gets the column MESH, False if it loses it, and None if its view decides."""
+    if is_for_script(scope):
+        # Piped columns stay as in 0.5.0, where these lists had the rows of one mesh.
+        return False if spec.other_meshes is None else None
+    meshes = {*found.more_by_mesh, *(row.get("mesh") for row in found.rows)}
+    return True if len(meshes) > 1 else None
 
 
 def say_missing(found: Listing, *, by_name: bool = False) -> int:

@@ -141,7 +141,7 @@ async def _find_node(resolver: TargetResolver, text: str) -> Target:
     from tui.ops.sender import Target
 
     try:
-        return await resolver.updated(await resolver.resolve(text))
+        return await resolver.near(await resolver.updated(await resolver.resolve(text)))
     except Refused as gone:
         if gone.code == "unknown" and (place := await _place_of(resolver, text)):
             raise Refused(
@@ -294,12 +294,12 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
     else:
         client = await resolver.first()
         rows = await client.nodes(scope.mesh)
-        targets = [target_of(row, client) for row in rows if row.get("state")]
+        targets = [await resolver.near(target_of(row, client)) for row in rows if row.get("state")]
     by_id = {target.id: target for target in targets}
     found = []
     for client in {id(target.client): target.client for target in targets}.values():
         ids = [target.id for target in targets if target.client is client]
-        query = Query(mesh=scope.mesh, nodes=tuple(ids) if words else None, all=scope.more["all"])
+        query = Query(mesh=scope.mesh, nodes=tuple(ids), all=scope.more["all"])
         say_missing(gaps_of(listed := await client.fetch(SERVICES, query)))
         for row in listed.rows:
             if row.get("wanted_as"):

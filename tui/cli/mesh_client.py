@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from agent.views.node_kinds import is_host
 from discovery.errors import Refused, Unreachable
 from discovery.wording import some_names
+from tui.cli.mesh_choice import say_omitted
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
@@ -17,8 +18,10 @@ if TYPE_CHECKING:
 
 
 async def attach_in_mesh(scope: Scope) -> Client:
-    """Returns a client of a node of `--mesh`. Refused `unknown_mesh` where only a node of another mesh answers, which
-    would act on its own mesh."""
+    """Returns a client of the agent that answers for `--mesh`. Refused `unknown_mesh` if `--via` names a node of another
+    mesh, which would act on its own mesh."""
+    if scope.via is None:
+        return await connect_to_mesh(scope)
     client = await scope.attach()
     if scope.mesh not in (None, client.mesh):
         await client.close()
@@ -31,23 +34,24 @@ async def attach_in_mesh(scope: Scope) -> Client:
 
 
 async def connect_to_mesh(scope: Scope, mesh: str | None = None) -> Client:
-    """Returns a client of a node of `mesh`, by default of `--mesh`. If a node of another mesh answers, this connects to one
-    that it sees, as the console does. A session over ssh has no key for that, and stays with its node."""
-    from tui.client import attach
-    from tui.client.mesh_clients import MeshClients
+    """Returns a client of one mesh: `mesh`, else `--mesh`, else the first that answers. In the last case it names the
+    others on stderr."""
+    from tui.client.attach_meshes import switch_to_mesh
 
     scope = replace(scope, mesh=mesh or scope.mesh)
-    if attach.given_client is not None:
-        return await attach_in_mesh(scope)
-    client = await scope.attach()
-    if scope.mesh is None or scope.mesh == client.mesh:
-        return client
-    async with client:
-        await known_meshes(client, scope.mesh)
-        running = [
-            row for row in await client.nodes(scope.mesh) if row.get("state") not in ("dead", "leaving")
-        ]
-    return await MeshClients(scope.home, scope.operator_key).client(scope.mesh, running)
+    client = await scope.attach_across()
+    try:
+        await switch_to_mesh(client, scope.mesh or client.mesh)
+    except BaseException:
+        await client.close()
+        raise
+    say_omitted(scope, client.mesh)
+    return client
+
+
+async def attach_to_meshes(scope: Scope) -> Client:
+    """Returns a client of `--mesh`, or of all meshes: for a command that finds its mesh by an id."""
+    return await (scope.attach() if scope.mesh is None else attach_in_mesh(scope))
 
 
 async def attach_to_keeper(scope: Scope) -> Client:
@@ -55,7 +59,7 @@ async def attach_to_keeper(scope: Scope) -> Client:
     another node of its mesh."""
     from tui.client import attach
     from tui.client.all_nodes import all_nodes
-    from tui.client.mesh_clients import MeshClients
+    from tui.client.mesh_dialer import MeshDialer
 
     client = await attach_in_mesh(scope)
     if scope.via is not None or attach.given_client is not None:
@@ -72,7 +76,7 @@ async def attach_to_keeper(scope: Scope) -> Client:
             return client
     if not keepers:
         raise Unreachable(f"mesh {client.mesh}: no host can store a file now; `qd nodes --all` shows why")
-    return await MeshClients(scope.home, scope.operator_key).one_of(client.mesh, keepers)
+    return await MeshDialer(scope.home, scope.operator_key).connect_to_one_of(client.mesh, keepers)
 
 
 def _takes_files(row: Mapping[str, Any]) -> bool:
@@ -105,7 +109,7 @@ async def tell_hidden(client: Client, mesh: str | None) -> None:
         if row.get("mesh") == mesh != client.mesh and total and not await client.nodes(mesh):
             say(
                 f"mesh {mesh}: its {total} node{'s are' if total != 1 else ' is'} hidden from mesh {client.mesh}; "
-                f"add the key of {client.mesh} to authorized_meshes on a node of {mesh}"
+                f"add the key of {client.mesh} to authorized_meshes on a node of {mesh}, or get a role there"
             )
 
 

@@ -11,7 +11,7 @@ from agent.core.lists.orders import ORDERS
 from discovery.errors import Refused
 from tui.cli.common import run, scoped
 from tui.cli.lists import print_list, read_list
-from tui.cli.mesh_client import attach_in_mesh
+from tui.cli.mesh_client import attach_to_meshes
 from tui.cli.send_op import report, send_op
 from tui.ops.find_by_id import find_id, ids_like
 from tui.ops.scope import Scope
@@ -53,12 +53,12 @@ def withdraw(scope: Scope, ids: tuple[str, ...]) -> int:
 async def _withdraw(scope: Scope, ids: Sequence[str]) -> int:
     from tui.ops.sender import Target
 
-    async with await attach_in_mesh(scope) as client:
+    async with await attach_to_meshes(scope) as client:
         rows = (await client.fetch(ORDERS)).rows
         ops = []
         for row in (_named(text, rows) for text in dict.fromkeys(ids)):
             about = row["node"] if scope.json else f"{row['op'].replace('_', ' ')} for {row['node']}"
-            ops.append((Target.agent(client, about), {"order": row["id"]}))
+            ops.append((Target.agent(await client.in_mesh(row["mesh"]), about), {"order": row["id"]}))
         return report(scope, "withdraw", await send_op(scope, WITHDRAW, ops))
 
 

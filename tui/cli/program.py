@@ -69,7 +69,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "kill": ("tui.cli.node_ops:kill", "Stop the agents of nodes."),
     "logs": ("tui.cli.logs:logs", "Show the log of a service, a container or a node."),
     "maintenance": ("tui.cli.node_ops:maintenance", "Put nodes into maintenance, and take them out of it."),
-    "meshes": ("tui.cli.show:meshes", "List the meshes, with what is wrong in them."),
+    "meshes": ("tui.cli.meshes:meshes", "List the meshes, with what is wrong in them."),
     "node": ("tui.cli.show:node", "Show one host: its trouble, load, disks and services."),
     "nodes": ("tui.cli.show:nodes", "List all hosts, with their state and load."),
     "operators": ("tui.cli.audit:operators", "List, add and remove the keys that may command a mesh."),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -10,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agent.core.lists.list_spec import Row
+from discovery.errors import Refused
 from discovery.wording import some_names
-from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.common import document, is_terminal, node_names, out, run, scoped
 from tui.cli.targets import select_targets
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, USAGE, Fail
 from tui.ops.scope import Scope, say
@@ -37,7 +39,7 @@ def reach(scope: Scope, endpoint: str, selectors: tuple[str, ...]) -> int:
     HOST:PORT checks the connection. A URL also checks the certificate (tls://HOST:PORT) and the answer
     (https://HOST/PATH). Each host looks up the name by itself.
 
-    SELECTOR: the name of a node, or a filter such as tag.zone=a, as for `qd run`. Without it all living nodes of your mesh
+    SELECTOR: the name of a node, or a filter such as tag.zone=a, as for `qd run`. Without it all living nodes of your meshes
     check it. Your key needs role operate.
 
     \b
@@ -59,7 +61,9 @@ async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
     from tui.ops.sender import TargetResolver
 
     async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        selection = await select_targets(resolver, "reach", words, scope.mesh, acts=bool(words))
+        selection = await select_targets(
+            resolver, "reach", words, scope.mesh, acts=bool(words), in_all_meshes=True
+        )
         targets = selection.targets
         if not words:
             targets = [
@@ -93,7 +97,12 @@ async def _check_from(resolver: TargetResolver, targets: Sequence[Target], endpo
         asked.setdefault(id(target.client), (target.client, {}))[1][target.id] = target
 
     async def ask(client: Client, there: dict[str, Target]) -> list[Row]:
-        found = [row async for row in client.reach(endpoint, list(there))]
+        try:
+            found = [row async for row in client.reach(endpoint, list(there))]
+        except Refused as error:
+            if len(asked) == 1:
+                raise
+            return [_unasked(target, error.code, error.sentence) for target in there.values()]
         seen = {row.get("node_id") for row in found}
         lost = [_unasked(t, "gone", "this node has left") for node, t in there.items() if node not in seen]
         return found + lost
@@ -118,7 +127,7 @@ def _status(row: Mapping[str, Any]) -> int:
         UNREACHABLE
         if row.get("code") in NO_ANSWER
         else NOT_AUTHORISED
-        if row.get("code") == "max_role"
+        if row.get("code") in ("max_role", "role")
         else FAILED
     )
 
@@ -138,7 +147,11 @@ def _table(rows: Sequence[Mapping[str, Any]]) -> str:
         ]
         for row in rows
     ]
-    return table(["NODE", "RESULT", "ADDRESS", "TIME>", "DETAIL"], cells, colours) if cells else "no nodes"
+    titles = ["NODE", "RESULT", "ADDRESS", "TIME>", "DETAIL"]
+    if is_terminal(sys.stdout) and len({row.get("mesh") for row in rows} - {None}) > 1:
+        titles.append("MESH")
+        cells = [[*line, str(row.get("mesh") or UNKNOWN)] for line, row in zip(cells, rows, strict=True)]
+    return table(titles, cells, colours) if cells else "no nodes"
 
 
 def summary(rows: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -14,6 +14,7 @@ import click
 
 from discovery.errors import RemoteError
 from tui.cli.common import STDIN, document, json_line, out, read_input, run, scoped
+from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import print_failure, printed_row
 from tui.client.reconnect import TRY_EVERY_S, reconnecting, retry_on_lost_link
@@ -41,7 +42,7 @@ def append(scope: Scope, chain: str, file: str) -> int:
     Example:
       qd append notes today.txt
     """
-    return run(_append(scope, _named(chain), _read(file)))
+    return run(_append(choose_mesh(scope), _named(chain), _read(file)))
 
 
 def _named(chain: str) -> str:

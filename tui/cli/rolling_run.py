@@ -17,7 +17,7 @@ from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import PATCHING, SETTLING, supports, too_old
 from discovery.wording import counted, some_names
 from tui.cli.common import colours, json_out, node_names, run, scoped
-from tui.cli.send_op import send_op
+from tui.cli.send_op import asks, send_op
 from tui.cli.targets import ask_confirmation, is_term, near_targets, select_targets
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
 from tui.model.job_plan import Rolling, job_fields, plan_text
@@ -135,6 +135,8 @@ async def run_rolling(
         if options.reboot != "never":
             await _name_started_by_hand(targets)
         plan = plan_text(fields, options, batches, names)
+        if selection.elsewhere and (preview is not None or not asks(scope)):
+            say(selection.elsewhere)  # otherwise the confirmation says it
         if preview is not None:
             by_id = {target.id: target for target in targets}
             return await preview(plan, [[by_id[host] for host in batch] for batch in batches])

@@ -12,6 +12,7 @@ from agent.core.lists.secrets import SECRETS
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE, VALUE_MAX_BYTES
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.lists import print_list, read_list
+from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
@@ -39,7 +40,7 @@ def secrets(ctx: click.Context, scope: Scope) -> None:
 
 @secrets.command("set", context_settings={"allow_extra_args": True})
 @click.argument("name")
-@scoped("timeout")
+@scoped("yes", "timeout")
 def set_(scope: Scope, name: str) -> int:
     """Store the secret NAME in the mesh, or replace it. A daemon gets the new value at its next start.
 
@@ -56,7 +57,7 @@ def set_(scope: Scope, name: str) -> int:
             "secrets set: a value on the command line stays in your history; type or pipe it in",
         )
     check_name("secrets set", name)
-    return run(_set(scope, name, read_value(f"secrets set {name}", "value")))
+    return run(_set(choose_mesh(scope), name, read_value(f"secrets set {name}", "value")))
 
 
 async def _set(scope: Scope, name: str, value: bytes) -> int:
@@ -78,7 +79,7 @@ def remove(scope: Scope, name: str) -> int:
     Example:
       qd secrets remove db
     """
-    return run(remove_named(scope, "secret", name))
+    return run(remove_named(choose_mesh(scope), "secret", name))
 
 
 def check_name(command: str, name: str) -> None:

@@ -127,7 +127,7 @@ async def _node(scope: Scope, text: str) -> None:
         if scope.more["wait"] is not None:
             await _wait(scope, resolver, text)
         try:
-            target = await resolver.resolve(text)
+            target = await resolver.near(await resolver.resolve(text))
             for _ in range(PAGE_TRIES):
                 answer = await target.client.node(target.id)
                 if answer.get("told_by") in (None, target.name) or answer["node"].get("state") in (
@@ -163,7 +163,7 @@ async def _patches(resolver: TargetResolver, row: Mapping[str, Any]) -> list[Row
 async def _rows_of(resolver: TargetResolver, spec: ListSpec[Any], node: Row) -> list[Row]:
     """Returns the rows of a list for a node's page; none if they can't be had."""
     with optional_answer():
-        target = await resolver.resolve(node["id"])
+        target = await resolver.near(await resolver.resolve(node["id"]))
         return (await target.client.fetch(spec, Query(nodes=(target.id,)))).rows
     return []
 
@@ -182,31 +182,6 @@ async def _wait(scope: Scope, resolver: TargetResolver, text: str) -> None:
         client, name = await resolver.first(), text
     if not await wait_for_node(client, name, wanted, timeout_s):
         raise Fail(TIMED_OUT, f"{name}: not {wanted} within {timeout_s:g} s; --timeout waits longer")
-
-
-@click.command()
-@scoped()
-def meshes(scope: Scope) -> None:
-    """List the meshes that the answering node knows, and what is wrong in them.
-
-    \b
-    Example:
-      qd meshes
-    """
-    run(_meshes(scope))
-
-
-@retry_on_lost_link
-async def _meshes(scope: Scope) -> None:
-    from tui.cli.text_table import meshes_table
-
-    async with await scope.attach() as client:
-        rows = await known_meshes(client, scope.mesh)
-    if scope.json:
-        nobody = dict.fromkeys(("id", "name", "addr"))
-        document([{**row, "publisher": nobody} if row.get("expired") else row for row in rows])
-    else:
-        out(meshes_table(rows))
 
 
 @click.command()
@@ -330,6 +305,7 @@ async def show_view(
 async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str | None) -> Listing:
     """Returns the rows of a view that is not simply a list."""
     from agent.views.audit import with_names
+    from tui.cli.audit import read_audit
     from tui.cli.lists import daemons_and_trouble
 
     if locator.view in ("fleet", "map"):
@@ -346,7 +322,7 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
         case "daemons":
             found = await daemons_and_trouble(client, mesh)
         case "audit":
-            found = Listing.join(await client.audit(mesh))
+            found = await read_audit(scope, client, mesh)
             found.rows = with_names(found.rows, {row["id"]: row["name"] for row in await client.nodes()})
         case other:
             raise LookupError(f"no source for the view {other}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,10 +11,14 @@ from agent.core.lists.specs import SPECS, ListedSpec
 from discovery.errors import LocalError
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.lists import print_list, read_list
-from tui.cli.mesh_client import connect_to_mesh
+from tui.client.mesh_requests import ask_meshes
 from tui.client.reconnect import retry_on_lost_link
+from tui.ops.find_by_id import ids_like
 from tui.ops.scope import Scope, say
 from tui.ops.spec_history import SpecHistory, read_history
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
 
 
 @click.group(invoke_without_command=True)
@@ -50,8 +54,8 @@ def show(scope: Scope, spec: str) -> None:
 
 @retry_on_lost_link
 async def _show(scope: Scope, name: str) -> None:
-    async with await connect_to_mesh(scope) as client:
-        history = await read_history(client, client.mesh)
+    async with await scope.attach_across() as client:
+        history = await _history_with(scope, client, name)
         spec = history.find(name)
         text = await history.text(spec)
     if scope.json:
@@ -69,6 +73,18 @@ async def _show(scope: Scope, name: str) -> None:
         return
     say(f"mesh {history.mesh}: {describe(history, spec)}")
     print_spec(text)
+
+
+async def _history_with(scope: Scope, client: Client, name: str) -> SpecHistory:
+    """Returns the history of the first mesh that has a spec with this id."""
+    meshes = [scope.mesh] if scope.mesh is not None else await client.mesh_names()
+
+    async def read(mesh: str) -> SpecHistory:
+        return await read_history(await client.in_mesh(mesh), mesh)
+
+    histories = list((await ask_meshes(meshes, read)).results.values())
+    matching = (each for each in histories if ids_like(name, (spec.id for spec in each.specs)))
+    return next(matching, histories[0])
 
 
 @specs.command("diff")
@@ -92,8 +108,8 @@ async def _diff(scope: Scope, name: str, other: str | None) -> None:
 
     from agent.core.safe_text import clean
 
-    async with await connect_to_mesh(scope) as client:
-        history = await read_history(client, client.mesh)
+    async with await scope.attach_across() as client:
+        history = await _history_with(scope, client, name)
         found = history.find(name)
         old, new = (history.before(found), found) if other is None else (found, history.find(other))
         before, after = await history.text(old), await history.text(new)

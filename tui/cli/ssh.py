@@ -75,7 +75,6 @@ def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
 
 
 async def _way(scope: Scope, text: str) -> SshRoute:
-    from tui.client.any_host import NoHostAnswers
     from tui.client.host_shell import find_route, route_of_deploy
     from tui.keys.known_hosts import KnownHosts
     from tui.ops.sender import TargetResolver
@@ -84,7 +83,7 @@ async def _way(scope: Scope, text: str) -> SshRoute:
         async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
             client, row = await _row(resolver, text)
             return await find_route(client, row, scope.home, scope.operator_key)
-    except NoHostAnswers:
+    except Unreachable:
         named = [h for h in KnownHosts(scope.home).all() if h.name == text and scope.mesh in (None, h.mesh)]
         if len(named) != 1 or named[0].login is None:
             raise
@@ -96,7 +95,7 @@ async def _row(resolver: Any, text: str) -> tuple[Client, dict[str, Any]]:
     from tui.client.all_nodes import all_nodes
 
     try:
-        target = await resolver.resolve(text)
+        target = await resolver.near(await resolver.resolve(text))
         return target.client, {**(target.row or {}), "id": target.id, "name": target.name}
     except Refused as why:
         if why.code != "gone":
@@ -107,7 +106,7 @@ async def _row(resolver: Any, text: str) -> tuple[Client, dict[str, Any]]:
         ]
         if len(found) != 1:
             raise
-        return client, found[0]
+        return client.for_mesh(found[0]["mesh"]), found[0]
 
 
 @click.command()
@@ -128,7 +127,7 @@ async def _connect(scope: Scope, text: str) -> None:
     from tui.ops.sender import TargetResolver
 
     async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        target = await resolver.resolve(text)
+        target = await resolver.near(await resolver.resolve(text))
         tunnel = await stream_to(target.client, target.id)
         try:
             await _carry(tunnel)

@@ -57,6 +57,7 @@ ACTING_BELOW = {
     "secrets": {"set", "remove"},
     "jobs": {"pause", "resume", "cancel"},
     "orders": {"withdraw"},
+    "meshes": {"forget"},
     "operators": {"grant", "revoke"},
 }
 """Subcommands that act, of commands that list."""

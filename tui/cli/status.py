@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import sys
 import time
 from collections.abc import Iterator
@@ -13,10 +12,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 import msgspec
 
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.contacts import GAP, AlertGap
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.unwatched import UNWATCHED
+from agent.core.suggested_commands import with_mesh_option
 from agent.views.fleet import Fleet
 from agent.views.overview import NOTED, TroubleLine, notice
 from agent.views.status import (
@@ -29,12 +31,12 @@ from agent.views.status import (
     verdict,
 )
 from agent.views.status_lines import out_of_reach
-from discovery.errors import LinkClosed, QuarterdeckError
+from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
 from discovery.levels import level_of
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.lists import daemons_and_trouble
-from tui.cli.mesh_client import connect_to_mesh, known_meshes
-from tui.client.all_nodes import all_nodes, watch
+from tui.cli.mesh_client import known_meshes
+from tui.client.all_nodes import first_frame
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK
 from tui.ops.scope import Scope
@@ -77,8 +79,10 @@ def status(scope: Scope) -> int:
         listed = {"trouble": list(_entries(wrong)), "notes": list(_entries(notes)), "unwatched": unwatched}
         document({"well": not wrong, "hosts": count_hosts(fleet), **msgspec.to_builtins(listed)})
     else:
-        noted = [*map(sentence, notes), *gap_notes(fleet)]
-        lines = [*map(sentence, wrong), *(f"note: {note}" for note in noted)]
+        has_several = len(fleet.meshes()) > 1 or len(scope.home.meshes()) > 1
+        describe = _sentence_with_mesh if has_several else sentence
+        noted = [*map(describe, notes), *gap_notes(fleet, name_meshes=has_several)]
+        lines = [*map(describe, wrong), *(f"note: {note}" for note in noted)]
         if len(lines) > LINES_MAX:
             lines[LINES_MAX - 1 :] = [f"and {len(lines) - LINES_MAX + 1} more; `qd status --json` lists all"]
         out("\n  ".join([verdict(fleet, troubles), *lines]))
@@ -89,20 +93,48 @@ def status(scope: Scope) -> int:
 async def read_status(scope: Scope) -> Status:
     """Returns the fleet and its troubles."""
     fleet = Fleet()
-    async with await scope.attach() as client:
+    try:
+        client = await scope.attach_across(quiet=True)
+    except Unreachable as error:
+        fleet.fold(_outage_frame(scope, error), 0.0)
+        return Status(fleet, fleet_troubles(fleet, [], time.time() * 1000), [])
+    async with client:
         if scope.mesh is not None:
             await known_meshes(client, scope.mesh)
-        async with contextlib.aclosing(watch(client, scope.mesh)) as frames:
-            first = await anext(frames)
-        fleet.fold({**first, "rows": (await all_nodes(client, scope.mesh))["rows"]}, 0.0)
+        frame = await client.snapshot(scope.mesh)
+        frame["meshes"] = [row for row in frame["meshes"] if scope.mesh in (None, row.get("mesh"))]
+        fleet.fold(frame, 0.0)
         running = {row.mesh for row in fleet.rows.values() if row.is_host and row.present}
         meshes = await asyncio.gather(*(_read_mesh(scope, client, fleet, mesh) for mesh in sorted(running)))
+        is_hidden = scope.mesh in client.connections.errors and not running
+        if is_hidden and not any(row.expired for row in fleet.directory.rows.values()):
+            raise client.connections.errors[str(scope.mesh)]  # nothing is known, so it isn't healthy
     for_scripts = scope.json or not is_terminal(sys.stdout)
     troubles = fleet_troubles(fleet, meshes, time.time() * 1000, for_scripts=for_scripts)
     if alone := out_of_reach(fleet):
         troubles = [alone, *(each for each in troubles if each.view == "fleet" and scope.json)]
     unwatched = (row for mesh in meshes for row in mesh.lists.get(UNWATCHED.name, Listing()).rows)
     return Status(fleet, troubles, list(map(UNWATCHED.complete, unwatched)))
+
+
+def _outage_frame(scope: Scope, error: Unreachable) -> Row:
+    """Returns a frame in which the meshes of this command are unreachable. On a machine with a single mesh, and with
+    `--via`, it raises `error`: scripts expect exit status 3 there."""
+    from tui.client.attach_meshes import NoMeshAnswers
+    from tui.client.mesh_dialer import MeshDialer
+    from tui.client.mesh_failure import describe_failure
+    from tui.model.merged_rows import merge_mesh_rows, merge_node_rows
+
+    dialer = MeshDialer(scope.home, scope.operator_key)
+    config = dialer.read_config()
+    errors = error.errors if isinstance(error, NoMeshAnswers) else {scope.mesh or "": error}
+    is_site_down = any(
+        mesh in config.deployed and isinstance(each, Unreachable) for mesh, each in errors.items()
+    )
+    if scope.via is not None or len(config.names) < 2 or not is_site_down:
+        raise error
+    failures = {mesh: describe_failure(dialer, mesh, each) for mesh, each in errors.items()}
+    return {"full": True, "rows": merge_node_rows({}, failures), "meshes": merge_mesh_rows({}, failures)}
 
 
 async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) -> MeshLists:
@@ -120,18 +152,19 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
             found.note_unknown(spec.name, mesh, why)
 
     specs = list(STATUS_LISTS)
-    async with contextlib.AsyncExitStack() as stack:
-        client = attached
-        try:
-            if mesh != attached.mesh:
-                client = await stack.enter_async_context(await connect_to_mesh(scope, mesh))
-        except QuarterdeckError as why:
-            specs = [spec for spec in specs if spec.other_meshes == "observe"]
-            found.unknown.append(
-                notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {why}", mesh)
-            )
-        await asyncio.gather(*(read(spec, client) for spec in specs))
-        found.unknown.extend(_older_view(client, fleet))
+    client = attached
+    try:
+        client = await attached.in_mesh(mesh)
+        if mesh not in fleet.alert_gaps:
+            fleet.alert_gaps[mesh] = AlertGap.read((await first_frame(client)).get(GAP))
+    except QuarterdeckError as why:
+        specs = [spec for spec in specs if spec.other_meshes == "observe"]
+        found.unknown.append(notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {why}", mesh))
+    await asyncio.gather(*(read(spec, client) for spec in specs))
+    found.unknown.extend(_older_view(client, fleet))
+    if scope.mesh is not None and ALERTS.name in found.lists:
+        alerts = found.lists[ALERTS.name]  # `mesh down` is about another mesh
+        alerts.rows = [row for row in alerts.rows if not (row["builtin"] and row["name"] == "mesh down")]
     return found
 
 
@@ -149,6 +182,14 @@ def sentence(trouble: TroubleLine) -> str:
     return plain_sentence(trouble) + "; nothing is sent" * trouble.is_unsent
 
 
+def _sentence_with_mesh(trouble: TroubleLine) -> str:
+    """Returns the sentence with the mesh that it is about: two meshes may use the same names."""
+    meshes = sorted({case.mesh for case in trouble.cases} - {""})
+    if len(meshes) != 1 or trouble.view == "meshes":
+        return sentence(trouble)
+    return f"{with_mesh_option(sentence(trouble), meshes[0])} (mesh {meshes[0]})"
+
+
 def _entries(troubles: list[TroubleLine]) -> Iterator[Entry]:
     for trouble in troubles:
         if not trouble.cases:
@@ -157,6 +198,8 @@ def _entries(troubles: list[TroubleLine]) -> Iterator[Entry]:
             )
         for case in trouble.cases:
             alone = replace(trouble, names=(case.title,), reason=case.reason, cases=(case,))
+            if not trouble.names:  # a notice has the whole sentence in each case
+                alone = replace(trouble, what=case.reason)
             text = sentence(trouble if len(trouble.cases) == 1 else alone)
             since_ms = None if case.since_ms is None else round(case.since_ms)
             yield Entry(case.node or None, case.mesh or None, case.subject, text, since_ms)

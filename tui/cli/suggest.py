@@ -8,7 +8,9 @@ from agent.core.lists.suggestions import SUGGESTIONS
 from discovery.wording import counted, some_names
 from tui.cli.common import out, run, scoped
 from tui.cli.lists import read_list, say_missing, some_nodes
+from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.targets import is_term
 from tui.exit_codes import USAGE, Fail
 from tui.model.check_entries import spec_text
 from tui.model.suggested_checks import suggested_entries
@@ -30,6 +32,10 @@ def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     Example:
       qd suggest web-1
     """
+    names_hosts = not all(map(is_term, nodes))
+    names_mesh = any(word.startswith("@") for word in nodes)
+    if not names_hosts and not names_mesh:
+        scope = choose_mesh(scope)  # the output belongs into the spec of one mesh
     return run(_suggest(scope, nodes))
 
 

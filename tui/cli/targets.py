@@ -1,5 +1,5 @@
-"""Selects the nodes of a command: names add nodes, filter terms narrow. A filter stays within the own mesh, and leaves
-out consoles and workstations that aren't named."""
+"""Selects the nodes of a command: names add nodes, filter terms narrow. In a command that changes something, a
+filter stays within one mesh, and leaves out consoles and workstations that aren't named."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from discovery.errors import QuarterdeckError
+from discovery.errors import QuarterdeckError, Unreachable
 from discovery.wording import counted, some_names
 from tui.cli.send_op import Missed, asks, require_yes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
@@ -67,12 +67,13 @@ async def select_targets(
     mesh: str | None,
     *,
     acts: bool = True,
+    in_all_meshes: bool = False,
     away_hint: str = "",
 ) -> Selection:
     """Returns the nodes that names and filters select. Names that match none are printed.
 
-    `acts` is False for a command that only reads: its filters select every node that they match. `away_hint` says what
-    can be done about a node that is away.
+    `acts` is False for a command that only reads: its filters select every node that they match, in all meshes.
+    `in_all_meshes` has only the latter effect. `away_hint` says what can be done about a node that is away.
     """
     terms, names = [w for w in words if is_term(w)], [w for w in words if not is_term(w)]
     if names and not terms:  # before the views are loaded, which takes longer than to ask the nodes
@@ -93,13 +94,21 @@ async def select_targets(
         targets, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
     else:
         client = await resolver.of(locator.mesh)
-        own = locator.mesh or mesh or client.mesh
-        rows = [row for row in await client.nodes(own) if row.get("mesh") == own and row.get("state")]
+        named_mesh = locator.mesh or mesh
+        if named_mesh is not None:
+            meshes = [named_mesh]
+        elif in_all_meshes or not acts:
+            meshes = await client.mesh_names()
+        else:
+            meshes = [await _default_mesh(client, verb)]
+        rows = [
+            row for row in await client.nodes(named_mesh) if row.get("mesh") in meshes and row.get("state")
+        ]
         able = _filtered(resolver, rows, locator, acts)
         targets = [target_of(row, client) for row in able]
         left_out = _left_out([row for row in rows if row not in able], locator)
-        if locator.mesh is None and mesh is None:
-            elsewhere = await _matches_elsewhere(resolver, client, locator, acts)
+        if named_mesh is None:
+            elsewhere = await matches_elsewhere(resolver, meshes, locator, acts)
     by_id = {target.id: target for target in targets}
     seen = [target.row for target in targets if target.row is not None]
     kept = targets
@@ -117,8 +126,19 @@ async def select_targets(
     return Selection(kept, missed, elsewhere)
 
 
+async def _default_mesh(client: Client, verb: str) -> str:
+    """Returns the mesh in which a filter changes nodes. An outage of that mesh must not move the change to another site."""
+    default = (await client.mesh_names())[0]
+    if isinstance(client.mesh_errors().get(default), Unreachable):
+        raise Fail(
+            UNREACHABLE,
+            f"{verb}: a filter selects in mesh {default}, which doesn't answer; name the mesh with --mesh",
+        )
+    return client.mesh
+
+
 async def near_targets(resolver: TargetResolver, selection: Selection) -> list[Target]:
-    """Returns the selected nodes by name, each through an agent of its own mesh if one runs in this home."""
+    """Returns the selected nodes by name, each through an agent of its own mesh if there is one."""
     return sorted([await resolver.near(target) for target in selection.targets], key=_name)
 
 
@@ -153,11 +173,14 @@ def _left_out(rows: Sequence[Mapping[str, Any]], locator: Locator) -> str:
     return f"filters leave out consoles and operators' own machines; to select {some}, give the name"
 
 
-async def _matches_elsewhere(resolver: TargetResolver, client: Client, locator: Locator, acts: bool) -> str:
+async def matches_elsewhere(
+    resolver: TargetResolver, meshes: Sequence[str], locator: Locator, acts: bool
+) -> str:
     """Says which nodes of other meshes match the filter: a person who sees several meshes expects them, too."""
     from agent.views.registry import VIEWS
 
-    rows = [row for row in await client.nodes() if row.get("mesh") != client.mesh and row.get("state")]
+    listed = await resolver.rows(await resolver.first())
+    rows = [row for row in listed if row.get("mesh") not in meshes and row.get("state")]
     found: dict[str, list[str]] = {}
     for node in VIEWS["fleet"].select_rows(_filtered(resolver, rows, locator, acts), locator):
         found.setdefault(node.mesh, []).append(node.name)

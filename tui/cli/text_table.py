@@ -260,15 +260,15 @@ def meshes_table(rows: Sequence[Row]) -> str:
     return "\n".join(out)
 
 
-def list_table(name: str, rows: Sequence[Row]) -> str:
+def list_table(name: str, rows: Sequence[Row], with_mesh: bool | None = None) -> str:
     """Formats the rows of a list for its command. Where rows have an explanation, it stands below each, and a sign in
-    front."""
+    front. `with_mesh` adds or removes the column MESH."""
     from agent.views.registry import LIST_VIEWS
     from agent.views.spans import line_text
     from agent.views.table import CellContext
 
     view = LIST_VIEWS[name]
-    found, lines = _view(view, rows, view.printed)
+    found, lines = _view(view, rows, view.printed, with_mesh)
     if not found:
         return view.none
     if view.detail is None:
@@ -282,14 +282,18 @@ def list_table(name: str, rows: Sequence[Row]) -> str:
 
 
 def _view(
-    view: ViewSpec, rows: Sequence[Row], printed: Sequence[Column[Any]] = ()
+    view: ViewSpec, rows: Sequence[Row], printed: Sequence[Column[Any]] = (), with_mesh: bool | None = None
 ) -> tuple[list[Any], list[str]]:
     """Returns the items of a view, and its table: a line of titles, then a line for each item. With `printed` columns the
     rows keep their order."""
     from agent.views.locator import Locator
 
     found = view.items(rows, 0.0) if printed else view.select_rows(rows, Locator(view.name))
-    columns = printed or view.shown_columns(found)
+    columns = list(printed or view.shown_columns(found))
+    if with_mesh is False:
+        columns = [column for column in columns if column.key != "mesh"]
+    elif with_mesh and all(column.key != "mesh" for column in columns):
+        columns[1:1] = [column for column in view.columns if column.key == "mesh"]
     titles, cells = view.row_texts(found, columns=columns, wall_ms=time.time() * 1000 if printed else None)
     heads = [title + ">" * column.right for title, column in zip(titles, columns, strict=True)]
     return found, table(heads, cells).split("\n") if found else []

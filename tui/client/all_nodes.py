@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Any
 
-from discovery.errors import Refused
+from discovery.errors import Refused, Unreachable
 from discovery.levels import too_old
 
 if TYPE_CHECKING:
     from tui.client.client import Client, Row
 
 EVENTS = 200
+FIRST_FRAME_TIMEOUT_S = 10.0
 
 
 async def all_nodes(client: Client, mesh: str | None = None, *, away: bool = True) -> dict[str, Any]:
@@ -25,8 +28,20 @@ async def watch(
     client: Client, mesh: str | None, events: int = EVENTS
 ) -> AsyncGenerator[dict[str, Any], None]:
     """Yields the frames of `Client.watch`, with rows of missing nodes added."""
-    async for frame in client.stream("watch", {"mesh": mesh, "events": events, "all": True}):
-        yield frame
+    async with contextlib.aclosing(
+        client.stream("watch", {"mesh": mesh, "events": events, "all": True})
+    ) as frames:
+        async for frame in frames:
+            yield frame
+
+
+async def first_frame(client: Client) -> Row:
+    """Returns the first frame of `watch`. A large mesh has more rows than it holds."""
+    try:
+        async with asyncio.timeout(FIRST_FRAME_TIMEOUT_S), contextlib.aclosing(watch(client, None)) as frames:
+            return await anext(frames)
+    except (TimeoutError, StopAsyncIteration):
+        raise Unreachable(f"{client.name} sends no data") from None
 
 
 async def resolve_missing(client: Client, text: str) -> dict[str, Any]:

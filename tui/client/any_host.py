@@ -1,4 +1,4 @@
-"""Connects to the first of some known hosts that answers: at its agent's port, or else through its ssh login.
+"""Connects to the first of some known hosts that answers: at its agent's port, through its ssh login, or through a relay.
 
 The routes race up to the agent's greeting, so a host that is off or frozen costs only its head start. Only the winner gets
 a login, which may need a touch of the operator's key.
@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -36,6 +36,7 @@ FIRST_HEAD_START_S = 0.15
 ADDR_HEAD_START_S = 0.01
 DIRECT_HEAD_START_S = 0.4
 LOGIN_HEAD_START_S = 0.7
+BEFORE_RELAY_S = 1.5
 GREETING_S = 4.0
 LOGIN_S = 10.0
 ADDRS_TRIED = 128
@@ -47,15 +48,26 @@ class NoHostAnswers(Unreachable):
     """Raised when none of the known hosts of a mesh answers."""
 
 
+class Relay(Protocol):
+    async def open(self, hosts: Sequence[KnownHost]) -> OpenRoute: ...
+
+
 @dataclass(frozen=True)
 class Route:
-    """The way to a host's agent: at `addr`, or through the host's ssh login if that is None."""
+    """The way to a host's agent: at `addr`, through `relay`, or else through the host's ssh login."""
 
     host: KnownHost
     addr: Addr | None
+    relay: Relay | None = None
+
+    @property
+    def is_ssh(self) -> bool:
+        return self.addr is None and self.relay is None
 
     @property
     def text(self) -> str:
+        if self.relay is not None:
+            return "a relay"
         login = self.host.login
         return f"ssh {login.to}" if self.addr is None and login else addr_text(self.addr or ("", 0))
 
@@ -63,6 +75,8 @@ class Route:
         """Returns a connection on which the agent has greeted. Raises Unreachable."""
         if self.addr is not None:
             return OpenRoute(self, await _greeted_at(self.addr), lambda: None)
+        if self.relay is not None:
+            return await self.relay.open([self.host])
         from tui.client.ssh_carrier import SshCarrier
 
         login, addr = self.host.login, self.host.addr
@@ -76,8 +90,8 @@ class Route:
 class OpenRoute:
     route: Route
     sock: socket.socket
-    release: Callable[[], None]
-    """Ends the ssh process, if there is one."""
+    release: Callable[[], Any]
+    """Ends the ssh process or the relay's tunnel, if there is one."""
 
     def close(self) -> None:
         self.sock.close()
@@ -128,6 +142,7 @@ async def attach_any(
     advice: str = "",
     *,
     may_know_few: bool = False,
+    relay: Relay | None = None,
 ) -> HostClient:
     """Returns a client of the first host that answers and accepts the operator's key. Remembers the hosts that it knows,
     unless it `may_know_few` of them. `meshes`, unless empty, are those that it may belong to. Raises a host's
@@ -136,12 +151,19 @@ async def attach_any(
     routes = [Route(host, addr) for host in hosts for addr in host.addrs][:ADDRS_TRIED]
     routes += [Route(host, None) for host in hosts if host.login and host.addr][:LOGINS_TRIED]
     failures: dict[Route, QuarterdeckError] = {}
-    while left := [route for route in routes if route not in failures]:
+    while True:
+        left = [route for route in routes if route not in failures]
+        attempts: list[Attempt] = [partial(_first_open, left, failures)] if left else []
+        # A mesh that has refused the key would refuse it through a relay, too.
+        if relay is not None and not any(map(_is_refusal, failures.values())):
+            attempts.append(partial(relay.open, hosts))
         try:
-            opened = await _first_open(left, failures)
+            opened = await race_routes(attempts, BEFORE_RELAY_S)
         except Unreachable:
             break
         route = opened.route
+        if route.relay is not None:
+            relay = None  # each route gets one login
         try:
             client = await _hello(await opened.log_in(keys, "op"), route)
             is_wanted = not meshes or client.mesh in meshes
@@ -151,7 +173,7 @@ async def attach_any(
             if isinstance(why, Refused) and why.code == "signing":
                 raise
             same = [other for other in left if other.host == route.host] if _is_refusal(why) else [route]
-            failures |= dict.fromkeys(same, why)
+            failures |= dict.fromkeys([route, *same], why)
             continue
         if is_wanted:
             return client
@@ -181,7 +203,7 @@ async def _first_open(routes: Sequence[Route], failures: dict[Route, Quarterdeck
             raise
 
     def race(head_start_s: float, *attempts: Attempt) -> Attempt:
-        return partial(_race, attempts, head_start_s)
+        return partial(race_routes, attempts, head_start_s)
 
     def each(head_start_s: float, chosen: Callable[[Route], bool]) -> Attempt:
         return race(head_start_s, *(partial(attempt, route) for route in routes if chosen(route)))
@@ -198,7 +220,8 @@ async def _first_open(routes: Sequence[Route], failures: dict[Route, Quarterdeck
 Attempt = Callable[[], Coroutine[Any, Any, OpenRoute]]
 
 
-async def _race(attempts: Sequence[Attempt], head_start_s: float) -> OpenRoute:
+async def race_routes(attempts: Sequence[Attempt], head_start_s: float) -> OpenRoute:
+    """Returns the first route that opens. Each attempt has this head start over the next."""
     try:
         return await first_success(attempts, head_start_s=head_start_s, dispose=OpenRoute.close)
     except AllFailed as why:
@@ -236,7 +259,7 @@ async def _hello(link: Link, route: Route) -> HostClient:
 
 async def _remember(home: Home, client: HostClient) -> None:
     known = {"mesh": client.mesh, "name": client.name, "pub": client.link.login.pub}
-    answering = replace(client.route.host, **known, through_ssh=bool(client.through))
+    answering = replace(client.route.host, **known, through_ssh=client.route.is_ssh)
     if not client.route.host.mesh and client.route.addr is not None:
         answering = replace(answering, hostname=client.route.addr[0])
     try:

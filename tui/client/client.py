@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
+from typing import Any, Self
 
 import msgspec
 
@@ -42,17 +42,50 @@ class Client:
         self.entry = entry
         """The run entry of an agent of this home; None for an agent elsewhere."""
         self.through = ""
-        """`ssh DESTINATION` if an ssh login carries the connection."""
+        """`ssh DESTINATION` or `a relay`, if the connection isn't direct."""
         self.own_id: str | None = self.id
         """The node that tables mark as `you`; None for a host that only happened to answer first."""
-        self.former_ids: Collection[str] = ()
-        """The console's own nodes, which it has stopped because they reached no host."""
         self.no_changes = ""
         """The reason why no op for the whole mesh may be sent through this client, if there is one."""
 
+    # One agent answers for one mesh. `MultiMeshClient` overrides the following methods.
+
     def for_mesh(self, mesh: str | None) -> Client:
-        """Returns the client for calls about nodes of that mesh."""
+        """Returns the open client that lists the nodes of that mesh."""
         return self
+
+    async def in_mesh(self, mesh: str) -> Client:
+        """Returns a client of a node of that mesh, which is closed together with this one. Raises if there is none."""
+        self._check_mesh(mesh)
+        return self
+
+    async def closest_to(self, mesh: str) -> Client:
+        """Returns `in_mesh(mesh)`, or else a client whose agent can forward requests to that mesh."""
+        return self
+
+    async def mesh_names(self) -> list[str]:
+        """Returns the meshes that a list covers, the default one first."""
+        return [self.mesh]
+
+    def mesh_clients(self) -> list[Client]:
+        """Returns the open clients that supply nodes and events."""
+        return [self]
+
+    def mesh_errors(self) -> dict[str, QuarterdeckError]:
+        """Returns the error of each mesh that should supply nodes, and has no connection."""
+        return {}
+
+    def retry_meshes(self) -> None:
+        """Tries those meshes again now."""
+
+    def check_name(self, name: str) -> None:
+        """Raises if this is a host of such a mesh: its name must not select a similar host of another site."""
+
+    async def fetch_progressively(
+        self, spec: ListSpec[Any], query: Query, on_partial: Callable[[Listing], None] | None
+    ) -> Listing:
+        """Returns the same as `fetch`. While slow meshes are pending, `on_partial` gets the rows of the others."""
+        return await self.fetch(spec, query)
 
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         """Returns another link to this agent, on the same route, with another login."""
@@ -101,10 +134,10 @@ class Client:
         """Returns everything that this agent knows about the node with that id."""
         return await self.ask("node", {"id": node})
 
-    async def last(self, name: str) -> dict[str, Any]:
+    async def last(self, name: str, mesh: str | None = None) -> dict[str, Any]:
         """Returns the page of a dead node that is out of view, read from the replicas of its chain. Refused `gone` or
         `unknown`."""
-        return await self.ask("last", {"name": name})
+        return await self.ask("last", {"name": name, "mesh": mesh})
 
     async def events(self, limit: int, node: str | None = None) -> list[Row]:
         """Returns the last `limit` events, oldest first: those that the agent keeps, or the node with the id
@@ -261,7 +294,10 @@ class Client:
             raise await self.meant(why, name) from why
 
     async def meshes(self) -> list[Row]:
-        return [{**row, "hosts": row.get("hosts")} for row in _rows((await self.ask("meshes")).get("meshes"))]
+        return [
+            {**row, "hosts": row.get("hosts"), "access": None}
+            for row in _rows((await self.ask("meshes")).get("meshes"))
+        ]
 
     async def resolve(self, text: str) -> dict[str, Any]:
         """Returns `{"id","name","mesh","state"}` of the node that `text` names. Refused `ambiguous`, `gone` or
@@ -363,7 +399,7 @@ class Client:
     async def close(self) -> None:
         await self.link.close()
 
-    async def __aenter__(self) -> Client:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -331,3 +331,15 @@ def _unstopped() -> Iterator[None]:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+async def shell_command(
+    home: Home, operator_key: Path | None, client: Client, row: Mapping[str, Any], argv: Sequence[str] = ()
+) -> list[str]:
+    """Returns the command line of a shell, or of `argv`, on a node's host. Raises as `find_route` does."""
+    try:
+        client = await client.closest_to(str(row.get("mesh")))
+    except QuarterdeckError:
+        client = client.for_mesh(None)  # the ssh login of the deploy may still work
+    route = await find_route(client, row, home, operator_key)
+    return route.command(options=["RequestTTY=yes"] if argv else [], words=argv)

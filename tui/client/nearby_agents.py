@@ -17,7 +17,7 @@ from agent.process.home import Home
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text, node_id
 from discovery.member import Addr, addr_text
-from tui.client.any_host import NoHostAnswers, attach_any
+from tui.client.any_host import NoHostAnswers, Relay, attach_any
 from tui.client.client import Client, Tell
 from tui.client.connect import LOCAL_LIMIT_S, attach_outside
 from tui.keys.known_agents import KnownAgents
@@ -30,13 +30,15 @@ MET_TRIED = 32
 """Number of known agents that are tried, the most recent ones."""
 
 
-async def attach_nearby(home: Home, mesh: str | None, operator_key: Path | None, tell: Tell) -> Client | None:
+async def attach_nearby(
+    home: Home, mesh: str | None, operator_key: Path | None, tell: Tell, relay: Relay | None = None
+) -> Client | None:
     """Returns a client of the first agent of `mesh` that accepts the operator. Without `mesh`, any mesh of this home will
     do. If there is none, raises as `attach_any` does where hosts of the mesh are known, else returns None."""
     failure: QuarterdeckError | None = None
     if mesh is not None and (hosts := hosts_of(home, mesh)):
         try:
-            return await attach_any(home, hosts, operator_key, {mesh})
+            return await attach_any(home, hosts, operator_key, {mesh}, relay=relay)
         except NoHostAnswers as why:
             failure = why
     client = await _attach_unknown(home, {mesh} if mesh else set(home.meshes()), operator_key, tell)

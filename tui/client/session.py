@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from agent.core.safe_text import clean
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.client.all_nodes import watch
-from tui.keys.known_hosts import is_up
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -33,15 +32,12 @@ Connect = Callable[[], Awaitable["Client"]]
 
 
 def as_seen_here(frame: Mapping[str, Any], client: Client) -> Mapping[str, Any]:
-    """Returns a frame of a host that stands in for the console's own node: that host isn't marked as `you`, and the node
-    that the console has given up isn't listed as dead."""
+    """Returns a frame in which a host that answers the console is marked as `connected`, and not as `you`."""
     if getattr(client, "own_id", "") is not None:
         return frame
-    mark = {"connection": "connected by ssh" if client.through else "connected"}
+    mark = {"connection": "connected by ssh" if client.through.startswith("ssh") else "connected"}
     rows = [row | mark if row.get("id") == client.id else row for row in frame.get("rows") or ()]
-    ended = [row["id"] for row in rows if row.get("id") in client.former_ids and not is_up(row)]
-    kept = [row for row in rows if row.get("id") not in ended]
-    return {**frame, "rows": kept, "gone": [*(frame.get("gone") or ()), *ended]}
+    return {**frame, "rows": rows}
 
 
 class Session:
@@ -83,6 +79,8 @@ class Session:
     def hurry(self) -> None:
         """Tries to connect now."""
         self._hurry.set()
+        if self.client is not None:
+            self.client.retry_meshes()
 
     async def run(self) -> None:
         """Connects again and again, until it is cancelled."""
@@ -124,6 +122,7 @@ class Session:
                 while True:
                     async with asyncio.timeout(GIVE_UP_AFTER_S):
                         frame = await anext(frames)
+                    self.hello = self.client.hello  # another mesh may have become the primary one
                     if not live:
                         live = True
                         self._enter("live", None)

@@ -22,7 +22,9 @@ def ends_silences(verb: str, alerts: Sequence[AlertRow]) -> bool:
     return verb == "silence" and all(alert.silence for alert in alerts)
 
 
-def forecast_alerts(verb: str, alerts: Sequence[AlertRow], data_age_ms: float) -> Forecast:
+def forecast_alerts(
+    verb: str, alerts: Sequence[AlertRow], data_age_ms: float, name_mesh: bool = False
+) -> Forecast:
     """Returns the forecast of the op for each alert."""
     count = len(alerts)
     named = counted(count, "alert")
@@ -38,6 +40,8 @@ def forecast_alerts(verb: str, alerts: Sequence[AlertRow], data_age_ms: float) -
         lines = tuple((f"{alert.name}: {alert.subject}", question) for alert in alerts)
         if verb == "silence":
             wider = f"Later alerts are sent. To mute them too: {wider_command(alerts[0])}"
+            if name_mesh:
+                wider += f" --mesh {alerts[0].mesh}"
     return Forecast(
         title=title,
         lines=lines,
@@ -101,6 +105,9 @@ def node_of_mesh(app: QuarterdeckApp, mesh: str) -> str | None:
     """Returns the node that commits an op to the admin chain of a mesh; None if none is in view."""
     if mesh == app.fleet.mesh:
         return app.fleet.my_id
+    client = app.session.client
+    if client is not None and client.for_mesh(mesh).mesh == mesh:
+        return client.for_mesh(mesh).id
     row = app.fleet.directory.rows.get(mesh)
     return row.publisher_id if row is not None and row.publisher_id and not row.expired else None
 

@@ -215,8 +215,6 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
         if self._join is not None:
             self._join.cancel()
         await self.session.close()
-        if self.options.elsewhere is not None:
-            await self.options.elsewhere.close()
 
     def _handle_exception(self, error: Exception) -> None:
         """Ends the console with one line and a restored terminal after a bug, instead of a traceback."""

@@ -32,7 +32,6 @@ from tui.console.alert_ops import (
 )
 from tui.console.host_ops import JOBS, forecast_job, why_no_job
 from tui.console.keymap import OP_VERBS, Action
-from tui.console.mesh_queries import client_for
 from tui.console.prompt import Prompt
 from tui.console.widgets.dialogs import Confirm, Pick
 from tui.model.blast import Forecast, forecast
@@ -240,13 +239,11 @@ class ConsoleOps:
 
         def send(for_ms: float | None, reason: str) -> None:
             for mesh, name, args in ops_of(verb, alerts, for_ms, reason):
-                if (node := node_of_mesh(app, mesh)) is None:
-                    app.say(f"{verb} {name}: no node of mesh {mesh} is in view", "error")
-                else:
-                    self._start(verb, node, name, args)
+                self._start_in_mesh(verb, mesh, name, args)
 
         def look() -> Forecast:
-            return forecast_alerts(verb, alerts, max((app.now() - alert.received) * 1000 for alert in alerts))
+            age_ms = max((app.now() - alert.received) * 1000 for alert in alerts)
+            return forecast_alerts(verb, alerts, age_ms, name_mesh=len(app.fleet.meshes()) > 1)
 
         ends = ends_silences(verb, alerts)
         lasting = SILENCE_FOR if verb == "silence" and not ends else None
@@ -271,10 +268,7 @@ class ConsoleOps:
                     "for_ms": int(for_ms or 0),
                     **({"reason": reason} if reason else {}),
                 }
-                if (node := node_of_mesh(app, row.mesh)) is None:
-                    app.say(f"silence {row.name}: no node of mesh {row.mesh} is in view", "error")
-                else:
-                    self._start("silence", node, row.name, args)
+                self._start_in_mesh("silence", row.mesh, row.name, args)
 
         look = partial(forecast_silence, "check" if is_check else "host", [row.name for row in rows])
         self._offer("silence", {node_of_mesh(app, row.mesh) for row in rows}, look, send, SILENCE_FOR, True)
@@ -282,8 +276,12 @@ class ConsoleOps:
     def _ask_job(self, action: str) -> None:
         """Opens the panel for a job on the chosen hosts. The one that answers this console goes last."""
         app = self._app
-        hosts = sorted(app.view_shown().chosen_nodes(), key=lambda row: row.id == app.fleet.my_id)
-        if why := why_no_job(action, hosts, app.fleet) if hosts else "put the cursor on a host":
+        chosen = app.view_shown().chosen_nodes()
+        if not chosen:
+            return app.say(f"{action}: put the cursor on a host", "error")
+        receiver = node_of_mesh(app, chosen[0].mesh)
+        hosts = sorted(chosen, key=lambda row: row.id == receiver)
+        if why := why_no_job(action, hosts, app.fleet.rows.get(receiver or "")):
             return app.say(f"{action}: {why}", "error")
 
         def offer_command(text: str) -> None:
@@ -297,33 +295,39 @@ class ConsoleOps:
 
     def _offer_job(self, action: str, fields: Mapping[str, object], hosts: Sequence[NodeRow]) -> None:
         app, fleet = self._app, self._app.fleet
+        mesh = hosts[0].mesh
 
         def send(_: float | None, __: str) -> None:
-            nodes = [row.data for row in fleet.rows.values() if row.mesh == fleet.mesh]
+            nodes = [row.data for row in fleet.rows.values() if row.mesh == mesh]
             job = job_fields(fields, JOBS[action][1], [[row.id] for row in hosts], nodes, app.wall_ms())
             name = f"{action} {some_names((row.name for row in hosts), 2)}"
-            self._start("job", fleet.my_id, name, job, key=app.key_of(action))
+            self._start_in_mesh("job", mesh, name, job, key=app.key_of(action))
             app.filled_views.add("jobs")
             app.call_after_refresh(app.visit, "jobs")
 
-        self._offer("job", [fleet.my_id], lambda: forecast_job(action, fields, hosts, fleet, app.now()), send)
+        self._offer(
+            "job",
+            [node_of_mesh(app, mesh)],
+            lambda: forecast_job(action, fields, hosts, fleet, app.now()),
+            send,
+        )
 
     def _ask_jobs(self, verb: str) -> None:
         """Opens the panel for an op on the marked jobs, or on the selected one."""
         app = self._app
-        jobs, me = selected_jobs(app), app.fleet.my_id
+        jobs = selected_jobs(app)
         if not jobs:
             app.say("no unfinished job is selected", "error")
             return
 
         def send(_: float | None, __: str) -> None:
             for job in jobs:
-                self._start(verb, me, job.command, change_fields(verb, job.data))
+                self._start_in_mesh(verb, job.mesh, job.command, change_fields(verb, job.data))
 
         def look() -> Forecast:
             return forecast_jobs(verb, jobs, max((app.now() - job.received) * 1000 for job in jobs))
 
-        self._offer(verb, [me], look, send)
+        self._offer(verb, {node_of_mesh(app, job.mesh) for job in jobs}, look, send)
 
     def _confirm(
         self, verb: str, targets: list[NodeRow], given: Mapping[str, object], chains: Sequence[str] = ()
@@ -348,15 +352,17 @@ class ConsoleOps:
         def send(limit_ms: float | None, reason: str) -> None:
             args = given if limit_ms is None else {**given, "deadline_ms": int(limit_ms)}
             args = {**args, "reason": reason} if reason else args
-            mine = app.fleet.my_id  # the others' answers come by way of it: it goes last
+            # The results of the other nodes come through these, so they go last.
+            carriers = {node_of_mesh(app, row.mesh) for row in targets}
             if VERBS[verb].rolling and len(ids) > 1:
-                order = sorted(ids, key=lambda node: node == mine)
+                order = sorted(ids, key=lambda node: node in carriers)
                 self._spawn(self._take_turns(verb, [(node, names[node]) for node in order], args))
                 app.view_shown().clear_marks()
                 return
-            others = [self._start(verb, node, names[node], args) for node in ids if node != mine]
-            if mine in names:
-                self._start(verb, mine, names[mine], args, after=others)
+            others = [self._start(verb, node, names[node], args) for node in ids if node not in carriers]
+            for node in ids:
+                if node in carriers:
+                    self._start(verb, node, names[node], args, after=others)
             app.view_shown().clear_marks()
 
         hidden = app.view_shown().hidden_marks()
@@ -381,7 +387,7 @@ class ConsoleOps:
         """Asks a mesh for the holders of each chain, so that the panel can name those that will lack copies."""
         app = self._app
         with contextlib.suppress(Exception):  # the panel says nothing of chains, then
-            client = await client_for(app, app.session.connected, mesh)
+            client = app.session.connected
             self._held.setdefault(mesh, Chains()).fold(
                 await client.fetch(CHAINS, Query(mesh=mesh)), app.now()
             )
@@ -441,6 +447,16 @@ class ConsoleOps:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
+
+    def _start_in_mesh(
+        self, verb: str, mesh: str, name: str, args: Mapping[str, object], key: str = ""
+    ) -> None:
+        """Starts an op on a whole mesh."""
+        node = node_of_mesh(self._app, mesh)
+        if node is None:
+            self._app.say(f"{verb} {name}: no node of mesh {mesh} is in view", "error")
+        else:
+            self._start(verb, node, name, args, key=key)
 
     def _start(
         self,

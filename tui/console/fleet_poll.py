@@ -83,6 +83,11 @@ class FleetPoll(Poll):
         ):
             self.run(0.0 if now_please else EVERY_S * self.beats, lambda: self._once(client))
 
+    def show_partial(self, answer: Any) -> None:
+        """Shows what the fast meshes have answered, while the request goes on."""
+        self._model.fold(answer, self._app.now())
+        self._fresh()
+
     async def _once(self, client: Client) -> None:
         app, model = self._app, self._model
         self._ignorant = None

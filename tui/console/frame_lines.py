@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from agent.core import formatting
 from agent.core.safe_text import clean, elide, shorten, width, wrap
 from agent.views.spans import Line, fit, justify, line_width
+from agent.views.status import gap_notes
 from agent.views.status_lines import alarms, notices, silence_text
 from tui.client.session import JOINING, SILENT_AFTER_S
 from tui.console.keymap import Action, key_sign
@@ -41,7 +42,10 @@ class FrameLines:
         left: Line = [(" QUARTERDECK ", "title")]
         role = ""
         if app.session.phase == "live":
-            known = app.ops.rights.role(app.fleet.rows.get(app.fleet.my_id))
+            selected = app.view_shown().row()
+            if selected is None or selected.mesh == app.fleet.mesh:
+                selected = app.fleet.rows.get(app.fleet.my_id)
+            known = app.ops.rights.role(selected)  # the role may differ between meshes
             role = clean(app.session.hello.get("role")) if known is None else known or "observe"
         alarm = alarms(app.fleet)
         mode: Line = [("READ-ONLY ", "hot")] if app.ops.read_only else []
@@ -143,11 +147,9 @@ class FrameLines:
         app = self._app
         is_known = app.fleet.unheard_ms is None
         has_room = app.size.height >= 16 and app.view_for_keys() in GAP_VIEWS
-        if app.fleet.alert_gap is None or not (is_known and has_room):
+        if not (is_known and has_room and any(app.fleet.alert_gaps.values())):
             return []
-        return [
-            [(" ", "text"), (part, "degraded")] for part in wrap(app.fleet.alert_gap.sentence, cells - 2)[:2]
-        ]
+        return [[(" ", "text"), (part, "degraded")] for part in wrap(gap_notes(app.fleet)[0], cells - 2)[:2]]
 
     def _tries(self, cells: int) -> list[Line]:
         """Returns suggestions for a first start."""

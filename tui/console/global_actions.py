@@ -104,7 +104,8 @@ class GlobalSearch:
             return
         view: Any = app.view_of(name)
         if name == "logs":
-            app.visit(name, sources_locator([f"{hit['node']}/{hit['subject']}"]))
+            log = view.log_name(hit.get("node_id") or hit["node"], hit["node"], hit["subject"])
+            app.visit(name, sources_locator([log]))
             view.find = self.text
             if at_ms is not None:
                 view.read_from(at_ms)

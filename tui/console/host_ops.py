@@ -20,16 +20,16 @@ JOBS: Mapping[str, tuple[Mapping[str, object], Rolling]] = {
 """For each action the fields and options that its `qd` command has by default."""
 
 
-def why_no_job(action: str, hosts: Sequence[NodeRow], fleet: Fleet) -> str:
-    """Returns why these nodes can't take part in a job; empty if they can."""
+def why_no_job(action: str, hosts: Sequence[NodeRow], receiver: NodeRow | None) -> str:
+    """Returns why these nodes can't take part in a job that is sent to `receiver`; empty if they can."""
     unfit = {
         "is no host": [row for row in hosts if not row.is_host],
         "doesn't run": [row for row in hosts if not row.present],
         "has a max_role that allows no jobs": [
             row for row in hosts if row.fields.max_role not in (None, ADMIN)
         ],
-        "is of another mesh; start the console with --mesh for that": [
-            row for row in hosts if row.mesh != fleet.mesh
+        f"is not in mesh {hosts[0].mesh}; a job takes the hosts of one mesh": [
+            row for row in hosts if row.mesh != hosts[0].mesh
         ],
     }
     for why, rows in unfit.items():
@@ -37,7 +37,7 @@ def why_no_job(action: str, hosts: Sequence[NodeRow], fleet: Fleet) -> str:
             return f"{rows[0].name} {why}"
     if len(hosts) > HOSTS_MAX:
         return f"a job takes {HOSTS_MAX} hosts at most"
-    readers = {row.name: row for row in (*hosts, fleet.rows.get(fleet.my_id)) if row and action == "patch"}
+    readers = {row.name: row for row in (*hosts, receiver) if row and action == "patch"}
     old = [name for name, row in readers.items() if not supports(row.data, PATCHING)]
     return too_old(*old, to="patch") if old else ""
 

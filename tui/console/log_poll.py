@@ -75,8 +75,20 @@ class LogPoll:
         that is away."""
         node, _, daemon = name.partition("/")
         fleet = self._app.fleet
-        row = next((r for r in (*fleet.rows.values(), *fleet.away.values()) if node in (r.name, r.id)), None)
+        named = (row for row in (*fleet.rows.values(), *fleet.away.values()) if node in (row.name, row.id))
+        # As in a command, a name that several meshes have means the node of the first.
+        first_mesh = self._app.scope or fleet.mesh
+        row = min(named, key=lambda row: (row.mesh != first_mesh, row.mesh), default=None)
         return None if row is None else LogSource(row.id, row.name, row.mesh, daemon)
+
+    def labels(self, names: list[str]) -> list[str]:
+        """Returns these names for display. A node that is given by its id is shown by name and mesh."""
+        labels = []
+        for name in names:
+            node, slash, service = name.partition("/")
+            row = self._app.fleet.find(node)
+            labels.append(name if row is None else f"{row.name}@{row.mesh}{slash}{service}")
+        return labels
 
     def complaints(self, names: list[str]) -> list[str]:
         """Returns a sentence for each log of these names that isn't followed now."""

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
 
 
 @dataclass(frozen=True)
@@ -42,8 +45,8 @@ class ConsoleOptions:
     """Folder for exports; None is the current one."""
     spawner: Any = None
     """Starts nodes (`tui.client.spawner.Spawner`); None without a home."""
-    elsewhere: Any = None
-    """`client(mesh, rows)` returns a client for another mesh; None where that is impossible."""
+    shell_command: Callable[[Client, Mapping[str, Any], Sequence[str]], Awaitable[list[str]]] | None = None
+    """Returns the command line of a shell on the host of a row; None where a shell is impossible."""
     rights: Any = None
     """Returns the roles of the operator's key (`tui.ops.permissions.Ask`); None where nobody can be asked."""
     commands: object = None

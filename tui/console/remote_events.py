@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from agent.core.formatting import number
 from discovery.errors import Refused
+from tui.client.mesh_requests import ask_meshes
+from tui.model.merged_rows import is_own_event
 
 if TYPE_CHECKING:
     from agent.views.events import RecentEvents
@@ -23,14 +25,33 @@ async def others_events(client: Client, after: int | None) -> tuple[list[Event],
     return events, None if following is None else int(following)
 
 
-async def known_others(client: Client, after: int | None) -> tuple[list[Event], int | None]:
-    """Returns the same, or nothing from an agent that doesn't collect them."""
-    try:
-        return await others_events(client, after)
-    except Refused as why:
-        if why.code != "unknown_method":
-            raise
-        return [], None
+class EventCursors:
+    """Reads those events from every connected mesh. A new connection starts from the beginning."""
+
+    def __init__(self) -> None:
+        self._after: dict[Client, int | None] = {}
+
+    async def read(self, client: Client) -> list[Event]:
+        """Returns the events since the last call."""
+        agents = {agent.mesh: agent for agent in client.mesh_clients()}
+        self._after = {agent: self._after.get(agent) for agent in agents.values()}
+
+        async def read_mesh(mesh: str) -> list[Event]:
+            agent = agents[mesh]
+            events, self._after[agent] = await others_events(agent, self._after[agent])
+            return [event for event in events if is_own_event(event, mesh, list(agents))]
+
+        responses = await ask_meshes(agents, read_mesh)
+        return [event for events in responses.results.values() for event in events]
+
+    async def read_known(self, client: Client) -> list[Event]:
+        """Returns the same, or nothing from agents that don't collect them."""
+        try:
+            return await self.read(client)
+        except Refused as error:
+            if error.code != "unknown_method":
+                raise
+            return []
 
 
 class RemoteEvents:
@@ -39,16 +60,16 @@ class RemoteEvents:
     def __init__(self, log: RecentEvents) -> None:
         self._log = log
         self._client: Client | None = None
-        self._after: int | None = None
+        self._cursors = EventCursors()
         self.known = False
         """True if the attached agent collects them."""
 
     async def ask(self, client: Client) -> list[Event]:
         """Asks for new events. Starts over with another agent."""
         if client is not self._client:
-            self._client, self._after, self.known = client, None, False
-        events, self._after = await others_events(client, self._after)
-        return events
+            self._client = client
+            self.known = False
+        return await self._cursors.read(client)
 
     def fold(self, events: list[Event], now: float) -> None:
         self.known = True

@@ -4,7 +4,6 @@ confirmed."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import shlex
 import shutil
@@ -18,7 +17,6 @@ from agent.core.safe_text import clean
 from agent.process.home.home import write_private
 from discovery.errors import LocalError, QuarterdeckError, Unreachable
 from tui.console.applied_specs import AppliedSpecs
-from tui.console.mesh_queries import client_for
 from tui.console.widgets.dialogs import Choice
 from tui.console.widgets.spec_panels import Key, SpecChange, SpecText
 from tui.model.op_list import OpEntry
@@ -122,9 +120,7 @@ class SpecEditor:
         client, rows = app.session.client, [dict(row.data) for row in app.fleet.rows.values()]
         if client is None:
             raise Unreachable("no agent connected: it can't be read now")
-        with contextlib.suppress(QuarterdeckError):  # then by way of the attached one, as far as that may
-            client = await client_for(app, client, mesh)
-        return await find_target(client, rows, mesh)
+        return await find_target(await client.closest_to(mesh), rows, mesh)
 
     async def _show(self, mesh: str) -> None:
         from tui.ops.apply_spec import describe_spec, read_current

@@ -189,7 +189,7 @@ class NodeStart:
         command = f"qd ssh {row.name} sudo systemctl start {UNIT.removesuffix('.service')}"
         text = f"{since}. Start its agent on its host ({row.host or 'unknown'}) with: {command}"
         answers = [("y", "copy the command", lambda: self._copy(command))]
-        if app.options.elsewhere is not None:
+        if app.options.shell_command is not None:
             run = ("enter", "run it with your ssh", lambda: app.everywhere.lending.shell([row], (START,)))
             answers.insert(0, run)
         app.open_panel(Choice(f"Start {row.name}", text, answers))

@@ -58,7 +58,7 @@ class Suspend:
         app = self._app
         if not rows:
             app.say("no host selected: put the cursor on a node", "text")
-        elif app.options.elsewhere is None:
+        elif app.options.shell_command is None:
             app.say("no shell in a console over ssh: use one on your own machine", "error")
         elif app.session.client is None:
             app.say("no agent connected: the host can't be reached now", "error")
@@ -79,8 +79,9 @@ class Suspend:
     async def _to(self, row: NodeRow, words: Sequence[str]) -> tuple[str, str] | None:
         """Goes to one host. Returns how that ended and the role of this text; None if the terminal isn't free."""
         app = self._app
+        assert app.options.shell_command is not None
         try:
-            command = await app.options.elsewhere.shell(app.session.client, row.data, words)
+            command = await app.options.shell_command(app.session.connected, row.data, words)
         except QuarterdeckError as why:
             return f"{row.name}: {clean(str(why))}", "error"
         except Exception as why:  # told where it was asked for; the screen goes on

@@ -17,11 +17,11 @@ from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Listing, Note, Query, Unread
+from agent.core.lists.listing import PENDING, Listing, Note, Query, Unread
 from agent.core.lists.services import SERVICES, gaps_of, with_services
 from agent.core.lists.trouble import place
+from agent.core.unanswered import mesh_source
 from agent.views.alerts import Alerts
-from agent.views.chains import mesh_source
 from agent.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.views.fleet import NodeRow
 from agent.views.fleet_answers import SILENT_KEPT_S
@@ -29,7 +29,6 @@ from agent.views.logs import LogSource, item_text
 from agent.views.registry import LIST_VIEWS
 from discovery.errors import Refused
 from tui.console.fleet_poll import FleetPoll, Poll
-from tui.console.mesh_queries import ask_list
 from tui.model.last_seen import short_text
 
 if TYPE_CHECKING:
@@ -70,51 +69,74 @@ class ServicePoll(Poll):
         self._gaps = Listing()
         self.every = False
         """Load all units and containers, not only those in trouble."""
-
-    @property
-    def has_answer(self) -> bool:
-        return self._rows is not None
+        self.has_answer = False
+        """True once every mesh has answered or failed."""
 
     def unread(self) -> list[str]:
         """Returns the sources that gave no answer, as `systemd on web-1`, and the hosts that gave none."""
         lost = (place(each.source, each.node) for each in self._gaps.unread if not each.is_absent)
         return [*lost, *sorted(self._gaps.missing.silent)]
 
-    async def ask(self, client: Client, mesh: str | None, every_s: float) -> Listing:
+    async def ask(
+        self, client: Client, mesh: str | None, every_s: float, on_partial: Callable[[Listing], None]
+    ) -> Listing:
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
         is_outdated = self._rows is not None and self.idle_s() > every_s + PAUSE_S
         self.run(every_s, lambda: self._ask(client, mesh))
         if is_outdated:  # else they would be shown as the answer of now
             await self.finished()
-        daemons, now = await client.fetch(DAEMONS, Query(mesh=mesh, all=True)), self._app.now()
+        daemons = await client.fetch_progressively(
+            DAEMONS, Query(mesh=mesh, all=True), lambda early: on_partial(self._with_services(early))
+        )
+        return self._with_services(daemons)
+
+    def _with_services(self, daemons: Listing) -> Listing:
+        now = self._app.now()
         services = [
             {**row, "ago_ms": (now - at) * 1000 + (row.get("ago_ms") or 0)} for at, row in self._rows or ()
         ]
         return Listing.join(with_services(daemons, services), self._gaps)
 
     async def _ask(self, client: Client, mesh: str | None) -> None:
-        first = self._rows is None
-        rows, silent = list[Row](), None
         try:
-            found = await ask_list(self._app, client, SERVICES, Query(mesh=mesh, all=self.every))
-            rows, silent, self._gaps = found.rows, set(found.missing.names), gaps_of(found)
-            silent |= {row.name for row in self._app.fleet.rows.values() if mesh_source(row.mesh) in silent}
+            self._store(
+                await client.fetch_progressively(SERVICES, Query(mesh=mesh, all=self.every), self._store)
+            )
         except Exception as why:  # no answer, or an agent of an earlier build: daemons are shown all the same
             self._gaps = Listing(notes=[Note(client.name, f"units and containers are not listed: {why}")])
             self._gaps.unread = [] if isinstance(why, Refused) else [Unread("units and containers", str(why))]
+            self._replace_rows([], lambda row: True, is_partial=False)
+
+    def _store(self, found: Listing) -> None:
+        self._gaps = gaps_of(found, with_refusals=True)
+        pending = found.more.get(PENDING, ())
+        silent = {*found.missing.names, *map(mesh_source, pending)}
+        answered = {row.get("node_id") for row in found.rows}
+
+        def is_unanswered(row: Row) -> bool:
+            is_named = row.get("node") in silent or mesh_source(str(row.get("mesh"))) in silent
+            return is_named and row.get("node_id") not in answered
+
+        self._replace_rows(found.rows, is_unanswered, is_partial=bool(pending))
+
+    def _replace_rows(
+        self, rows: list[Row], is_unanswered: Callable[[Row], bool], *, is_partial: bool
+    ) -> None:
         now = self._app.now()
-        before = [
+        kept = [
             (at, row)
             for at, row in self._rows or ()
-            if now - at <= SILENT_KEPT_S and (silent is None or row.get("node") in silent)
+            if (is_partial or now - at <= SILENT_KEPT_S) and is_unanswered(row)
         ]
-        self._rows = [*((now, row) for row in rows), *before]
-        if first:
+        self._rows = [*((now, row) for row in rows), *kept]
+        if not self.has_answer:
+            self.has_answer = not is_partial
             self._came()
 
     def forget(self) -> None:
         """Drops what was loaded: something else is wanted from now on."""
         self._rows, self._gaps = None, Listing()
+        self.has_answer = False
         self.stop()
 
 
@@ -129,27 +151,27 @@ class TroublePoll:
         self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
         self.poll = FleetPoll(app, view, self.daemons, self._ask, self._on_answer, EVERY)
         self.alerts = Alerts()
-        self._alert_poll = FleetPoll(
-            app, view, self.alerts, lambda client: client.fetch(ALERTS), fresh, ALERTS_EVERY
-        )
+        self._alert_poll = FleetPoll(app, view, self.alerts, self._ask_alerts, fresh, ALERTS_EVERY)
         self._models = {name: LIST_VIEWS[name].model() for name in WATCHED} | {DAEMONS.name: self.daemons}
         self._list_polls = {
             name: FleetPoll(app, view, model, partial(self._ask_watched, name), fresh)
             for name, model in self._models.items()
             if model is not self.daemons
         }
+        self._failed_meshes: set[str] = set()
         self._elder: asyncio.Task[None] | None = None
         self._client: Client | None = None
 
     def beat(self) -> None:
         """Called every second, and when the fleet has changed."""
         self._drop_outdated()
+        self._reload_if_meshes_changed()
         self.poll.beats = EVERY_OF_FEW if len(self._app.fleet.rows) <= FEW else EVERY
         self.poll.beat()
         for name, poll in self._list_polls.items():
             poll.beats = WATCHED[name].every_s + round(A_NODE_S * len(self._app.fleet.rows))
             poll.beat()
-        if self._app.fleet.firing:
+        if self.may_have_alerts:
             self._alert_poll.beat()
         client = self._app.session.client
         if self._app.options.recorded:
@@ -157,6 +179,18 @@ class TroublePoll:
         if client is not None and client is not self._client and self._app.fleet.rows:
             self._client = client
             self._elder = asyncio.create_task(self._learn(client))
+
+    def _reload_if_meshes_changed(self) -> None:
+        """Loads all lists again when a mesh has returned or was forgotten, instead of waiting for their interval."""
+        meshes = {
+            name
+            for name, row in self._app.fleet.directory.rows.items()
+            if row.text("access") in ("unreachable", "refused")
+        }
+        if self._failed_meshes - meshes:
+            for poll in (self.poll, self.services, *self._list_polls.values()):
+                poll.stop()
+        self._failed_meshes = meshes
 
     def _drop_outdated(self) -> None:
         app = self._app
@@ -170,8 +204,25 @@ class TroublePoll:
             self._shown_at = app.now()
 
     async def _ask_watched(self, name: str, client: Client) -> Listing:
-        found = await ask_list(self._app, client, LISTS[name], Query())
-        return Listing.join(found, Listing(LISTS[name].more_rows(found.more)))
+        spec = LISTS[name]
+
+        def with_extra_rows(found: Listing) -> Listing:
+            extras = found.more_by_mesh.values() or [found.more]
+            return Listing.join(found, *(Listing(spec.more_rows(more)) for more in extras))
+
+        def show(early: Listing) -> None:
+            self._list_polls[name].show_partial(with_extra_rows(early))
+
+        return with_extra_rows(await client.fetch_progressively(spec, Query(), show))
+
+    async def _ask_alerts(self, client: Client) -> Listing:
+        return await client.fetch_progressively(ALERTS, Query(), self._alert_poll.show_partial)
+
+    @property
+    def may_have_alerts(self) -> bool:
+        """True if an alert fires, or a mesh is in view whose alerts the frames don't count."""
+        fleet = self._app.fleet
+        return bool(fleet.firing) or any(row.data.get("listed") for row in fleet.directory.rows.values())
 
     def lists(self, mesh: str | None) -> dict[str, list[Any]]:
         """Returns the rows of the watched lists in one mesh, or in all."""
@@ -184,7 +235,7 @@ class TroublePoll:
     def is_complete(self) -> bool:
         """True if every node has answered for all watched lists."""
         return self.services.has_answer and all(
-            model.answered_at is not None and not model.error and not model.silent
+            model.answered_at is not None and not model.error and not model.silent and not model.loading
             for model in self._models.values()
         )
 
@@ -199,7 +250,8 @@ class TroublePoll:
             self._elder.cancel()
 
     async def _ask(self, client: Client) -> Any:
-        return await self.services.ask(client, None, SERVICES_EVERY_S + A_NODE_S * len(self._app.fleet.rows))
+        every_s = SERVICES_EVERY_S + A_NODE_S * len(self._app.fleet.rows)
+        return await self.services.ask(client, None, every_s, self.poll.show_partial)
 
     def _on_answer(self) -> None:
         app = self._app
@@ -263,7 +315,7 @@ class PanePoll(Poll):
             async with asyncio.timeout(LOG_EVERY_S):
                 client = self._app.session.connected
                 if isinstance(of, NodeRow):
-                    page = await (client.last(of.name) if of.away else client.node(of.id))
+                    page = await (client.last(of.name, of.mesh) if of.away else client.node(of.id))
                     lines = short_text(page, LOG_LINES)
                 else:
                     lines = await self._last_lines(client, of)

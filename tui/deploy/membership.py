@@ -24,9 +24,9 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.member import Addr, addr_text
 from tui.client.all_nodes import all_nodes, resolve_missing
 from tui.client.any_host import NoHostAnswers, attach_any
-from tui.client.attach import reaches_a_host
 from tui.client.client import Client
 from tui.client.connect import attach_entry
+from tui.client.mesh_agent import reaches_a_host
 from tui.client.nearby_agents import attach_nearby, forget_host, hosts_of
 from tui.client.openssh import with_absolute_path
 from tui.deploy.host_facts import NodeRow

@@ -63,6 +63,8 @@ class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     behind_nat: bool = False
     through_ssh: bool = False
     """True if it answered through its ssh login the last time."""
+    mesh_forgotten: bool = False
+    """True from `qd meshes forget` until a host of its mesh answers again."""
 
     @property
     def addrs(self) -> list[Addr]:
@@ -97,6 +99,20 @@ class KnownHosts:
         """Returns the meshes that have a host to ask, by name."""
         return sorted({host.mesh for host in self.all() if host.listed})
 
+    def forgotten_meshes(self) -> list[str]:
+        """Returns those of `meshes` whose outage is no problem."""
+        hosts = [host for host in self.all() if host.listed]
+        watched = {host.mesh for host in hosts if not host.mesh_forgotten}
+        return sorted({host.mesh for host in hosts} - watched)
+
+    def forget_mesh(self, mesh: str) -> None:
+        """Marks a mesh as forgotten. Its hosts keep their keys and logins."""
+
+        def change(host: KnownHost) -> KnownHost:
+            return replace(host, mesh_forgotten=True) if host.mesh == mesh else host
+
+        self._change_or_fail(lambda hosts: list(map(change, hosts)))
+
     def with_id(self, node: str) -> KnownHost | None:
         return next((host for host in self.all() if host.id == node), None)
 
@@ -106,6 +122,9 @@ class KnownHosts:
         def change(hosts: list[KnownHost]) -> list[KnownHost]:
             return list({(host.mesh, host.name): host for host in (*hosts, new)}.values())
 
+        self._change_or_fail(change)
+
+    def _change_or_fail(self, change: Callable[[list[KnownHost]], list[KnownHost]]) -> None:
         try:
             self._change(change)
         except OSError as why:
@@ -175,7 +194,7 @@ def updated(
             if name in by_name or host.login is not None
         }
     too_many = [name for name, host in found.items() if host.login is None][WITHOUT_LOGIN_MAX:]
-    kept = [host for name, host in found.items() if name not in too_many]
+    kept = [replace(host, mesh_forgotten=False) for name, host in found.items() if name not in too_many]
     return sorted([*kept, *(host for host in hosts if host.mesh != mesh)], key=lambda host: host.mesh)
 
 

@@ -221,6 +221,10 @@ def node_page(
         notices += node_sections.wrapped(
             f"! no answer about {', '.join(unanswered)}: old or missing below", cells, "hot"
         )
+    if denied := document.get("denied"):
+        notices += node_sections.wrapped(
+            f"your role here doesn't show {', '.join(denied)}", cells, "degraded"
+        )
     beside = cells >= TWO_COLUMN_CELLS
     left_cells = LEFT_COLUMN_CELLS if beside else cells
     right_cells = cells - left_cells - 2 if beside else cells

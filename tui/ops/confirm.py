@@ -29,6 +29,14 @@ async def confirm_changes(
 ) -> list[Row]:
     """Confirms these changes on each of their nodes. Returns the rows with `result`, `reason` and `code`. A spec is
     confirmed on all nodes or on none. Without `force` a host has to take the new connections that it took before."""
+    confirmed: list[Row] = []
+    for mesh in dict.fromkeys(str(row["mesh"]) for row in rows):
+        of_mesh = [row for row in rows if row["mesh"] == mesh]
+        confirmed += await _confirm_in_mesh(await client.in_mesh(mesh), of_mesh, signer, force)
+    return confirmed
+
+
+async def _confirm_in_mesh(client: Client, rows: Sequence[Row], signer: Signer, force: bool) -> list[Row]:
     specs = [row for row in rows if row["op"] == "apply"]
     by_node: dict[str, list[Row]] = {}
     for row in rows:

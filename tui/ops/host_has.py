@@ -12,8 +12,8 @@ from agent.views.node_kinds import is_host
 from discovery.errors import Unreachable
 from discovery.wording import some_names
 from tui.client.all_nodes import all_nodes
-from tui.client.attach import any_answers
 from tui.client.client import Client
+from tui.client.mesh_agent import any_answers
 from tui.keys.known_hosts import is_up
 from tui.ops.op_result import OpResult
 

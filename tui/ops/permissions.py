@@ -31,15 +31,17 @@ class Permissions:
         self._meshes: dict[str, str | None] = {}
         self._hosts: dict[str, str | None] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._client: Client | None = None
+        self._clients: dict[str, Client] = {}
+        """The connection over which each mesh was asked."""
 
     def look(self, client: Client | None, row: NodeRow | None) -> None:
         """Asks about the mesh of this node, once for each connection, as roles may have changed."""
         if self._ask is None or client is None or row is None:
             return
-        if client is not self._client:
-            self._client = client
-            self._meshes.clear()
+        connection = client.for_mesh(row.mesh)
+        if self._clients.setdefault(row.mesh, connection) is not connection:
+            self._clients[row.mesh] = connection
+            self._meshes.pop(row.mesh, None)
             self._hosts.clear()
         if not row.present or row.mesh in self._meshes:
             return

@@ -8,12 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.suggested_commands import with_mesh_option
 from agent.process.home import Home
 
 if TYPE_CHECKING:
     from tui.client.client import Client
+    from tui.client.multi_mesh import MultiMeshClient
     from tui.keys.signers import Signer
     from tui.ops.sender import TargetResolver
+
+SUGGESTED_MESH = "tui.ops.suggested_mesh"
 
 
 @dataclass(frozen=True)
@@ -52,9 +56,32 @@ class Scope:
 
         return await attach(self.home, self.via, self.mesh, self.operator_key, tell=say)
 
+    async def attach_across(self, *, quiet: bool = False) -> MultiMeshClient:
+        """Returns the same, but able to log in to other meshes even with `--via`. `quiet`: the caller reports the meshes
+        that don't answer."""
+        from tui.client.attach import attach, given_client
+        from tui.client.attach_meshes import across_meshes
+        from tui.client.mesh_dialer import MeshDialer
+
+        client = await attach(self.home, self.via, self.mesh, self.operator_key, tell=say, quiet=quiet)
+        meshes = across_meshes(client, MeshDialer(self.home, self.operator_key, say))
+        # A session over ssh must not use the keys of the host that it runs on.
+        meshes.connections.is_frozen = given_client is not None
+        return meshes
+
+
+def suggest_mesh(mesh: str) -> None:
+    """Has `say` add `--mesh` to the commands that it suggests, for the rest of this command."""
+    context = click.get_current_context(silent=True)
+    if context is not None:
+        context.meta[SUGGESTED_MESH] = mesh
+
 
 def say(line: str) -> None:
     """Prints one line for people, always on stderr."""
     from agent.core.safe_text import clean
 
+    context = click.get_current_context(silent=True)
+    if context is not None and SUGGESTED_MESH in context.meta:
+        line = with_mesh_option(line, context.meta[SUGGESTED_MESH])
     click.echo(clean(line), err=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
@@ -26,6 +26,8 @@ from tui.client.all_nodes import resolve_missing
 from tui.client.attach import attach
 from tui.client.client import Client, Row, Tell
 from tui.client.connect import attach_entry
+from tui.client.mesh_config import local_agents
+from tui.client.mesh_requests import ask_meshes
 from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import (
     Asked,
@@ -216,8 +218,7 @@ class Target:
 class TargetResolver:
     """Resolves names to nodes. Holds the clients that this needed; `async with` closes them.
 
-    Without `via` any agent of this home may answer: a name that the first one doesn't know is looked up at the agents
-    of the home's other meshes.
+    Without `via` a name that the connected meshes don't list is looked up in the other meshes of their directory.
     """
 
     def __init__(
@@ -256,18 +257,9 @@ class TargetResolver:
         return self._clients[0]
 
     async def of(self, mesh: str | None) -> Client:
-        """Returns a client of an agent of `mesh` that runs in this home, else of the agent that answers."""
+        """Returns a client of an agent of `mesh` if the operator can log in there, else of the agent that answers."""
         client = await self.first()
-        if mesh is not None and client.for_mesh(mesh).mesh == mesh:
-            return client.for_mesh(mesh)
-        if mesh not in (None, client.mesh) and self._via is None:
-            for known in self._clients:
-                if known.mesh == mesh:
-                    return known
-            async for other in self._others():
-                if other.mesh == mesh:
-                    return other
-        return client
+        return client if mesh is None else await client.closest_to(mesh)
 
     async def rows(self, client: Client) -> list[Row]:
         """Returns the rows that this client's agent sees, asked for once."""
@@ -280,6 +272,7 @@ class TargetResolver:
         if not text.strip():
             raise Refused("unknown", "node: empty name; use a name, an id, or the beginning of one")
         client = await self.first()
+        client.check_name(text)
         for known in self._clients:
             if found := self._seen(known, text):
                 return found
@@ -306,7 +299,7 @@ class TargetResolver:
         return target
 
     async def near(self, target: Target) -> Target:
-        """Returns the target through an agent of its own mesh, if one runs in this home: services of a host are open
+        """Returns the target through an agent of its own mesh, if there is one: services of a host are open
         to their own mesh only."""
         client = target.client if target.mesh == target.client.mesh else await self.of(target.mesh)
         return replace(target, client=client) if client.mesh == target.mesh else target
@@ -326,11 +319,12 @@ class TargetResolver:
         `alive`."""
         client = await self.first()
         try:
-            return client, await resolve_missing(client, text)
+            node = await resolve_missing(client, text)
+            return client.for_mesh(node.get("mesh")), node
         except Refused as why:
             if why.code != "unknown" or self._via is not None or self._mesh is not None:
                 raise
-            async for other in self._others():
+            for other in await self._others():
                 with contextlib.suppress(Refused):
                     return other, await resolve_missing(other, text)
             raise
@@ -341,7 +335,7 @@ class TargetResolver:
     def _seen(self, client: Client, text: str) -> Target | None:
         """Returns the node with exactly that name or id among the rows. Prefixes are left to the agent, which also
         knows the nodes that have left."""
-        exact = [row for row in self._rows[id(client)] if text in (row.get("name"), row.get("id"))]
+        exact = [row for row in self._rows.get(id(client), ()) if text in (row.get("name"), row.get("id"))]
         return target_of(exact[0], client) if len(exact) == 1 else None
 
     async def _of_this_home(self, first: Client, text: str) -> Target | None:
@@ -358,36 +352,45 @@ class TargetResolver:
         found = await client.resolve(text)
         if self._mesh not in (None, found.get("mesh")):
             raise Refused("unknown", f"{text}: no such node in mesh {self._mesh}")
-        row = next((r for r in await client.nodes() if r.get("id") == found.get("id")), None)
+        rows = await client.nodes()
+        others = sorted(
+            {str(r.get("mesh")) for r in rows if r.get("name") == text} - {str(found.get("mesh"))}
+        )
+        if others and self._mesh is None:
+            self._tell(
+                f"{text}: using the node of mesh {found.get('mesh')}; for {', '.join(others)} add --mesh"
+            )
+        row = next((r for r in rows if r.get("id") == found.get("id")), None)
         return replace(target_of({**found, **(row or {})}, client), row=row)
 
     async def _elsewhere(self, text: str) -> Target | None:
-        """Looks the node up at agents of this home's other meshes. Passes on a refusal for any reason but an unknown
+        """Looks the node up in the meshes that have no connection yet. Passes on a refusal for any reason but an unknown
         name."""
-        async for client in self._others():
-            if found := self._seen(client, text):
-                return found
+        found: list[Target] = []
+        for client in await self._others():
             try:
-                return await self._ask(client, text)
-            except Refused as why:
-                if why.code != "unknown":
+                found.append(await self._ask(client, text))
+            except Refused as error:
+                if error.code != "unknown":
                     raise
-        return None
+        if len({target.id for target in found}) > 1:
+            matches = ", ".join(f"{target.name} of mesh {target.mesh}" for target in found)
+            raise Refused("ambiguous", f"{text}: matches {matches}; add --mesh")
+        return next(iter(found), None)
 
-    async def _others(self) -> AsyncIterator[Client]:
-        """Yields a client for each other mesh that runs in this home."""
-        tried = {c.mesh for c in self._clients}
-        for entry in self.home.running():
-            if entry.mesh in tried:
-                continue
-            try:
-                client = await attach_entry(self.home, entry, self._operator_key)
-            except QuarterdeckError:
-                continue
-            tried.add(entry.mesh)
-            self._clients.append(client)
-            await self._look(client)
-            yield client
+    async def _others(self) -> list[Client]:
+        """Returns a client of each further mesh that accepts the operator: those that run in this home, and those whose
+        nodes the directory doesn't list."""
+        client = await self.first()
+        try:
+            hidden = [row["mesh"] for row in await client.meshes() if row.get("listed") is False]
+            asked = {each.mesh for each in client.mesh_clients()}
+            meshes = [
+                mesh for mesh in dict.fromkeys([*await client.mesh_names(), *hidden]) if mesh not in asked
+            ]
+            return list((await ask_meshes(meshes, client.in_mesh)).results.values())
+        except QuarterdeckError:
+            return []
 
 
 def target_of(row: Row, client: Client) -> Target:
@@ -478,7 +481,7 @@ def _reached(row: Row | None, wanted: str, before: int | None) -> bool:
 
 async def _witness(home: Home, target: Target, operator_key: Path | None) -> Client | None:
     """Returns a client of an agent of the target's mesh; the target itself only if no other agent answers."""
-    entries = [e for e in home.running() if e.mesh == target.mesh]
+    entries = [e for e in local_agents(home, target.mesh) if e.mesh == target.mesh]
     for entry in sorted(entries, key=lambda e: e.id == target.id):
         try:
             return await attach_entry(home, entry, operator_key)
@@ -487,9 +490,12 @@ async def _witness(home: Home, target: Target, operator_key: Path | None) -> Cli
     hosts = KnownHosts(home).of(target.mesh)
     for some in filter(None, ([host for host in hosts if host.id != target.id], hosts)):
         from tui.client.any_host import attach_any
+        from tui.client.mesh_relay import MeshRelay
 
         with contextlib.suppress(QuarterdeckError):
-            return await attach_any(home, some, operator_key, {target.mesh})
+            return await attach_any(
+                home, some, operator_key, {target.mesh}, relay=MeshRelay(home, operator_key, target.mesh)
+            )
     return None
 
 

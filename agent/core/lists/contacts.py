@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh
 from agent.core.lists.secrets import Keys
+from agent.core.suggested_commands import with_mesh_option
+from discovery.wording import some_names
 
 
 class ListedContact(Listed, frozen=True, kw_only=True):
@@ -40,6 +43,8 @@ CLOCK = "now_ms"
 """Key of a host's time in its share of this list; null if it knows that its clock is wrong."""
 GAP = "alert_gap"
 """Key of an `AlertGap` in this list's answer, and in the frames that consoles follow."""
+GAPS = "alert_gaps"
+"""Key of the gaps by mesh, in a frame that a client has merged from several meshes."""
 
 
 class AlertGap(msgspec.Struct, frozen=True):
@@ -58,6 +63,11 @@ class AlertGap(msgspec.Struct, frozen=True):
     @property
     def sentence(self) -> str:
         return _SENTENCES[self.code]
+
+    def sentence_for(self, meshes: Sequence[str]) -> str:
+        """Returns the sentence for an operator of several meshes, of which these have the gap."""
+        noun = "mesh" if len(meshes) == 1 else "meshes"
+        return f"{noun} {some_names(meshes)}: {with_mesh_option(self.sentence, meshes[0])}"
 
 
 _SENTENCES = {

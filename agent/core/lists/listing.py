@@ -24,6 +24,8 @@ UNPLACED = "unplaced"
 """Code of a note about a daemon that runs on too few nodes."""
 UNREAD = "unread"
 """Key of the sources that gave no answer, and code of the note about one that has failed."""
+PENDING = "pending_meshes"
+"""Key of the meshes that have yet to answer, in a partial listing of several."""
 T = TypeVar("T", bound=msgspec.Struct | Row, covariant=True)
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 
@@ -135,6 +137,8 @@ class Listing:
     more: Row = field(default_factory=dict)
     """Further keys of the answer, which only this list has."""
     unread: list[Unread] = field(default_factory=list)
+    more_by_mesh: dict[str, Row] = field(default_factory=dict)
+    """`more` of each mesh, in a listing that a client has joined from several."""
 
     @classmethod
     def of(cls, rows: Iterable[Listed]) -> Listing:

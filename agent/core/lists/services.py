@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from agent.core.lists.daemons import HEALTHS, AnyService, service_troubles
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Mesh, Node, NodeId, Row
-from agent.core.lists.listing import UNPLACED, Listing
+from agent.core.lists.listing import UNPLACED, Listing, Note
 from agent.core.lists.trouble import Watch
 from agent.core.safe_text import clean
 from agent.core.unanswered import Unanswered
@@ -106,10 +106,13 @@ def with_services(daemons: Listing, services: Sequence[Row]) -> Listing:
     return replace(daemons, rows=rows)
 
 
-def gaps_of(services: Listing) -> Listing:
-    """Returns what is missing in the services, for a view that has the daemons, too. Refusals are left out: a node of
-    another mesh may keep its units to itself."""
+def gaps_of(services: Listing, *, with_refusals: bool = False) -> Listing:
+    """Returns what is missing in the services, for a view that has the daemons, too. Refusals are included only
+    `with_refusals`: a node of another mesh may keep its units to itself."""
     notes = [note for note in services.notes if note.code != UNPLACED]
+    if with_refusals:
+        refused = services.missing.refused.items()
+        notes += [Note(node, f"units and containers are not listed: {error}") for node, error in refused]
     return Listing(missing=Unanswered(silent=services.missing.silent), notes=notes, unread=services.unread)
 
 

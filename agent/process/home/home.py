@@ -181,6 +181,8 @@ class RunEntry(msgspec.Struct, frozen=True):
     build: str = ""
     boot: Boot | None = None
     """None in files of version 0.1.0."""
+    ends_with_console: bool = False
+    """True for the node that an open console runs."""
 
     def __post_init__(self) -> None:
         host, port = self.host_port

@@ -102,7 +102,7 @@ def test_only_agent_is_waited_for_as_long_as_a_busy_host_takes(
     with CannedAgent(home, "alpha.gateway.aaaaaa") as agent:
         agent.stall_hello_s = 1.0
         assert asyncio.run(hello(home))["name"] == agent.name
-        monkeypatch.setattr("tui.client.attach.BUSY_LIMIT_S", 0.5)
+        monkeypatch.setattr("tui.client.mesh_agent.BUSY_LIMIT_S", 0.5)
         with pytest.raises(Unreachable):
             asyncio.run(hello(home))
 

@@ -12,13 +12,12 @@ HOST = {"id": "01", "name": "web-1", "mesh": "lab", "kind": "compute", "state": 
 OWN = {**HOST, "id": "02", "name": "lab.console.02", "kind": "console"}
 
 
-def test_host_is_not_you_and_the_console_is_not_dead() -> None:
-    client = SimpleNamespace(id="01", own_id=None, through="ssh web-1", former_ids={"02"})
+def test_host_is_marked_as_connected_and_not_as_you() -> None:
+    client = SimpleNamespace(id="01", own_id=None, through="ssh web-1")
     fleet = Fleet()
     fleet.fold(as_seen_here({"full": True, "me": HOST, "rows": [HOST, OWN]}, client), 0.0)
-    fleet.fold(as_seen_here({"rows": [{**OWN, "state": "dead"}]}, client), 1.0)
     marks = {row.name: [word for word, _, _ in node_marks(row, fleet.my_id)] for row in fleet.rows.values()}
-    assert marks == {"web-1": ["connected by ssh"]}
+    assert marks == {"web-1": ["connected by ssh"], "lab.console.02": []}
 
 
 def test_data_is_as_old_as_the_last_answer_of_a_host() -> None:

@@ -13,6 +13,7 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
 from agent.host.log_query import LogQuery, select_lines
 from discovery.errors import Refused, Unreachable
+from tui.client.client import Client
 
 WALL_MS = 1_767_089_000_000
 
@@ -481,6 +482,9 @@ def audit() -> list[dict[str, Any]]:
 class FakeClient:
     """Serves the frames that a test puts into it. `lose()` ends the stream as if the agent was lost."""
 
+    link = entry = None
+    through = own_id = no_changes = ""
+
     def __init__(self, *frames: dict[str, Any]) -> None:
         self.hello = dict(HELLO)
         self.frames: asyncio.Queue[dict[str, Any] | Exception] = asyncio.Queue()
@@ -525,6 +529,18 @@ class FakeClient:
         for frame in frames:
             self.frames.put_nowait(frame)
 
+    def for_mesh(self, mesh: str | None) -> FakeClient:
+        return self
+
+    async def in_mesh(self, mesh: str) -> FakeClient:
+        return self
+
+    closest_to = in_mesh
+    mesh_names = Client.mesh_names
+    mesh_clients = Client.mesh_clients
+    retry_meshes = Client.retry_meshes
+    fetch_progressively = Client.fetch_progressively
+
     def put(self, frame: dict[str, Any]) -> None:
         self.frames.put_nowait(frame)
 
@@ -550,7 +566,7 @@ class FakeClient:
             raise self.doc
         return self.doc
 
-    async def last(self, name: str) -> dict[str, Any]:
+    async def last(self, name: str, mesh: str | None = None) -> dict[str, Any]:
         raise Refused("gone", f"{name}: nobody keeps anything of it")
 
     async def fetch(self, spec: ListSpec[Any], query: Query | None = None) -> Listing:

@@ -15,7 +15,8 @@ from agent.views.chains import Chains
 from agent.views.registry import VIEWS, parse_locator
 from discovery.errors import Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
-from tests.tui.console.fake_client import FakeClient, audit, chain, chains, op, row
+from tests.tui.console.fake_client import FakeClient, audit, chain, chains, first_frame, op, row
+from tui.client.attach_meshes import across_meshes
 from tui.console import fleet_poll
 from tui.model.blast import forecast
 
@@ -295,22 +296,28 @@ def test_kill_panel_asks_for_the_holders_of_chains() -> None:
     asyncio.run(main())
 
 
-class FakeMeshClients:
+class FakeDialer:
     """Returns fake clients for other meshes. A mesh without one can't be reached."""
 
     def __init__(self, **clients: FakeClient) -> None:
         self.clients = clients
         self.asked: list[str] = []
 
-    async def client(self, mesh: str, rows: Any) -> FakeClient:
+    async def connect(self, mesh: str, open_clients: Any) -> FakeClient:
         self.asked.append(mesh)
-        assert all(found["mesh"] == mesh for found in rows)
         if mesh not in self.clients:
             raise Unreachable(f"mesh {mesh}: nobody answers")
         return self.clients[mesh]
 
-    async def close(self) -> None:
-        return
+
+def across(dialer: FakeDialer, first: FakeClient | None = None) -> list[Any]:
+    """Returns the console's client, whose agent lists beta and gamma in its directory."""
+    directory = [{"mesh": "alpha"}, *({"mesh": mesh, "listed": True} for mesh in ("beta", "gamma"))]
+    first = first or FakeClient()
+    first.put({**first_frame(), "meshes": directory})
+    client = across_meshes(first, dialer)
+    client.follows_directory = True
+    return [client]
 
 
 def other_mesh() -> FakeClient:
@@ -323,8 +330,8 @@ def other_mesh() -> FakeClient:
 
 def test_chains_of_every_mesh_are_asked_of_one_of_its_nodes_and_the_silent_are_named() -> None:
     async def main() -> None:
-        reach = FakeMeshClients(beta=other_mesh())
-        async with console(size=WIDE, elsewhere=reach) as here:
+        reach = FakeDialer(beta=other_mesh())
+        async with console(size=WIDE, clients=across(reach)) as here:
             await here.press("5")
             await here.shows("chains  6 chains and files", "beta.img", "1 silent: mesh gamma")
             assert set(reach.asked) == {"beta", "gamma"}
@@ -336,7 +343,7 @@ def test_chains_of_every_mesh_are_asked_of_one_of_its_nodes_and_the_silent_are_n
 
 def test_audit_is_of_every_mesh_or_of_the_one_that_is_named() -> None:
     async def main() -> None:
-        async with console(size=WIDE, elsewhere=FakeMeshClients(beta=other_mesh())) as here:
+        async with console(size=WIDE, clients=across(FakeDialer(beta=other_mesh()))) as here:
             await here.press("8")
             await here.shows("audit  6 commands", "1 silent: mesh gamma", "ops3", "beta.gateway.b03c21")
             await here.press(":", "=audit @beta", "enter")
@@ -353,9 +360,10 @@ def test_kill_panel_asks_the_mesh_of_its_target() -> None:
         beta.chain_rows = [
             chain("beta.img", 2, 2, mesh="beta", holders=["beta.broker.e4410c", "beta.broker.d2c9f0"])
         ]
-        async with console(size=WIDE, elsewhere=FakeMeshClients(beta=beta)) as here:
+        alpha = FakeClient()
+        async with console(size=WIDE, clients=across(FakeDialer(beta=beta), alpha)) as here:
             await here.press("/", "=name:e4410c", "enter", "X")
             await here.shows("beta.img 2 → 1 of 2 held")
-            assert here.client.polled == []
+            assert alpha.polled == []
 
     asyncio.run(main())

@@ -57,11 +57,8 @@ def test_unreachable_host_is_reported_and_the_screen_stays() -> None:
     async def shell(*_: Any) -> Any:
         raise Unreachable("neither its own address nor the mesh leads there")
 
-    async def close() -> None:
-        return None
-
     async def main() -> None:
-        async with console(elsewhere=SimpleNamespace(shell=shell, close=close)) as here:
+        async with console(shell_command=shell) as here:
             await here.press("!")
             await here.shows("alpha.compute.9e02f1: neither its own address nor the mesh leads there")
         async with console() as here:
@@ -137,14 +134,10 @@ def test_node_of_another_host_that_is_gone_is_started_there_or_its_command_shown
         ran.append((of["name"], *words))
         raise Unreachable("its host is down")
 
-    async def close() -> None:
-        return None
-
     gone = row("db-1", 7, state="dead", host="db-1.lan", away=True)
 
     async def main() -> None:
-        reach = SimpleNamespace(shell=shell, close=close)
-        async with console(first_frame([gone, row("web-1", 8)]), elsewhere=reach, size=WIDE) as here:
+        async with console(first_frame([gone, row("web-1", 8)]), shell_command=shell, size=WIDE) as here:
             await here.press("t")
             await here.shows("Start its agent on its host (db-1.lan)", "sudo systemctl start quarterdeck")
             await here.press("enter")
@@ -162,16 +155,12 @@ def test_marked_nodes_that_are_gone_start_together_wherever_they_are() -> None:
         ran.append(of["name"])
         raise Unreachable("its host is down")
 
-    async def close() -> None:
-        return None
-
     gone = [row(f"db-{n}", n, state="dead", away=n > 1) for n in (1, 2, 3)]
 
     async def main() -> None:
         spawner = HomeWithNode(f"{1:016x}")
-        reach = SimpleNamespace(shell=shell, close=close)
         frame = first_frame([*gone, row("web-1", 8)])
-        async with console(frame, spawner=spawner, elsewhere=reach, size=WIDE) as here:
+        async with console(frame, spawner=spawner, shell_command=shell, size=WIDE) as here:
             await here.press("*", "!")
             await here.shows("shell: choose one host; 4 are marked")
             await here.press("t")

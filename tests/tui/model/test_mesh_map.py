@@ -170,7 +170,10 @@ def test_alarms_and_notices_last_as_long_as_the_trouble() -> None:
     assert line_text(alarms(view)).split("  ")[:3] == ["IMPOSTOR", "EXPIRED", "NATS AWAY"]
     printed = notices(view, 0.0, now=10.0)
     assert printed[0].startswith("another key publishes beta")
-    assert printed[1] == "mesh delta expired: no reports from it for 52s; its nodes are unreachable"
+    assert printed[1] == (
+        "mesh delta expired: no reports from it for 52s; its nodes are unreachable; "
+        "if it is gone for good: `qd meshes forget delta`"
+    )
     assert printed[2].startswith("nats away: ")
     view.fold(delta(meshes=[m for m in meshes() if not m["expired"]]), 11.0)
     assert alarms(view) == [] and not any("delta" in text for text in notices(view, 0.0, now=11.0))

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from agent.core.lists.listing import Listing
 from agent.views import audit
 from agent.views.audit import AuditHistory, merge_histories
-from agent.views.chains import mesh_source
 from agent.views.fleet import NodeRow
 from agent.views.logs import sources_locator
 from agent.views.spans import Line
+from tui.client.mesh_requests import MeshResponses, ask_meshes
 from tui.console.keymap import Action
-from tui.console.mesh_queries import ask_meshes
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 
@@ -27,6 +27,8 @@ class AuditView(ListView):
     def __init__(self, app: QuarterdeckApp) -> None:
         super().__init__(app, "audit")
         self._records: dict[str, AuditHistory] = {}
+        self._meshes: list[str] = []
+        """The meshes of the last request."""
 
     def new_model(self) -> audit.Audit:
         return self.app.audit
@@ -34,11 +36,19 @@ class AuditView(ListView):
     async def ask(self, client: Client) -> dict[str, Any]:
         """Loads the newest records of every mesh and joins them to the ones that are there; loads all if there is a
         gap."""
+        mesh = self._mesh()
+        self._meshes = [mesh] if mesh is not None else await client.mesh_names()
+        responses = await ask_meshes(
+            self._meshes, partial(self._of, client), lambda early: self.poll.show_partial(self._joined(early))
+        )
+        return self._joined(responses)
+
+    def _joined(self, responses: MeshResponses[AuditHistory]) -> dict[str, Any]:
         names = {row.id: row.name for row in self.app.fleet.rows.values()}
-        answers, quiet = await ask_meshes(self.app, client, self._mesh(), self._of)
-        held = [record for mesh, record in self._records.items() if mesh in answers or mesh in quiet]
-        by = next(iter(answers.values())).answered_by if len(answers) == 1 else ""
-        gaps = Listing.join({"silent": [*map(mesh_source, quiet)]}, *(record.gaps for record in held))
+        held = [record for mesh, record in self._records.items() if mesh in self._meshes]
+        answers = list(responses.results.values())
+        by = answers[0].answered_by if len(answers) == 1 else ""
+        gaps = Listing.join(Listing(missing=responses.missing()), *(record.gaps for record in held))
         return {
             **next(gaps.parts(1)),
             "rows": merge_histories(held),
@@ -47,6 +57,7 @@ class AuditView(ListView):
         }
 
     async def _of(self, client: Client, mesh: str) -> AuditHistory:
+        client = await client.in_mesh(mesh)
         record = self._records.setdefault(mesh, AuditHistory(mesh))
         offset = record.next_offset(client.name)
         answer = await client.audit(mesh, offset)
@@ -63,7 +74,8 @@ class AuditView(ListView):
     def _alone(self) -> str:
         """Returns the attached mesh where other meshes can't be asked and none is named."""
         app = self.app
-        return app.fleet.mesh if app.options.elsewhere is None and self._mesh() is None else ""
+        has_unasked = len(self._meshes) == 1 and len(app.fleet.meshes()) > 1
+        return app.fleet.mesh if has_unasked and self._mesh() is None else ""
 
     def summary(self) -> Line:
         out = self.app.audit.summary()
@@ -81,7 +93,9 @@ class AuditView(ListView):
         if entry is not None and entry.spec_id:
             self.app.specs.applied.show(entry.mesh, entry.spec_id)
         elif entry is not None and entry.output_log:
-            self.app.visit("logs", sources_locator([entry.output_log]))
+            node, _, log = entry.output_log.partition("/")
+            row = self.row()
+            self.app.visit("logs", sources_locator([self.log_name(row.id if row else node, node, log)]))
         else:
             super().do_open()
 

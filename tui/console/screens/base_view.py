@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from textual.containers import Container
@@ -79,7 +79,12 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
     def log_here(self) -> str:
         """Returns NODE or NODE/DAEMON of the selected row; empty if it has no log."""
         row = self.row()
-        return row.name if row else ""
+        return self.log_name(row.id, row.name) if row else ""
+
+    def log_name(self, node_id: str, node: str, service: str = "") -> str:
+        """Returns NODE or NODE/SERVICE, which means this node even if another mesh has one of its name."""
+        name = self.app.fleet.unique_name(node_id, node)
+        return f"{name}/{service}" if service else name
 
     def label(self, action: Action) -> str:
         """Returns the action's label in the footer; empty if it has no use for the selected row."""
@@ -116,6 +121,8 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         """Opens what the selected row stands for."""
         row = self.row()
         if (place := self.opens()) is not None:
+            if place.mesh is None and place.view != "logs" and self.app.fleet.has_equal_names():
+                place = replace(place, mesh=self.mesh_name() or None)  # the locator selects nodes by name
             self.app.led.open(place.view or self.view, place)
         elif row is None:
             self.app.say("nothing selected to open")

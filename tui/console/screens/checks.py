@@ -10,7 +10,6 @@ from agent.core.lists.listing import Listing, Query
 from agent.views.checks import CheckRow
 from agent.views.spans import Line
 from tui.console.fleet_poll import FleetPoll
-from tui.console.mesh_queries import ask_list
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 from tui.console.widgets.panel import Dialog
@@ -33,7 +32,7 @@ class CheckPanel(Dialog):
         self._error = ""
 
     async def ask(self, client: Client) -> Listing:
-        return await ask_list(self._app, client, CHECKS, Query(mesh=self._row.mesh, name=self._row.name))
+        return await client.fetch(CHECKS, Query(mesh=self._row.mesh, name=self._row.name))
 
     def fold(self, answer: Listing, now: float) -> None:
         rows = [row for row in answer.rows if row["name"] == self._row.name]

@@ -45,7 +45,8 @@ class DaemonsView(ListView):
         if (every := self.table.unfolded or nodes <= FEW) != self.services.every:
             self.services.every = every
             self.services.forget()
-        return await self.services.ask(client, self._mesh(), SERVICES_EVERY_S + A_NODE_S * nodes * every)
+        every_s = SERVICES_EVERY_S + A_NODE_S * nodes * every
+        return await self.services.ask(client, self._mesh(), every_s, self.poll.show_partial)
 
     def seek(self, hit: Hit) -> None:
         """Selects the service of a hit. One without trouble is only listed among everything."""
@@ -113,9 +114,8 @@ class DaemonsView(ListView):
     def daemon_targets(self) -> list[DaemonRow]:
         return [daemon for daemon in self.table.targets() if daemon.state]
 
-    @staticmethod
-    def _log(daemon: DaemonRow) -> str:
-        return f"{daemon.node}/{daemon.op_name}"
+    def _log(self, daemon: DaemonRow) -> str:
+        return self.log_name(daemon.node_id, daemon.node, daemon.op_name)
 
     def nothing(self) -> list[Line]:
         key = self.app.key_of

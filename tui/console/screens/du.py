@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agent.core.lists.disks import DU
@@ -10,7 +11,6 @@ from agent.views.du import EntryRow
 from agent.views.fleet import FleetChange
 from agent.views.locator import Locator
 from agent.views.spans import Line
-from tui.console.mesh_queries import client_for
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 
@@ -22,8 +22,8 @@ ENTRIES_SHOWN = 100
 KEPT_S = 300.0
 """Time for which going back shows a folder as it was, without another walk."""
 
-Place = tuple[str, str]
-"""Name of a node, and a folder."""
+Place = tuple[str | None, str, str]
+"""A mesh if the name needs one, the name of a node, and a folder."""
 
 
 class FoldersView(ListView):
@@ -35,16 +35,20 @@ class FoldersView(ListView):
         self._has_moved = False
 
     def _place(self) -> Place:
-        return self.table.locator.value_of("node") or "", self.table.locator.value_of("folder") or ""
+        return (
+            self._mesh(),
+            self.table.locator.value_of("node") or "",
+            self.table.locator.value_of("folder") or "",
+        )
 
     async def ask(self, client: Client) -> Listing:
-        name, folder = place = self._place()
-        node = next((row for row in self.app.fleet.rows.values() if row.name == name and row.present), None)
+        mesh, name, folder = place = self._place()
+        named = (row for row in self.app.fleet.rows.values() if row.name == name and mesh in (None, row.mesh))
+        node = next((row for row in named if row.present), None)
         if not name or not folder:
             return Listing()
         if node is None:
             return Listing.join({"silent": [name]})
-        client = await client_for(self.app, client, node.mesh)
         found: Listing = await client.fetch(DU, Query(nodes=(node.id,), path=folder, limit=ENTRIES_SHOWN))
         self._seen[place] = self.app.now(), found
         return found
@@ -79,15 +83,16 @@ class FoldersView(ListView):
         if entry is None or (place := entry.opens()) is None:
             self.app.say("only a folder can be opened")
         else:
-            self.app.visit(self.view, place)
+            self.app.visit(self.view, replace(place, mesh=self._mesh()))
 
     def do_escape(self) -> None:
         if not self.app.go_back():
             self.app.everywhere.do_escape()
 
     def _empty(self) -> list[Line]:
-        if self.model.answered_at is None and not self.model.error and all(self._place()):
-            return [[(f"   adding up {self._place()[1]} on {self._place()[0]}…", "soft")]]
+        _, name, folder = self._place()
+        if self.model.answered_at is None and not self.model.error and name and folder:
+            return [[(f"   adding up {folder} on {name}…", "soft")]]
         return super()._empty()
 
 

@@ -28,7 +28,7 @@ class FailuresView(ListView):
     def log_here(self) -> str:
         row: failures.FailureRow | None = self.table.current
         daemon = self._daemon(row) if row else None
-        return f"{daemon.node}/{daemon.op_name}" if daemon else super().log_here()
+        return self.log_name(daemon.node_id, daemon.node, daemon.op_name) if daemon else super().log_here()
 
     def label(self, action: Action) -> str:
         row: failures.FailureRow | None = self.table.current

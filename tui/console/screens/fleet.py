@@ -89,12 +89,13 @@ class FleetView(PanedTable):
         app, now = self.app, self.app.now()
         fleet, self._looked_at = app.fleet, now
         mesh = self.table.locator.mesh
+        alerts = self.lookout.alerts.rows.values() if self.lookout.may_have_alerts else ()
         troubles = overview(
             (row for row in self.table.items.values() if mesh in (None, row.mesh)),
             now,
             meshes=fleet.directory.rows,
             lists=self.lookout.lists(mesh),
-            alerts=(a for a in self.lookout.alerts.rows.values() if fleet.firing and mesh in (None, a.mesh)),
+            alerts=(a for a in alerts if mesh in (None, a.mesh)),
             notes=ranked_notices(fleet, app.wall_ms(), app.key_of("op_update"), now),
         )
         troubles = [alone] if (alone := out_of_reach(fleet)) else without_lasting_notes(troubles)
@@ -218,7 +219,7 @@ class FleetView(PanedTable):
         self.grid.repaint()
 
     def log_names(self) -> list[str]:
-        return [row.name for row in self.table.targets()] if self.table.marks else []
+        return [self.log_name(row.id, row.name) for row in self.table.targets()] if self.table.marks else []
 
     def folded(self, change: FleetChange) -> None:
         now = self.app.now()

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from agent.core.lists.jobs import JOBS, output_lines
-from agent.core.lists.listing import Query
+from agent.core.lists.jobs import output_lines
 from agent.core.safe_text import clean, wrap
 from agent.views.jobs import JobRow
 from agent.views.spans import Line
@@ -17,7 +16,6 @@ from tui.console.widgets.panel import Dialog
 from tui.model.job_plan import host_text, state_text
 
 if TYPE_CHECKING:
-    from tui.client.client import Client
     from tui.console.app import QuarterdeckApp
 
 WORKS_ON = {
@@ -59,10 +57,6 @@ class JobPanel(Dialog):
 
 class JobsView(ListView):
     """The table of jobs. `pause`, `resume` and `cancel` act on the marked ones, or on the selected one."""
-
-    async def ask(self, client: Client) -> Any:
-        """Asks only the attached agent, which gets those commands, too."""
-        return await client.fetch(JOBS, Query(mesh=self._mesh()))
 
     def label(self, action: Action) -> str:
         """Offers only what changes the selected job."""

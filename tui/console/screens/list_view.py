@@ -15,7 +15,6 @@ from agent.views.registry import VIEWS
 from agent.views.spans import Line, fit, justify, line_width
 from agent.views.view_spec import PolledView
 from tui.console.fleet_poll import FleetPoll
-from tui.console.mesh_queries import ask_list
 from tui.console.screens.tables import TableBased
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
@@ -71,7 +70,8 @@ class ListView(TableBased):
     async def ask(self, client: Client) -> Any:
         """Returns the next answer."""
         assert self.spec.of is not None
-        return await ask_list(self.app, client, self.spec.of, self.table.locator.query(self._mesh()))
+        query = self.table.locator.query(self._mesh())
+        return await client.fetch_progressively(self.spec.of, query, self.poll.show_partial)
 
     def _mesh(self) -> str | None:
         """Returns the mesh to ask, if only one is shown."""
@@ -124,6 +124,10 @@ class ListView(TableBased):
     def row(self) -> NodeRow | None:
         item = self.table.current
         return None if item is None else self.app.fleet.rows.get(item.node_id)
+
+    def mesh_name(self) -> str:
+        item = self.table.current
+        return "" if item is None else str(item.mesh)
 
     def opens(self) -> Locator | None:
         item = self.table.current

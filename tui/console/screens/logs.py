@@ -478,7 +478,14 @@ class LogsView(JumpingTable):
         cells = self.app.size.width - 8
         if complaints := self.tails.complaints(self._names):
             return [[(f"   {elide(text, cells)}", "text")] for text in complaints[:8]]
-        return [[(f"   {elide(log_words.describe_logs(self._names), cells)}: nothing written yet", "soft")]]
+        return [
+            [
+                (
+                    f"   {elide(log_words.describe_logs(self.tails.labels(self._names)), cells)}: nothing written yet",
+                    "soft",
+                )
+            ]
+        ]
 
     def title(self, cells: int) -> Line:
         newest = bool(self._gaps) and not self._past
@@ -486,7 +493,9 @@ class LogsView(JumpingTable):
         numbers = self._past.numbers if self._past else None
         count = log_words.lines_shown(len(self.table.items), len(self.table.order), newest, numbers)
         right = [*oldest, *self.following()]
-        return log_words.title(self._names, self.table.locator, self.find, count, right, cells)
+        return log_words.title(
+            self.tails.labels(self._names), self.table.locator, self.find, count, right, cells
+        )
 
 
 def make(app: QuarterdeckApp) -> ConsoleView:

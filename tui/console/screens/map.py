@@ -66,6 +66,8 @@ class MapPoll(Poll):
         self.after: dict[str, list[str]] = {}
         """Daemon → daemons of its node that it waits for, by the spec."""
         self._spec_at = float("-inf")
+        self._mesh = ""
+        """The mesh of the selected node at the last request."""
 
     def beat(self) -> None:
         """Called every second."""
@@ -81,7 +83,12 @@ class MapPoll(Poll):
 
     async def _ask(self, client: Client) -> None:
         fleet, under = self._app.fleet, self._view.row()
-        rows = [row for row in fleet.rows.values() if row.present and row.mesh == fleet.mesh]
+        mesh = fleet.mesh if under is None else under.mesh
+        if mesh != self._mesh:
+            self._mesh = mesh
+            self._spec_at = float("-inf")
+            self.after = {}
+        rows = [row for row in fleet.rows.values() if row.present and row.mesh == mesh]
         if len(rows) > ASKED_MOST:
             rows = [under] if under is not None and under.present else []
         slots = asyncio.Semaphore(AT_ONCE)
@@ -92,13 +99,18 @@ class MapPoll(Poll):
                     self.pages[row.id] = await client.node(row.id)
 
         await asyncio.gather(*map(one, rows))
-        self.pages = {node: page for node, page in self.pages.items() if node in fleet.rows}
+        self.pages = {
+            node: page
+            for node, page in self.pages.items()
+            if node in fleet.rows and fleet.rows[node].mesh == mesh
+        }
         with contextlib.suppress(Exception):
-            self.chains.fold(await client.fetch(CHAINS, Query(mesh=fleet.mesh)), self._app.now())
+            self.chains.fold(await client.fetch(CHAINS, Query(mesh=mesh)), self._app.now())
         if self._app.now() - self._spec_at >= SPEC_EVERY_S:
             self._spec_at = self._app.now()
             with contextlib.suppress(Exception):  # no spec, or one that this build can't read
-                self.after = _after((await client.ask("spec", {})).get("content"))
+                agent = await client.in_mesh(mesh)
+                self.after = _after((await agent.ask("spec", {})).get("content"))
         self._fresh()
 
 
@@ -295,7 +307,7 @@ class MapView(ConsoleView):
         return self.table.targets() if self.table.marks else super().chosen_nodes()
 
     def log_names(self) -> list[str]:
-        return [row.name for row in self.table.targets()] if self.table.marks else []
+        return [self.log_name(row.id, row.name) for row in self.table.targets()] if self.table.marks else []
 
     def hidden_marks(self) -> int:
         return len(self.table.marks - set(self.table.order))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -21,9 +20,9 @@ from agent.views.locator import Locator, Term
 from agent.views.logs import sources_locator
 from agent.views.spans import Line, justify, line_text
 from discovery.errors import QuarterdeckError, Refused
+from tui.client.mesh_connections import is_denied
 from tui.console import action_labels
 from tui.console.keymap import Action
-from tui.console.mesh_queries import client_for
 from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.scroll_page import RowsView
 from tui.model import host_screen, host_sections, node_page, plot_point, service_sections
@@ -72,6 +71,7 @@ class NodeView(ConsoleView):
         """Services, disks, hardware and busiest processes of the host. They are loaded separately, so that the page
         doesn't wait for them."""
         self._unanswered: list[str] = []
+        self._denied: list[str] = []
         """Lists for which the host's last answer is missing. Their rows stay as they were."""
         self._looking: asyncio.Task[None] | None = None
         self._looked_at = float("-inf")
@@ -91,6 +91,7 @@ class NodeView(ConsoleView):
         node = self.app.node_id
         if node != self._node:
             self._node, self._doc, self._error, self._asked_at = node, None, "", float("-inf")
+            self._denied = []
             self._host_rows, self._unanswered, self._looked_at = {}, [], float("-inf")
             self._course, self._traced_at = {}, float("-inf")
             for task in (self._looking, self._tracing):
@@ -134,7 +135,11 @@ class NodeView(ConsoleView):
 
     def log_here(self) -> str:
         service = self.service()
-        return super().log_here() if service is None else f"{service.node}/{service.op_name}"
+        return (
+            super().log_here()
+            if service is None
+            else self.log_name(service.node_id, service.node, service.op_name)
+        )
 
     def opens(self) -> Locator | None:
         if disk := self._disk():
@@ -214,16 +219,13 @@ class NodeView(ConsoleView):
             if why.code != "gone" or (row := self.row()) is None:
                 raise
             try:
-                return await client.last(row.name)
+                return await client.last(row.name, row.mesh)
             except QuarterdeckError:
                 raise why from None
 
     async def _look(self, client: Client, node: str) -> None:
-        """Loads the services of the host. The page does without if the operator may not see them or the node is too
-        old."""
-        if (row := self.row()) is not None:
-            with contextlib.suppress(QuarterdeckError):
-                client = await client_for(self.app, client, row.mesh)
+        """Loads the services of the host. The page names those that the operator may not see."""
+        row = self.row()
         query = Query(nodes=(node,))
         queries = {name: query for name in WATCHED if LISTS[name].asks == "hosts"} | {
             "services": replace(query, all=True),
@@ -236,6 +238,7 @@ class NodeView(ConsoleView):
         if node != self._node:
             return
         self._unanswered = []
+        self._denied = [name for name, answer in zip(queries, found, strict=True) if _is_denied(answer)]
         for name, answer in zip(queries, found, strict=True):
             if isinstance(answer, Listing) and (answer.rows or not answer.missing.silent):
                 self._host_rows[name] = answer.rows
@@ -301,8 +304,6 @@ class NodeView(ConsoleView):
     async def _ask_usage(self, client: Client, point: plot_point.PlotPoint) -> None:
         await asyncio.sleep(KEY_REPEAT_S)
         try:
-            if (row := self.row()) is not None:
-                client = await client_for(self.app, client, row.mesh)
             found = await client.fetch(USAGE, point.query(self._node))
             found.notes = [note for note in found.notes if note.code != AWAY]
             answered = point._replace(
@@ -334,6 +335,7 @@ class NodeView(ConsoleView):
                 "point": self._point,
                 "unfolded": self.everything,
                 "unanswered": self._unanswered,
+                "denied": self._denied,
             }
         )
         return node_page.node_page(
@@ -374,6 +376,11 @@ class NodeView(ConsoleView):
         return (formatting.number((self._doc or {}).get("age_ms")) or 0.0) + (
             self.app.now() - self._doc_at
         ) * 1000
+
+
+def _is_denied(answer: Listing | BaseException) -> bool:
+    errors = answer.missing.refused.values() if isinstance(answer, Listing) else [answer]
+    return any(map(is_denied, errors))
 
 
 def make(app: QuarterdeckApp) -> ConsoleView:

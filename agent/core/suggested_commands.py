@@ -1,0 +1,23 @@
+"""Adds `--mesh` to the commands that a message suggests. Pure."""
+
+from __future__ import annotations
+
+import re
+
+_MESH_COMMAND = re.compile(
+    r"`qd (?:apply|contacts|secrets|specs|operators|audit|invite|rotate-key|put|silence|forget)\b[^`]*`"
+)
+"""A quoted command whose effect depends on the mesh. Commands that take the id of a job or change find its mesh."""
+
+
+def with_mesh_option(text: str, mesh: str) -> str:
+    """Returns the text with `--mesh` in each suggested command that names no mesh or agent yet."""
+
+    def add_option(match: re.Match[str]) -> str:
+        command = match[0].strip("`")
+        if "--mesh" in command or "--via" in command:
+            return match[0]
+        arguments, redirect, file = command.partition(" >")
+        return f"`{arguments} --mesh {mesh}{redirect}{file}`"
+
+    return _MESH_COMMAND.sub(add_option, text)

@@ -1,0 +1,57 @@
+"""Chooses the mesh of a command that covers only one, on a machine that is configured for several."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from dataclasses import replace
+
+import click
+
+from discovery.wording import some_names
+from tui.cli.common import is_terminal
+from tui.ops.scope import Scope, say, suggest_mesh
+
+log = logging.getLogger(__name__)
+
+
+def mesh_choices(scope: Scope) -> list[str]:
+    """Returns the meshes that the command could mean, the default first. Empty if its options leave no choice."""
+    from tui.client import attach
+    from tui.client.mesh_config import read_mesh_config
+
+    if scope.mesh is not None or scope.via is not None or attach.given_client is not None:
+        return []
+    meshes = read_mesh_config(scope.home).names
+    return meshes if len(meshes) > 1 else []
+
+
+def choose_mesh(scope: Scope) -> Scope:
+    """Returns the scope of a change to a whole mesh. A person is asked; a script gets the default mesh.
+
+    The default doesn't depend on which meshes answer, so an outage can't send a change to another site.
+    """
+    meshes = mesh_choices(scope)
+    if not meshes:
+        return scope
+    is_interactive = is_terminal(sys.stdin) and is_terminal(sys.stderr)
+    if is_interactive and not scope.json and not scope.more.get("yes"):
+        mesh = click.prompt("which mesh", type=click.Choice(meshes), err=True)
+    else:
+        mesh = meshes[0]
+        say(f"using mesh {mesh}; for {some_names(meshes[1:])} add --mesh")
+    log.debug("chose mesh %s of %s", mesh, meshes)
+    suggest_mesh(mesh)
+    return replace(scope, mesh=mesh)
+
+
+def is_for_script(scope: Scope) -> bool:
+    return scope.json or not is_terminal(sys.stdout)
+
+
+def say_omitted(scope: Scope, shown: str) -> None:
+    """Names the meshes that output about the mesh `shown` leaves out."""
+    omitted = [mesh for mesh in mesh_choices(scope) if mesh != shown]
+    if omitted:
+        say(f"this covers only mesh {shown}; for {', '.join(omitted)} add --mesh")
+        suggest_mesh(shown)

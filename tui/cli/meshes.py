@@ -1,0 +1,150 @@
+"""`qd meshes`: lists the meshes, and forgets one that is gone."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.levels import MESH_WATCH, supports
+from tui.cli.common import document, out, run, scoped
+from tui.cli.mesh_client import known_meshes
+from tui.cli.send_op import asks, print_failure, printed_row, require_yes, send_op
+from tui.client.reconnect import retry_on_lost_link
+from tui.exit_codes import NOT_AUTHORISED, OK
+from tui.ops.op_result import OpResult, blank_result, outcome_of
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
+FORGET = "forget_mesh"
+
+
+@click.group(invoke_without_command=True)
+@scoped()
+@click.pass_context
+def meshes(ctx: click.Context, scope: Scope) -> None:
+    """List the meshes of this machine and those that they know, with their problems.
+
+    \b
+    Example:
+      qd meshes
+    """
+    if ctx.invoked_subcommand is None:
+        run(_list(scope))
+
+
+@retry_on_lost_link
+async def _list(scope: Scope) -> None:
+    from tui.cli.text_table import meshes_table
+
+    async with await scope.attach() as client:
+        rows = await known_meshes(client, scope.mesh)
+    if scope.json:
+        nobody = dict.fromkeys(("id", "name", "addr"))
+        document([{**row, "publisher": nobody} if row.get("expired") else row for row in rows])
+    else:
+        out(meshes_table(rows))
+
+
+@meshes.command("forget")
+@click.argument("name")
+@scoped("yes", "timeout", mesh="Send the command only to this mesh. Default: to all other meshes.")
+def forget(scope: Scope, name: str) -> int:
+    """Stop reporting the mesh NAME as down, on this machine and in the meshes that watch it.
+
+    Your key needs role operate in each of those meshes. No key is deleted, and NAME is watched again when it returns.
+
+    \b
+    Example:
+      qd meshes forget shop
+    """
+    from tui.keys.known_hosts import KnownHosts
+
+    results = run(_forget(scope, name))
+    statuses = [print_failure("meshes forget", f"{name} in mesh {each['mesh']}", each) for each in results]
+    done = [f"in mesh {each['mesh']}" for each, status in zip(results, statuses, strict=True) if status == OK]
+    # A key that may only observe must not hide an outage, even from its own machine.
+    is_denied = NOT_AUTHORISED in statuses and not done
+    if not is_denied and _is_configured(scope, name):
+        KnownHosts(scope.home).forget_mesh(name)
+        done.append("on this machine")
+    if scope.json:
+        document([printed_row(each) for each in results])
+    elif done:
+        out(f"mesh {name}: forgotten {', '.join(done)}; it is watched again when it returns")
+    return max(statuses, default=OK)
+
+
+def _is_configured(scope: Scope, name: str) -> bool:
+    from tui.client import attach
+    from tui.keys.known_hosts import KnownHosts
+
+    return attach.given_client is None and name in KnownHosts(scope.home).meshes()
+
+
+async def _forget(scope: Scope, name: str) -> list[OpResult]:
+    """Returns a result for each mesh that may watch `name`."""
+    from tui.client.attach_meshes import NoMeshAnswers
+    from tui.client.mesh_config import read_mesh_config
+    from tui.client.mesh_requests import ask_meshes
+
+    try:
+        client = await scope.attach_across(quiet=True)
+    except Unreachable as outage:
+        if scope.via is not None or not _is_configured(scope, name):
+            raise
+        _confirm(scope, name)
+        watchers = [scope.mesh] if scope.mesh is not None else read_mesh_config(scope.home).names
+        errors = outage.errors if isinstance(outage, NoMeshAnswers) else {}
+        return [_not_sent(name, mesh, errors.get(mesh, outage)) for mesh in watchers if mesh != name]
+    async with client:
+        watchers = await _watchers(scope, client, name)
+        _confirm(scope, name)
+        await scope.signer()  # asks for a passphrase once
+        responses = await ask_meshes(watchers, lambda mesh: _forget_in(scope, client, mesh, name))
+    return [result for results in responses.results.values() for result in results]
+
+
+async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
+    """Returns the meshes that get the command. Refused `unknown_mesh` for a name that nobody knows."""
+    rows = {str(row["mesh"]): row for row in await client.meshes()}
+    if name not in rows and not _is_configured(scope, name) and name not in scope.home.meshes():
+        raise Refused(
+            "unknown_mesh", f"mesh {name}: not known, or already forgotten; there are {', '.join(rows)}"
+        )
+    if name in rows and not rows[name].get("expired"):
+        say(
+            f"mesh {name} is still running, so it will be watched again at once; `qd undeploy` removes its hosts"
+        )
+    if scope.mesh is not None or scope.via is not None:
+        candidates = [scope.mesh or client.mesh]
+    else:
+        candidates = [mesh for mesh, row in rows.items() if (row.get("hosts") or row["nodes"])["total"]]
+    return [mesh for mesh in candidates if mesh != name]
+
+
+def _confirm(scope: Scope, name: str) -> None:
+    if asks(scope):
+        require_yes("meshes forget", f"stop reporting mesh {name} as down?")
+
+
+async def _forget_in(scope: Scope, client: Client, mesh: str, name: str) -> list[OpResult]:
+    from tui.ops.sender import Target
+
+    try:
+        watcher = await client.in_mesh(mesh)
+    except QuarterdeckError as error:
+        return [_not_sent(name, mesh, error)]
+    if not supports(watcher.hello, MESH_WATCH):
+        say(
+            f"mesh {mesh}: {watcher.name} runs an older version, which drops an expired mesh after 10 minutes"
+        )
+        return []
+    return await send_op(scope, FORGET, [(Target.agent(watcher, name), {"name": name})])
+
+
+def _not_sent(name: str, mesh: str, error: QuarterdeckError) -> OpResult:
+    return {**blank_result(FORGET, name), **outcome_of(error, sent=False), "mesh": mesh}

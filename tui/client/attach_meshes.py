@@ -1,0 +1,132 @@
+"""Connects to the meshes that a command or the console covers, and decides how long to wait for slow ones."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Mapping, Sequence
+
+from discovery.errors import QuarterdeckError, Unreachable
+from tui.client.client import Client
+from tui.client.mesh_config import MeshConfig
+from tui.client.mesh_connections import MeshConnections
+from tui.client.mesh_dialer import MeshDialer
+from tui.client.multi_mesh import MultiMeshClient
+
+log = logging.getLogger(__name__)
+
+GRACE_S = 0.5
+"""Time that every mesh gets after the first one has answered."""
+EXPIRED_TIMEOUT_S = 2.5
+"""Further time for a mesh that has expired in the directory: it is probably down."""
+SLOW_TIMEOUT_S = 12.0
+"""Further time for any other mesh. A slow ssh login must not be reported as an outage."""
+
+
+class NoMeshAnswers(Unreachable):
+    """Raised when none of several meshes can be reached. `errors` has the cause for each."""
+
+    def __init__(self, errors: Mapping[str, QuarterdeckError]) -> None:
+        mesh, error = next(iter(errors.items()))
+        super().__init__(f"no mesh answers: mesh {mesh}: {error}")
+        self.errors = dict(errors)
+
+
+def across_meshes(client: Client, dialer: MeshDialer, config: MeshConfig | None = None) -> MultiMeshClient:
+    """Returns a client that shows what this agent sees, and logs in to other meshes where a request needs that."""
+    if isinstance(client, MultiMeshClient):
+        return client
+    connections = MeshConnections(dialer)
+    connections.add(client)
+    return MultiMeshClient(connections, [client.mesh], config)
+
+
+async def attach_configured(
+    dialer: MeshDialer, config: MeshConfig, extra: Sequence[str] = ()
+) -> MultiMeshClient:
+    """Returns a client of the configured and `extra` meshes as soon as one has answered. The others keep connecting."""
+    # Meshes that run in one home usually list each other's nodes, so the first stands for all.
+    followed = list(dict.fromkeys([*config.local[:1], *config.deployed, *extra]))
+    meshes = [*followed, *config.forgotten]
+    connections = MeshConnections(dialer)
+    async with contextlib.AsyncExitStack() as on_failure:
+        on_failure.push_async_callback(connections.close)
+        pending = {connections.start(mesh) for mesh in meshes}
+        while pending and not connections.open_clients():
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in done:
+                attempt.result()  # raises only for a bug
+        if not connections.open_clients():
+            closed = Unreachable("the connection was closed")
+            raise _error_of_all({mesh: connections.errors.get(mesh, closed) for mesh in followed or meshes})
+        on_failure.pop_all()
+    return MultiMeshClient(connections, followed, config)
+
+
+def _error_of_all(errors: Mapping[str, QuarterdeckError]) -> QuarterdeckError:
+    if len(errors) > 1 and any(isinstance(error, Unreachable) for error in errors.values()):
+        return NoMeshAnswers(errors)
+    return next(iter(errors.values()))
+
+
+async def wait_for_meshes(client: MultiMeshClient) -> None:
+    """Waits until each configured mesh has answered or failed. A command needs that before it
+    prints anything; the console doesn't."""
+    config = client.config
+    if len({*config.names, *config.forgotten, *config.joined}) < 2:
+        return
+    meshes = dict.fromkeys([*client.followed, *config.forgotten])
+    await asyncio.gather(*(_wait_for_mesh(client, mesh) for mesh in meshes))
+    client.choose_primary()
+    await _follow_unlisted(client)
+
+
+async def _wait_for_mesh(client: MultiMeshClient, mesh: str) -> None:
+    connections = client.connections
+    if connections.get(mesh) is not None or mesh in connections.errors:
+        return
+    attempt = connections.start(mesh)
+    await asyncio.wait([attempt], timeout=GRACE_S)
+    if not attempt.done():
+        await asyncio.wait([attempt], timeout=await _further_time_s(client, mesh))
+    if not attempt.done():
+        attempt.cancel()
+        connections.fail(mesh, Unreachable("no host answers in time"))
+
+
+async def _further_time_s(client: MultiMeshClient, mesh: str) -> float:
+    row = (await client.read_directory()).get(mesh)
+    is_published = row is not None and not row.get("expired")
+    if mesh in client.config.forgotten and not is_published:
+        return 0.0
+    if row is not None and not is_published:
+        return EXPIRED_TIMEOUT_S
+    return SLOW_TIMEOUT_S
+
+
+async def _follow_unlisted(client: MultiMeshClient) -> None:
+    """Connects to the meshes of this home whose nodes no connected agent lists."""
+    others = [mesh for mesh in client.config.joined if mesh not in client.followed]
+    if not others:
+        return
+    directory = await client.read_directory()
+    unlisted = []
+    for mesh in others:
+        row = directory.get(mesh)
+        is_isolated = row is None and mesh in client.config.local
+        is_counts_only = row is not None and row.get("listed") is False and not row.get("expired")
+        if is_isolated or is_counts_only:
+            log.debug("mesh %s: its nodes are not in the directory; connecting to it", mesh)
+            unlisted.append(mesh)
+    client.followed += unlisted
+    await asyncio.gather(*(_wait_for_mesh(client, mesh) for mesh in unlisted))
+
+
+async def switch_to_mesh(client: MultiMeshClient, mesh: str) -> None:
+    """Makes a client answer for `mesh` alone, from a node of that mesh. Raises if it can't log in there."""
+    await client.in_mesh(mesh)
+    client.followed = [mesh]
+    client.config = MeshConfig()
+    client.is_pinned = True
+    client.choose_primary()

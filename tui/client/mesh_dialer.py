@@ -1,0 +1,98 @@
+"""Opens a connection to one mesh: at an agent of this home, at a known host, or at a node that the directory names."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from agent.process.home import Home
+from discovery.errors import QuarterdeckError, Refused, Unreachable
+from tui.client.client import Client, Row, Tell
+from tui.client.mesh_agent import attach_agent, first_local_agent
+from tui.client.mesh_config import MeshConfig, local_agents, meshes_with_hosts, read_mesh_config
+from tui.keys.known_hosts import KnownHost, KnownHosts, is_up
+
+log = logging.getLogger(__name__)
+
+NODES_TRIED = 4
+"""Nodes from the directory that are tried before their mesh counts as unreachable."""
+OpenClients = Callable[[], Sequence[Client]]
+
+
+class MeshDialer:
+    """Gives `MeshConnections` all that it needs of this machine's files and network."""
+
+    def __init__(self, home: Home, operator_key: Path | None, tell: Tell = lambda line: None) -> None:
+        self._home = home
+        self._operator_key = operator_key
+        self._tell = tell
+
+    def read_config(self) -> MeshConfig:
+        return read_mesh_config(self._home)
+
+    def known_hosts(self, mesh: str) -> list[KnownHost]:
+        from tui.client.nearby_agents import hosts_of
+
+        return hosts_of(self._home, mesh)
+
+    async def connect(self, mesh: str, open_clients: OpenClients) -> Client:
+        """Returns a client of a node of `mesh`. `open_clients` supply the directory, and serve as relays."""
+        has_local_agent = any(entry.mesh == mesh for entry in local_agents(self._home, mesh))
+        if not has_local_agent and mesh not in meshes_with_hosts(self._home):
+            return await self._connect_by_directory(mesh, open_clients)
+        client = await attach_agent(self._home, mesh, self._operator_key, self._tell, open_clients)
+        if client.mesh != mesh:
+            await client.close()
+            raise Unreachable(f"mesh {mesh}: none of its agents on this machine answers")
+        return client
+
+    async def connect_to_one_of(self, mesh: str, rows: Sequence[Row]) -> Client:
+        """Returns a client of one of the nodes with these rows."""
+        ids = {row.get("id") for row in rows}
+        entries = [entry for entry in self._home.running() if entry.id in ids]
+        if entries:
+            error = f"mesh {mesh}: none of its agents on this machine answers"
+            return await first_local_agent(self._home, entries, self._operator_key, self._tell, lambda: error)
+        known = [host for host in KnownHosts(self._home).of(mesh) if host.id in ids]
+        return await self._connect_to_hosts(mesh, known or _hosts_of_rows(mesh, rows), list)
+
+    async def _connect_by_directory(self, mesh: str, open_clients: OpenClients) -> Client:
+        names: set[str] = set()
+        for guide in open_clients():
+            try:
+                directory = {str(row.get("mesh")): row for row in await guide.meshes()}
+                names.update(directory)
+                if mesh not in directory or directory[mesh].get("expired"):
+                    continue
+                running = [row for row in await guide.nodes(mesh) if is_up(row)]
+            except QuarterdeckError as error:
+                log.debug("mesh %s: no directory from %s: %s", mesh, guide.name, error)
+                continue
+            publisher = directory[mesh].get("publisher") or {}
+            return await self._connect_to_hosts(
+                mesh, _hosts_of_rows(mesh, [publisher, *running]), open_clients
+            )
+        if names and mesh not in names:
+            raise Refused(
+                "unknown_mesh", f"mesh {mesh}: not known here; there are {', '.join(sorted(names))}"
+            )
+        raise Unreachable(f"mesh {mesh}: no running node of it is known")
+
+    async def _connect_to_hosts(self, mesh: str, hosts: Sequence[KnownHost], relays: OpenClients) -> Client:
+        from tui.client.any_host import attach_any
+        from tui.client.mesh_relay import MeshRelay
+
+        if not hosts:
+            raise Unreachable(f"mesh {mesh}: no running node of it is known")
+        relay = MeshRelay(self._home, self._operator_key, mesh, relays)
+        # The hosts aren't stored: looking at a mesh must not change which meshes later commands cover.
+        return await attach_any(self._home, hosts, self._operator_key, {mesh}, may_know_few=True, relay=relay)
+
+
+def _hosts_of_rows(mesh: str, rows: Sequence[Row]) -> list[KnownHost]:
+    from tui.client.mesh_relay import host_of_row
+
+    hosts = (host_of_row(mesh, row) for row in rows)
+    by_id = {host.id: host for host in hosts if host is not None}
+    return list(by_id.values())[:NODES_TRIED]

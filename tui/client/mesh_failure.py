@@ -1,0 +1,27 @@
+"""Describes a mesh that gives no answer, from the hosts that this machine remembers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from discovery.errors import QuarterdeckError
+from discovery.member import addr_text
+from tui.client.mesh_connections import is_denied
+from tui.model.merged_rows import MeshFailure
+
+if TYPE_CHECKING:
+    from tui.client.mesh_dialer import MeshDialer
+
+
+def describe_failure(dialer: MeshDialer, mesh: str, error: QuarterdeckError | None) -> MeshFailure:
+    """Returns the failure with a row for each known host. Without `error` the first attempt is still running."""
+    if error is None:
+        return MeshFailure("connecting", "")
+    from agent.rpc.member_rows import spawned_row  # slow to import, and needed only now
+
+    rows = []
+    for host in dialer.known_hosts(mesh):
+        addr = None if host.addr is None else addr_text(host.addr)
+        blank = spawned_row(host.id, host.name, mesh, host.kind, addr, 0.0)
+        rows.append({**blank, "source": "directory", "since_ms": None, "tags": dict(host.tags)})
+    return MeshFailure("refused" if is_denied(error) else "unreachable", str(error), rows)

@@ -1,0 +1,106 @@
+"""Reaches a mesh through a host of another mesh.
+
+The relay only copies bytes. The operator logs in at the far end, so the relaying mesh gains no rights there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from agent.core.settings.option_parsers import host_port
+from agent.process.home import Home
+from discovery.errors import QuarterdeckError, Unreachable
+from discovery.links import SocketStream, Tunnel, splice
+from tui.client.any_host import OpenRoute, Route, attach_any, race_routes
+from tui.client.client import Client, Row
+from tui.keys.known_hosts import KnownHost, KnownHosts
+
+log = logging.getLogger(__name__)
+
+RELAYS_TRIED = 3
+RELAY_HEAD_START_S = 0.5
+TUNNEL_TIMEOUT_S = 6.0
+
+
+class MeshRelay:
+    """Opens routes to the publisher of `mesh`, which is the only node of it that every other mesh knows.
+
+    `open_clients` returns existing connections to other meshes. Without any, the relay logs in at known hosts.
+    """
+
+    def __init__(
+        self,
+        home: Home,
+        operator_key: Path | None,
+        mesh: str,
+        open_clients: Callable[[], Sequence[Client]] = list,
+    ) -> None:
+        self._home = home
+        self._operator_key = operator_key
+        self._mesh = mesh
+        self._open_clients = open_clients
+
+    async def open(self, hosts: Sequence[KnownHost]) -> OpenRoute:
+        """Returns a relayed connection to the one of `hosts` that publishes the mesh. Raises Unreachable."""
+        carriers = [client for client in self._open_clients() if client.mesh != self._mesh]
+        attempts = [partial(self._through, carrier, hosts) for carrier in carriers]
+        if not attempts:
+            meshes = [mesh for mesh in KnownHosts(self._home).meshes() if mesh != self._mesh]
+            attempts = [partial(self._through_new_login, mesh, hosts) for mesh in meshes]
+        return await race_routes(attempts[:RELAYS_TRIED], RELAY_HEAD_START_S)
+
+    async def _through_new_login(self, mesh: str, hosts: Sequence[KnownHost]) -> OpenRoute:
+        carrier = await attach_any(self._home, KnownHosts(self._home).of(mesh), self._operator_key, {mesh})
+        try:
+            opened = await self._through(carrier, hosts)
+        except BaseException:
+            carrier.link.abort()
+            raise
+
+        def release() -> None:
+            opened.release()
+            carrier.link.abort()
+
+        return replace(opened, release=release)
+
+    async def _through(self, carrier: Client, hosts: Sequence[KnownHost]) -> OpenRoute:
+        publisher = await find_publisher(carrier, self._mesh)
+        # Only a known host will do: another mesh must not decide at which node the operator logs in.
+        host = next((host for host in hosts if publisher is not None and host.id == publisher.id), None)
+        if host is None:
+            raise Unreachable(f"{carrier.name} sees no known host of mesh {self._mesh}")
+        log.debug("mesh %s: relaying to %s through %s", self._mesh, host.name, carrier.name)
+        tunnel = await carrier.link.tunnel("relay", {"target": host.id}, TUNNEL_TIMEOUT_S)
+        ours, theirs = socket.socketpair()
+        copying = asyncio.create_task(_copy(tunnel, theirs))
+        return OpenRoute(Route(host, None, self), ours, copying.cancel)
+
+
+async def _copy(tunnel: Tunnel, sock: socket.socket) -> None:
+    try:
+        await splice(tunnel, SocketStream(sock))
+    except (QuarterdeckError, OSError) as error:
+        log.debug("relayed connection ended: %s", error)
+
+
+async def find_publisher(client: Client, mesh: str) -> KnownHost | None:
+    """Returns the node that publishes `mesh` in the agent's directory; None if the mesh is unknown or expired."""
+    for row in await client.meshes():
+        if row.get("mesh") == mesh and not row.get("expired"):
+            return host_of_row(mesh, row.get("publisher") or {})
+    return None
+
+
+def host_of_row(mesh: str, row: Row) -> KnownHost | None:
+    """Returns the node of a row as a host to connect to; None if the row has no usable address."""
+    with contextlib.suppress(ValueError):
+        addr = host_port(str(row.get("addr") or ""))
+        return KnownHost(mesh=mesh, name=str(row.get("name")), id=str(row.get("id")), addr=addr)
+    return None

@@ -1,0 +1,181 @@
+"""Follows the `watch` stream of each mesh, and reconnects each on its own."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import AsyncGenerator, Sequence
+from typing import TYPE_CHECKING, Protocol
+
+from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
+from tui.client.all_nodes import FIRST_FRAME_TIMEOUT_S
+from tui.client.mesh_failure import describe_failure
+from tui.client.mesh_requests import cancel_all
+from tui.model.merged_frames import FrameMerger
+
+if TYPE_CHECKING:
+    from tui.client.client import Client, Row
+    from tui.client.mesh_config import MeshConfig
+    from tui.client.mesh_connections import MeshConnections
+
+log = logging.getLogger(__name__)
+
+FRAME_GAP_S = 0.05
+SILENCE_TIMEOUT_S = 6.0
+"""An agent sends a frame every second. After this silence another host of its mesh is tried."""
+CUT_OFF_RETRY_S = 10.0
+"""Interval at which the hosts are tried while a workstation answers that reaches none of them."""
+RECONNECT_POLL_S = 0.25
+CONFIG_INTERVAL_S = 2.0
+"""Interval at which an open console notices `qd deploy`, `qd undeploy` and `qd meshes forget`."""
+
+
+class WatchedMeshes(Protocol):
+    """The part of `MultiMeshClient` that a watch reads and keeps up to date."""
+
+    connections: MeshConnections
+    followed: list[str]
+    config: MeshConfig
+    is_pinned: bool
+    follows_directory: bool
+    directory: dict[str, Row] | None
+
+    def choose_primary(self) -> None: ...
+    def note_rows(self, rows: Sequence[Row]) -> None: ...
+
+
+class MeshWatch:
+    """Serves one `watch` stream of a `MultiMeshClient`."""
+
+    def __init__(self, client: WatchedMeshes, params: Row) -> None:
+        self._client = client
+        self._connections = client.connections
+        self._params = params
+        self._merger = FrameMerger()
+        self._followers: dict[str, asyncio.Task[None]] = {}
+        self._discovered: set[str] = set()
+        """Followed meshes that only the directory names."""
+        self._changed = asyncio.Event()
+        self._config_read_at = time.monotonic()
+
+    async def frames(self) -> AsyncGenerator[Row, None]:
+        """Yields merged frames. Raises when the last connection to a configured mesh is lost."""
+        client = self._client
+        try:
+            while True:
+                self._update_followers()
+                await self._changed.wait()
+                self._changed.clear()
+                for follower in self._followers.values():
+                    if follower.done():
+                        follower.result()
+                if not self._merger.has_live_mesh:
+                    continue
+                client.choose_primary()
+                frame = self._merger.take(client.followed, time.monotonic())
+                client.note_rows(frame["rows"])
+                if "meshes" in frame:
+                    client.directory = {str(row.get("mesh")): row for row in frame["meshes"]}
+                yield frame
+                await asyncio.sleep(FRAME_GAP_S)
+        finally:
+            await cancel_all(self._followers.values())
+
+    def _update_followers(self) -> None:
+        client = self._client
+        if not client.is_pinned and time.monotonic() - self._config_read_at >= CONFIG_INTERVAL_S:
+            self._reload_config()
+        if client.follows_directory:
+            self._follow_directory()
+        for mesh in self._discovered - self._merger.published_meshes().keys():
+            self._unfollow(mesh)
+        for mesh in client.followed:
+            if mesh not in self._followers:
+                self._report_failure(mesh, None)
+                follower = asyncio.create_task(self._follow(mesh))
+                follower.add_done_callback(lambda _: self._changed.set())
+                self._followers[mesh] = follower
+
+    def _reload_config(self) -> None:
+        client = self._client
+        self._config_read_at = time.monotonic()
+        before = client.config
+        client.config = self._connections.dialer.read_config()
+        client.followed += [mesh for mesh in client.config.deployed if mesh not in client.followed]
+        self._discovered -= set(client.config.deployed)
+        # A mesh that is no longer configured stays for as long as it answers, or the directory names it.
+        self._discovered |= set(before.deployed) - set(client.config.names)
+
+    def _follow_directory(self) -> None:
+        client = self._client
+        for mesh, row in self._merger.published_meshes().items():
+            is_counts_only = row.get("listed") is False and not row.get("expired")
+            if is_counts_only and mesh not in client.followed:
+                log.debug("mesh %s: the directory has only its counts; connecting to it", mesh)
+                client.followed.append(mesh)
+                self._discovered.add(mesh)
+
+    def _unfollow(self, mesh: str) -> None:
+        log.debug("mesh %s: neither configured nor in the directory; no longer followed", mesh)
+        self._discovered.remove(mesh)
+        self._client.followed.remove(mesh)
+        self._merger.remove(mesh)
+        follower = self._followers.pop(mesh, None)
+        if follower is not None:
+            follower.cancel()
+
+    async def _follow(self, mesh: str) -> None:
+        reported: QuarterdeckError | None = None
+        while True:
+            try:
+                agent = await self._connections.connect(mesh)
+            except QuarterdeckError as error:
+                if error is not reported:
+                    reported = error
+                    self._report_failure(mesh, error)
+            else:
+                await self._follow_agent(agent)
+            await asyncio.sleep(RECONNECT_POLL_S)
+
+    async def _follow_agent(self, agent: Client) -> None:
+        """Merges the frames of one agent until its connection fails."""
+        started_at = time.monotonic()
+        has_sent_frame = False
+        try:
+            async with contextlib.aclosing(agent.stream("watch", self._params)) as frames:
+                while True:
+                    timeout_s = SILENCE_TIMEOUT_S if has_sent_frame else FIRST_FRAME_TIMEOUT_S
+                    frame = await _next_frame(agent, frames, timeout_s)
+                    has_sent_frame = True
+                    self._merger.add(agent.mesh, frame, time.monotonic())
+                    self._changed.set()
+                    is_cut_off = (
+                        frame.get("unheard_ms") is not None and agent.mesh in self._client.config.deployed
+                    )
+                    if is_cut_off and time.monotonic() - started_at > CUT_OFF_RETRY_S:
+                        raise Unreachable(f"{agent.name} reaches no host")
+        except QuarterdeckError as error:
+            log.debug("mesh %s: lost %s: %s", agent.mesh, agent.name, error)
+            agent.link.abort()
+            others = set(self._client.followed) - self._discovered - {agent.mesh}
+            if not any(self._connections.get(mesh) for mesh in others):
+                raise
+            # The loss of one host is no failure of its mesh: another host is tried first.
+            if not has_sent_frame:
+                self._connections.fail(agent.mesh, error)
+
+    def _report_failure(self, mesh: str, error: QuarterdeckError | None) -> None:
+        self._merger.fail(mesh, describe_failure(self._connections.dialer, mesh, error), time.monotonic())
+        self._changed.set()
+
+
+async def _next_frame(agent: Client, frames: AsyncGenerator[Row, None], timeout_s: float) -> Row:
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await anext(frames)
+    except TimeoutError:
+        raise Unreachable(f"no answer from {agent.name} for {timeout_s:g} s") from None
+    except StopAsyncIteration:
+        raise LinkClosed(f"{agent.name} closed the connection") from None

@@ -1,0 +1,390 @@
+"""One client for several meshes, used by commands and by the console alike.
+
+A mesh has no rights in another, so the client logs in to each mesh. It joins their lists, and sends a request about a node
+or a mesh over that mesh's connection. Any other request goes to the primary mesh: the first one that is connected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.listing import PENDING, Listing, Query
+from discovery.errors import LinkClosed, QuarterdeckError, Refused, Unreachable
+from discovery.identity import Identity
+from discovery.links import Link
+from tui.client.all_nodes import all_nodes, first_frame
+from tui.client.client import CALL_LIMIT_S, Client, Row
+from tui.client.mesh_config import MeshConfig
+from tui.client.mesh_connections import MeshConnections, is_denied
+from tui.client.mesh_failure import describe_failure
+from tui.client.mesh_requests import MeshResponses, ask_meshes, merge_streams
+from tui.client.mesh_watch import MeshWatch
+from tui.model.merged_frames import FrameMerger
+from tui.model.merged_rows import MeshFailure, is_own_event, merge_mesh_rows, merge_node_rows
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+NODE_KEYS = ("target", "node", "id")
+"""Parameters that name a node by its id."""
+BY_NAME = ("resolve", "last")
+"""Methods that look a node up by its name."""
+SIGNED = ("challenge", "known_keys", "op")
+"""Methods that any mesh can forward, because the signature decides and not the login."""
+RECONNECT_POLL_S = 0.5
+
+
+class MultiMeshClient(Client):
+    """`followed` are the meshes whose nodes and events come over their own connection, the default mesh first. The nodes
+    of other meshes come from the directory. Without `config`, as with `--via`, lists cover only what the primary sees."""
+
+    def __init__(
+        self, connections: MeshConnections, followed: Sequence[str], config: MeshConfig | None
+    ) -> None:
+        self.connections = connections
+        self.followed = list(followed)
+        self.config = config or MeshConfig()
+        self.is_pinned = config is None
+        self.follows_directory = False
+        """True in the console, which also logs in to meshes that only the directory names."""
+        self.directory: dict[str, Row] | None = None
+        """The rows of all known meshes, by name; None until they are needed."""
+        self.mesh_of: dict[str, str] = {}
+        """The mesh of each node that was listed, by id."""
+        self._primary = connections.open_clients()[0]
+        super().__init__(self._primary.link, self._primary.hello)
+        self.choose_primary()
+
+    # --- connections
+
+    def choose_primary(self) -> None:
+        """Makes the first connected mesh the primary one, and takes on the identity of its agent."""
+        for mesh in self.config.forgotten:
+            if mesh not in self.followed and self.connections.get(mesh) is not None:
+                log.debug("mesh %s: forgotten, but it answers again", mesh)
+                self.followed.append(mesh)
+        primary = self.mesh_clients()[0]
+        self._primary = primary
+        self.link = primary.link
+        self.hello = primary.hello
+        self.entry = primary.entry
+        self.through = primary.through
+        self.own_id = primary.own_id
+        self.no_changes = primary.no_changes
+
+    def mesh_clients(self) -> list[Client]:
+        clients = (self.connections.get(mesh) for mesh in self.followed)
+        return [client for client in clients if client is not None] or [self._primary]
+
+    def for_mesh(self, mesh: str | None) -> Client:
+        if mesh is None or mesh not in self.followed:
+            return self._primary
+        return self.connections.get(mesh) or self._primary
+
+    async def in_mesh(self, mesh: str) -> Client:
+        is_only_agent = self.followed == [mesh] and mesh == self.mesh
+        if is_only_agent:
+            return self._primary  # even if it is closed: `--via` may have named this very agent
+        return await self.connections.connect(mesh)
+
+    async def closest_to(self, mesh: str) -> Client:
+        try:
+            return await self.in_mesh(mesh)
+        except QuarterdeckError as error:
+            row = (await self.read_directory()).get(mesh)
+            if mesh in self.followed and not (row and row.get("listed") and not row.get("expired")):
+                raise
+            log.debug("mesh %s: no login (%s); %s forwards the request", mesh, error, self.name)
+            return self._primary
+
+    def mesh_errors(self) -> dict[str, QuarterdeckError]:
+        errors = self.connections.errors
+        return {mesh: errors[mesh] for mesh in self.followed if mesh in errors}
+
+    def retry_meshes(self) -> None:
+        self.connections.retry_all()
+
+    async def read_directory(self) -> dict[str, Row]:
+        """Returns the known meshes by name. `watch` keeps them up to date; otherwise the primary is asked once."""
+        if self.directory is None:
+            try:
+                self.directory = {str(row.get("mesh")): row for row in await self._primary.meshes()}
+            except Refused as error:  # a key that may only append
+                log.debug("no directory from %s: %s", self.name, error)
+                self.directory = {}
+        return self.directory
+
+    async def mesh_names(self) -> list[str]:
+        names = [*self.followed, *self.config.names]
+        if self.follows_directory:
+            names += await self._listed_meshes()
+        return list(dict.fromkeys(names))
+
+    async def _listed_meshes(self) -> list[str]:
+        """Returns the meshes whose nodes the directory lists."""
+        return [mesh for mesh, row in (await self.read_directory()).items() if row.get("listed")]
+
+    async def log_in_again(self, keys: Identity, username: str) -> Link:
+        return await self._primary.log_in_again(keys, username)
+
+    async def close(self) -> None:
+        await self.connections.close()
+
+    # --- requests about one node or mesh
+
+    async def _route(self, method: str, params: Mapping[str, Any]) -> Client:
+        meshes = (self.mesh_of.get(str(params.get(key))) for key in NODE_KEYS)
+        mesh = params.get("mesh") or next(filter(None, meshes), None)
+        if mesh is None:
+            return self._primary
+        if method in (*SIGNED, "nodes", "watch") and mesh not in self.followed:
+            return self._primary
+        return await self._client_for(mesh)
+
+    async def _client_for(self, mesh: str) -> Client:
+        """Returns the client that is asked about a mesh. A command doesn't try the key at a mesh of somebody else."""
+        if mesh in await self.mesh_names():
+            return await self.closest_to(mesh)
+        return self._primary
+
+    async def call(
+        self, method: str, params: dict[str, Any] | None = None, timeout_s: float = CALL_LIMIT_S
+    ) -> Any:
+        params = params or {}
+        if method in BY_NAME and not params.get("mesh"):
+            return await self._look_up(method, params, timeout_s)
+        client = await self._route(method, params)
+        return await client.call(method, params, timeout_s)
+
+    async def _look_up(self, method: str, params: dict[str, Any], timeout_s: float) -> Any:
+        """Returns the response of the first mesh that knows a name."""
+        self.check_name(str(params.get("name")))
+        unknown: list[Refused] = []
+        for client in self.mesh_clients():
+            try:
+                found = await client.call(method, params, timeout_s)
+            except Refused as error:
+                if error.code != "unknown":
+                    raise
+                unknown.append(error)
+                continue
+            if method == "resolve" and isinstance(found, dict):
+                self.note_rows([found])
+            return found
+        raise unknown[0]
+
+    def check_name(self, name: str) -> None:
+        errors = self.mesh_errors()
+        if not errors:
+            return
+        hosts_of = self.connections.dialer.known_hosts
+        owners = [
+            mesh for mesh in self.followed if any(name in (host.name, host.id) for host in hosts_of(mesh))
+        ]
+        # A mesh that refuses the key never resolved a name for this operator, so it comes last.
+        owners.sort(key=lambda mesh: is_denied(errors.get(mesh)))
+        if not owners or owners[0] not in errors:
+            return
+        error = errors[owners[0]]
+        if isinstance(error, Refused):
+            raise Refused(error.code, f"{name}: mesh {owners[0]}: {error.sentence}")
+        advice = (
+            f"for {name} of mesh {owners[1]}, add --mesh {owners[1]}" if owners[1:] else "see `qd status`"
+        )
+        raise Unreachable(f"{name}: its mesh {owners[0]} is unreachable; {advice}")
+
+    def note_rows(self, rows: Sequence[Row]) -> None:
+        """Remembers the mesh of these nodes, for later requests about them."""
+        for row in rows:
+            self.mesh_of[str(row.get("id"))] = str(row.get("mesh"))
+
+    async def stream(self, method: str, params: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
+        is_for_all = not any(params.get(key) for key in ("mesh", *NODE_KEYS))
+        has_several = len(self.followed) > 1
+        if is_for_all and method == "watch" and (has_several or self.follows_directory):
+            items = MeshWatch(self, params).frames()
+        elif is_for_all and method == "follow" and has_several:
+            items = merge_streams([self._follow_events(mesh, params) for mesh in self.followed])
+        elif is_for_all and method == "search" and await self._spans_meshes():
+            items = self._search(params)
+        else:
+            items = (await self._route(method, params)).stream(method, params)
+        async with contextlib.aclosing(items):
+            async for item in items:
+                yield item
+
+    # --- requests to all meshes
+
+    async def _spans_meshes(self) -> bool:
+        return len(await self.mesh_names()) > 1
+
+    async def _covered_meshes(self) -> list[str]:
+        """Returns the meshes of a request that the primary can forward to those without a login."""
+        return list(dict.fromkeys([*await self.mesh_names(), *await self._listed_meshes()]))
+
+    async def _ask_followed(self, request: Callable[[Client], Awaitable[T]]) -> MeshResponses[T]:
+        async def ask(mesh: str) -> T:
+            return await request(await self.in_mesh(mesh))
+
+        responses = await ask_meshes(self.followed, ask)
+        self._raise_lost_link(responses)
+        return responses
+
+    def _raise_lost_link(self, responses: MeshResponses[Any]) -> None:
+        """Lets a command start again with another host. The console reconnects by itself."""
+        for error in responses.errors.values():
+            if isinstance(error, LinkClosed) and not self.follows_directory:
+                raise error
+
+    def _failures(self, responses: MeshResponses[Any]) -> dict[str, MeshFailure]:
+        dialer = self.connections.dialer
+        return {mesh: describe_failure(dialer, mesh, error) for mesh, error in responses.errors.items()}
+
+    async def meshes(self) -> list[Row]:
+        responses = await self._ask_followed(lambda client: client.meshes())
+        return merge_mesh_rows(responses.results, self._failures(responses))
+
+    async def parts(
+        self, method: str, params: dict[str, Any], limit_s: float | None = None
+    ) -> list[dict[str, Any]]:
+        if method != "nodes":
+            return await super().parts(method, params, limit_s)
+        if params.get("mesh") is None and len(self.followed) > 1:
+            parts = [await self._nodes_of_all(params)]
+        else:
+            parts = await super().parts(method, params, limit_s)
+        for part in parts:
+            self.note_rows(part.get("rows") or ())
+        return parts
+
+    async def _nodes_of_all(self, params: dict[str, Any]) -> Row:
+        responses = await self._ask_followed(lambda client: client.parts("nodes", params))
+        rows = {mesh: Listing.join(*parts).rows for mesh, parts in responses.results.items()}
+        failures = self._failures(responses) if params.get("all") else {}
+        summaries = [parts[-1] for parts in responses.results.values()]
+        away = [summary["away"] for summary in summaries if summary.get("away")]
+        return {
+            **summaries[0],
+            "rows": merge_node_rows(rows, failures),
+            "meshes": list(dict.fromkeys([*(summaries[0].get("meshes") or ()), *self.followed])),
+            "away": {
+                "count": sum(each["count"] for each in away),
+                "named": [name for each in away for name in each["named"]],
+            },
+        }
+
+    async def snapshot(self, mesh: str | None = None) -> Row:
+        """Returns one frame with all nodes, including those that are away and those of unreachable meshes."""
+
+        async def read(client: Client) -> Row:
+            frame, nodes = await asyncio.gather(first_frame(client), all_nodes(client, mesh))
+            return {**frame, "rows": nodes["rows"], "more": False}
+
+        responses = await self._ask_followed(read)
+        merger = FrameMerger()
+        for source, frame in responses.results.items():
+            merger.add(source, frame, 0.0)
+        for source, failure in self._failures(responses).items():
+            merger.fail(source, failure, 0.0)
+        merged = merger.take(self.followed, 0.0)
+        self.note_rows(merged["rows"])
+        return merged
+
+    async def events(self, limit: int, node: str | None = None) -> list[Row]:
+        if node is not None or len(self.followed) == 1:
+            return await super().events(limit, node)
+        responses = await self._ask_followed(lambda client: client.events(limit))
+        events: list[Row] = []
+        for mesh, given in responses.results.items():
+            events += [event for event in given if is_own_event(event, mesh, list(responses.results))]
+        return sorted(events, key=lambda event: event.get("at_ms") or 0)[-limit:]
+
+    async def _follow_events(self, mesh: str, params: dict[str, Any]) -> AsyncGenerator[Row, None]:
+        """Yields the events of one mesh, as soon as it can be reached."""
+        client = None
+        while client is None:
+            try:
+                client = await self.in_mesh(mesh)
+            except QuarterdeckError:
+                await asyncio.sleep(RECONNECT_POLL_S)
+        async with contextlib.aclosing(client.stream("follow", params)) as events:
+            async for event in events:
+                if is_own_event(event, mesh, [each.mesh for each in self.mesh_clients()]):
+                    yield event
+        raise LinkClosed(f"{client.name} closed the connection")
+
+    async def _search(self, params: dict[str, Any]) -> AsyncGenerator[Row, None]:
+        waiting = dict.fromkeys(await self._covered_meshes(), 1)
+
+        async def search_in(mesh: str) -> AsyncGenerator[Row, None]:
+            try:
+                client = await self._client_for(mesh)
+                async with contextlib.aclosing(client.stream("search", {**params, "mesh": mesh})) as parts:
+                    async for part in parts:
+                        waiting[mesh] = part["waiting"]
+                        yield part
+            except QuarterdeckError as error:
+                waiting[mesh] = 0
+                missing = MeshResponses[Row](errors={mesh: error}).missing()
+                yield {"rows": [], "notes": [], "more": False, **missing.fields()}
+
+        async with contextlib.aclosing(merge_streams([search_in(mesh) for mesh in waiting])) as parts:
+            async for part in parts:
+                yield {**part, "waiting": sum(waiting.values())}
+
+    async def past(self, from_ms: int, to_ms: int, now_ms: int, mesh: str | None = None) -> Listing:
+        if mesh is not None or not await self._spans_meshes():
+            return await super().past(from_ms, to_ms, now_ms, mesh)
+        meshes = await self._covered_meshes()
+        return _join(await ask_meshes(meshes, lambda each: self.past(from_ms, to_ms, now_ms, each)))
+
+    async def audit(
+        self, mesh: str | None = None, offset: int = 0, with_bytes: bool = False
+    ) -> dict[str, Any]:
+        client = await self.in_mesh(mesh or self.mesh)
+        return await client.audit(mesh, offset, with_bytes)
+
+    async def fetch(self, spec: ListSpec[Any], query: Query | None = None) -> Listing:
+        return await self.fetch_progressively(spec, query or Query(), None)
+
+    async def fetch_progressively(
+        self, spec: ListSpec[Any], query: Query, on_partial: Callable[[Listing], None] | None
+    ) -> Listing:
+        can_be_forwarded = spec.other_meshes is not None
+
+        async def fetch_from(mesh: str) -> Listing:
+            client = await (self._client_for(mesh) if can_be_forwarded else self.in_mesh(mesh))
+            return await client.fetch(spec, replace(query, mesh=mesh))
+
+        def show(responses: MeshResponses[Listing]) -> None:
+            if on_partial is not None:
+                on_partial(_join(responses))
+
+        if query.mesh is not None:
+            return await fetch_from(query.mesh)
+        if not await self._spans_meshes():
+            return await self._primary.fetch(spec, query)
+        if query.nodes and all(node in self.mesh_of for node in query.nodes):
+            meshes = sorted({self.mesh_of[node] for node in query.nodes})
+        elif can_be_forwarded:
+            meshes = await self._covered_meshes()
+        else:
+            meshes = await self.mesh_names()
+        responses = await ask_meshes(meshes, fetch_from, show)
+        self._raise_lost_link(responses)
+        return _join(responses)
+
+
+def _join(responses: MeshResponses[Listing]) -> Listing:
+    listing = Listing.join(*responses.results.values(), Listing(missing=responses.missing()))
+    listing.more_by_mesh = {mesh: each.more for mesh, each in responses.results.items()}
+    if responses.pending:
+        listing.more[PENDING] = responses.pending
+    return listing

@@ -1,0 +1,193 @@
+"""Merges the `watch` streams of several meshes into one. Pure.
+
+The hosts of a mesh that stops answering stay in the stream, with an unknown state.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from agent.core.lists.contacts import GAP, GAPS
+from agent.core.lists.list_spec import Row
+from agent.views.node_kinds import is_host
+from tui.model.merged_rows import MeshFailure, is_own_event, merge_mesh_rows
+
+MESHES_INTERVAL_S = 1.0
+"""Each mesh reports on all others. Their rows are merged at this interval, unless the primary mesh sends new ones."""
+SUMMARY_KEYS = ("me", "at_ms", "more", "unheard_ms", "meshes", "alerts", "acked", "silences", GAP)
+
+
+@dataclass
+class _Stream:
+    """The state of one mesh's stream."""
+
+    rows: dict[str, Row] = field(default_factory=dict)
+    summary: Row = field(default_factory=dict)
+    counters: dict[str, int] = field(default_factory=dict)
+    unconfirmed: set[str] = field(default_factory=set)
+    """Nodes from before a reconnect that the new agent hasn't sent yet."""
+    events: list[Row] = field(default_factory=list)
+    has_new_meshes: bool = False
+    received_at: float = 0.0
+
+
+class FrameMerger:
+    """`add`, `fail` and `remove` record changes. `take` returns them as one frame."""
+
+    def __init__(self) -> None:
+        self._streams: dict[str, _Stream] = {}
+        self._failures: dict[str, MeshFailure] = {}
+        self._lost_rows: dict[str, Row] = {}
+        """Rows of the hosts of failed meshes, by id."""
+        self._changed: dict[str, str] = {}
+        """Nodes for the next frame: id → mesh."""
+        self._last_event_ms: dict[str, int] = {}
+        self._published: dict[str, Row] = {}
+        self._meshes_due_at = 0.0
+        self._is_first = True
+
+    @property
+    def has_live_mesh(self) -> bool:
+        return bool(self._streams)
+
+    def published_meshes(self) -> dict[str, Row]:
+        """Returns the meshes that any connected agent knew at the last `take`, by name."""
+        return self._published
+
+    def add(self, mesh: str, frame: Row, now: float) -> None:
+        """Records a frame from an agent of `mesh`."""
+        if mesh not in self._streams:
+            self.remove(mesh)
+            self._streams[mesh] = _Stream()
+        stream = self._streams[mesh]
+        events = frame.get("events") or []
+        if frame.get("full"):
+            stream.unconfirmed = set(stream.rows)
+            stream.summary = {}
+            stream.counters = {}
+            # A new stream begins with past events, which the previous one has delivered.
+            events = [event for event in events if _time_of(event) > self._last_event_ms.get(mesh, -1)]
+        if events:
+            stream.events += events
+            self._last_event_ms[mesh] = _time_of(events[-1])
+        stream.summary |= {key: frame[key] for key in SUMMARY_KEYS if key in frame}
+        stream.counters |= frame.get("counters") or {}
+        stream.has_new_meshes |= "meshes" in frame
+        stream.received_at = now
+        self._add_rows(mesh, stream, frame)
+
+    def _add_rows(self, mesh: str, stream: _Stream, frame: Row) -> None:
+        rows = {str(row.get("id")): row for row in frame.get("rows") or ()}
+        stream.unconfirmed -= rows.keys()
+        gone = set(frame.get("gone") or ())
+        if not frame.get("more"):
+            gone |= stream.unconfirmed
+            stream.unconfirmed = set()
+        removed = {node: stream.rows.pop(node) for node in gone if node in stream.rows}
+        stream.rows |= rows
+        for node, row in (removed | rows).items():
+            owner = str(row.get("mesh"))
+            if owner == mesh or owner not in self._streams:
+                self._changed[node] = owner
+
+    def fail(self, mesh: str, failure: MeshFailure, now: float) -> None:
+        """Records that `mesh` gives no data. Its last rows are preferred to those in `failure`."""
+        before = self._failures.get(mesh)
+        stream = self._streams.get(mesh)
+        if stream is not None:
+            silent_ms = round((now - stream.received_at) * 1000)
+            hosts = [row for row in stream.rows.values() if row.get("mesh") == mesh and is_host(row)]
+            ages = {"since_ms": silent_ms, "last_seen_ms": silent_ms}
+            failure = replace(failure, hosts=[{**row, **ages} for row in hosts] or failure.hosts)
+        elif before is not None and before.hosts:
+            failure = replace(failure, hosts=before.hosts)
+        if before is not None and before.access == failure.access:
+            return  # sending the rows again would reset their age
+        self.remove(mesh)
+        self._failures[mesh] = failure
+        for row in failure.host_rows():
+            self._lost_rows[row["id"]] = row
+            self._changed[row["id"]] = mesh
+
+    def remove(self, mesh: str) -> None:
+        """Drops all that came from `mesh`. What other meshes report about its nodes is sent again."""
+        self._meshes_due_at = 0.0
+        failure = self._failures.pop(mesh, None)
+        for row in failure.hosts if failure is not None else ():
+            self._lost_rows.pop(row["id"], None)
+            self._changed[row["id"]] = mesh
+        for source, stream in self._streams.items():
+            for node, row in stream.rows.items():
+                if mesh in (source, row.get("mesh")):
+                    self._changed[node] = str(row.get("mesh"))
+        self._streams.pop(mesh, None)
+
+    def take(self, order: Sequence[str], now: float) -> Row:
+        """Returns the changes since the last call. The first live mesh in `order` is the primary one."""
+        streams = {mesh: self._streams[mesh] for mesh in order if mesh in self._streams}
+        primary = next(iter(streams.values()))
+        rows = {node: self._best_row(node, mesh) for node, mesh in self._changed.items()}
+        is_connecting = any(failure.access == "connecting" for failure in self._failures.values())
+        frame = {
+            **_summary(streams),
+            "full": self._is_first,
+            "more": is_connecting or any(stream.summary.get("more") for stream in streams.values()),
+            "rows": [row for row in rows.values() if row is not None],
+            "gone": [node for node, row in rows.items() if row is None],
+            "events": _take_events(streams),
+            "me": primary.summary.get("me"),
+        }
+        if "at_ms" in primary.summary:
+            frame["at_ms"] = primary.summary["at_ms"] + round((now - primary.received_at) * 1000)
+        if primary.has_new_meshes or now >= self._meshes_due_at:
+            primary.has_new_meshes = False
+            self._meshes_due_at = now + MESHES_INTERVAL_S
+            frame["meshes"] = self._mesh_rows(streams)
+        self._changed = {}
+        self._is_first = False
+        return frame
+
+    def _best_row(self, node: str, mesh: str) -> Row | None:
+        if mesh in self._streams:
+            return self._streams[mesh].rows.get(node)
+        for stream in self._streams.values():
+            if node in stream.rows:
+                return stream.rows[node]
+        return self._lost_rows.get(node)
+
+    def _mesh_rows(self, streams: dict[str, _Stream]) -> list[Row]:
+        reports = {mesh: stream.summary.get("meshes") or () for mesh, stream in streams.items()}
+        self._published = {str(row.get("mesh")): row for row in merge_mesh_rows(reports, {})}
+        return merge_mesh_rows(reports, self._failures)
+
+
+def _summary(streams: dict[str, _Stream]) -> Row:
+    """Returns the alerts and counters of all meshes."""
+    summaries = [stream.summary for stream in streams.values()]
+    counters: Counter[str] = Counter()
+    for stream in streams.values():
+        counters.update(stream.counters)
+    unheard = [summary["unheard_ms"] for summary in summaries if summary.get("unheard_ms") is not None]
+    return {
+        "alerts": sum(summary.get("alerts") or 0 for summary in summaries),
+        "acked": [alert for summary in summaries for alert in summary.get("acked") or ()],
+        "silences": [silence for summary in summaries for silence in summary.get("silences") or ()],
+        GAPS: {mesh: stream.summary.get(GAP) for mesh, stream in streams.items()},
+        "counters": dict(counters),
+        "unheard_ms": min(unheard) if len(unheard) == len(summaries) else None,
+    }
+
+
+def _take_events(streams: dict[str, _Stream]) -> list[Row]:
+    connected = list(streams)
+    events: list[Row] = []
+    for mesh, stream in streams.items():
+        events += [event for event in stream.events if is_own_event(event, mesh, connected)]
+        stream.events = []
+    return sorted(events, key=_time_of)
+
+
+def _time_of(event: Row) -> int:
+    return int(event.get("at_ms") or 0)
