@@ -179,6 +179,10 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
         wait_for(
             lambda: any(row["hosts"] for row in opened.fleet.qd_json("checks")), "a check belongs to a host"
         )
+        # The stored silence expires after a day. This one gives `qd status` a note at any later date.
+        assert opened.fleet.qd("silence", "fleet state:dead", "--for", "1h", "--yes").returncode == 0
+    if is_since(opened.version, "0.5.0"):
+        wait_for(lambda: asked("status")["unwatched"][0], "a monitoring gap, such as the failing contact")
     found = {name: asked(name) for name in questions}
     # The daemon that always crashes is held back only between two starts, so wait for that.
     found["node"] = wait_for(lambda: (page := asked("node"))["held_back"] and page, "a daemon rests")
