@@ -15,13 +15,14 @@ from typing import Any
 from agent.daemons.daemon_controls import DaemonControl
 from agent.process.ticker import due
 from agent.programs.executor import ActionDispatcher, Executor, OutcomeWriter
-from agent.programs.loop import HealthProbe, LoopClock, LoopClosed, MeshLoop, RttProbe, Scorer
+from agent.programs.loop import HealthProbe, LoopClock, LoopClosed, MeshLoop, ProbeCounts, RttProbe, Scorer
 from agent.programs.reconciler.actions import Action
 from agent.programs.reconciler.inputs import Id, Shutdown
 from agent.programs.reconciler.node_lifecycle import Transition
 from agent.programs.reconciler.snapshot import Snapshot
 from agent.programs.reconciler.tuning import EngineConfig
 from agent.programs.recorder import Recorder
+from agent.programs.registered_daemons import DaemonHandle, DaemonRegistry, InProcessDaemon
 
 SHUTDOWN_S = 5.0
 """Time for the loop to end by itself at a shutdown; after that its task is cancelled."""
@@ -30,10 +31,13 @@ SHUTDOWN_S = 5.0
 class EngineRuntime:
     """A running engine, created by `start`."""
 
-    def __init__(self, loop: MeshLoop, executor: Executor, tasks: list[asyncio.Task[Any]]) -> None:
+    def __init__(
+        self, loop: MeshLoop, executor: Executor, daemons: DaemonRegistry, tasks: list[asyncio.Task[Any]]
+    ) -> None:
         self.loop = loop
         """The event loop: takes events and probes, and has the snapshot."""
         self.executor = executor
+        self._daemons = daemons
         self._tasks = tasks
         self._ended = False
 
@@ -58,18 +62,23 @@ class EngineRuntime:
         def submit(action: Action) -> bool:
             return executor.submit(action)
 
+        def broadcast(control: DaemonControl) -> None:
+            daemons.broadcast(control)
+            on_control(control)
+
         loop = MeshLoop(
             this_node,
             config,
             on_transition=on_transition,
             on_action=submit,
             on_snapshot=on_snapshot,
-            on_control=on_control,
+            on_control=broadcast,
             recorder=recorder,
             clock=LoopClock(clock, due),
         )
+        daemons = DaemonRegistry(loop, dispatcher)
         executor = Executor(
-            dispatcher,
+            daemons,
             config,
             tell=loop.publish_nowait,
             gate_of=loop.state.gate_of,
@@ -83,7 +92,7 @@ class EngineRuntime:
             running.create_task(loop.run(), name="engine loop"),
             running.create_task(executor.run(), name="engine executor"),
         ]
-        return cls(loop, executor, tasks)
+        return cls(loop, executor, daemons, tasks)
 
     @property
     def tasks(self) -> tuple[asyncio.Task[Any], ...]:
@@ -108,6 +117,18 @@ class EngineRuntime:
     def install_scorer(self, scorer: Scorer) -> None:
         self.loop.install_scorer(scorer)
 
+    def probe_counts(self) -> ProbeCounts:
+        """Returns the numbers of installed round-trip and health probes."""
+        return self.loop.probe_counts()
+
+    def register_daemon(self, daemon: InProcessDaemon) -> DaemonHandle:
+        """Supervises a daemon that the caller runs in this process: polls its health at each tick and sends it controls.
+
+        Raises ValueError if its name is empty or taken, and LoopClosed after `shutdown`."""
+        if self._ended:
+            raise LoopClosed("the runtime has been shut down")
+        return self._daemons.register(daemon)
+
     async def shutdown(self) -> dict[str, int]:
         """Ends the loop and the executor; returns the counters. Events queued before are folded; actions that still wait
         are not carried out. May be called twice."""
@@ -131,3 +152,7 @@ class EngineRuntime:
         for task in self._tasks:
             if not task.get_loop().is_closed():
                 task.get_loop().call_soon_threadsafe(task.cancel)
+
+
+MeshOsRuntime = EngineRuntime
+"""The name of the class in 0.1.0 and 0.2.0."""

@@ -81,6 +81,13 @@ class LoopClock(NamedTuple):
     due: Callable[[float, float], float] = lambda now, every_s: now + every_s
 
 
+class ProbeCounts(NamedTuple):
+    """Numbers of installed round-trip (locality) and health probes."""
+
+    rtt: int
+    health: int
+
+
 class MeshLoop:
     """Owner of an `EngineState`. `on_transition` gets each state transition of this node as it happens. `on_action` gets
     each action and returns False if it has no room for that action. `on_control` gets the controls for daemons."""
@@ -178,6 +185,19 @@ class MeshLoop:
         """Queues an event; waits for room as long as needed. Raises LoopClosed if the loop has ended."""
         await self._enqueue_or_wait((event, None), None)
 
+    async def publish_timeout(self, event: Event, timeout_s: float) -> None:
+        """Queues an event. Raises QueueFull if there was no room within `timeout_s`, or LoopClosed."""
+        await self._enqueue_or_wait((event, None), timeout_s)
+
+    def try_publish(self, event: Event) -> bool:
+        """Queues an event if there is room now. Otherwise counts it in `events_dropped` and returns False."""
+        fits = self.has_room() or isinstance(event, Shutdown)
+        if self.closed or not fits:
+            self._counters["events_dropped"] += 1
+            return False
+        self._enqueue((event, None))
+        return True
+
     def publish_nowait(self, event: Event) -> None:
         """Queues an event without waiting. If the queue is full, the event is queued later, in order: a peer that
         lists its replicas sends many at once. Only the end of the loop loses events."""
@@ -251,6 +271,16 @@ class MeshLoop:
     def install_event_probe(self, name: str, probe: EventProbe) -> None:
         """Polls `probe` from the next tick on; replaces an earlier probe of that name."""
         self._event_probes[name] = probe
+
+    def remove_probe(self, name: str) -> None:
+        """Removes the probes of that name, of any kind."""
+        self._rtt_probes.pop(name, None)
+        self._health_probes.pop(name, None)
+        self._event_probes.pop(name, None)
+
+    def probe_counts(self) -> ProbeCounts:
+        """Returns the numbers of installed round-trip and health probes."""
+        return ProbeCounts(len(self._rtt_probes), len(self._health_probes))
 
     def install_scorer(self, scorer: Scorer) -> None:
         """Uses `scorer` from the next tick on for the chains led here: a few per tick, each in its turn."""
