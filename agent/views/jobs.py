@@ -91,7 +91,6 @@ VIEW = list_view(
     field("done", "", (5, 9), 0, cell=text_cell(lambda j: j.progress), ideal=lambda j, s: width(j.progress)),
     field("failed", "", (6,), 1, cell=_failed, needs="failed"),
     field("started_at_ms", "", (14,), cell=_started),
-    field.mesh(2),
     field("by", "", (8, 32), 3, grows=()),
     text_column(
         "command", "COMMAND", (10, 60), 1, lambda j: j.command, "the command that each host runs, or reboot",
@@ -102,6 +101,7 @@ VIEW = list_view(
         "note", "", (14, 400), 1, lambda j: j.note, "why it is paused or has failed, or what its hosts do",
         cut=shorten, grows=(2,),
     )),
+    field.mesh(1),
     hidden=(
         hidden("trouble", "flag", "whether it has failed, is overdue, or waits for a majority", is_failing),
         hidden("report", "flag", "whether it is a window that sends a `patch report`", lambda j, now: j.is_report),

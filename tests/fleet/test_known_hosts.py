@@ -164,7 +164,8 @@ def test_ssh_login_carries_the_connection_and_gives_no_role(
 
         remember(laptop, replace(closed, login=replace(login, agent=None)))
         KnownHosts(Home.open(laptop.home)).drop(site.host("b").id)
-        assert laptop.qd("ssh", "a", "echo", "in").stdout == "in\n", "also while no agent answers"
+        without_agent = laptop.qd("ssh", "a", "echo", "in")
+        assert without_agent.stdout == "in\n", without_agent.stderr
 
         def left_over() -> list[psutil.Process]:
             return [p for p in psutil.process_iter(["cmdline"]) if options[1] in (p.info["cmdline"] or ())]
