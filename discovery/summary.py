@@ -26,6 +26,19 @@ STAND_IN_TOPIC = 4
 older versions don't read."""
 
 Permille = Annotated[int, Meta(ge=0, le=1000)]
+Count = Annotated[int, Meta(ge=0, le=1_000_000)]
+GRACE_MAX_S = 2**31
+
+
+class HostReport(msgspec.Struct, frozen=True, array_like=True):
+    """The hosts of a mesh, without consoles and workstations. Only append fields."""
+
+    running: Count
+    total: Count
+    grace_s: Annotated[int, Meta(ge=0, le=GRACE_MAX_S)] | None
+    """Time for which the mesh may be silent after this summary, because all hosts are off as planned; None for no limit."""
+    by_host: bool
+    """True if the publisher is a host."""
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -43,12 +56,14 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     host: Annotated[bytes, Meta(max_length=8)] = b""
     """Hash of boot id and network namespace, as in a member record: equal for processes that share a loopback
     interface."""
-    counts: Annotated[dict[State, Annotated[int, Meta(ge=0, le=1_000_000)]], Meta(max_length=8)] = {}
+    counts: Annotated[dict[State, Count], Meta(max_length=8)] = {}
     cpu: Permille | None = None
     mem: Permille | None = None
     version: U64 = 0
     """Version of the publisher's directory, which grows with every change within an epoch."""
     ttl_ms: Annotated[int, Meta(ge=1, le=600_000)] = 6_000
+    hosts: HostReport | None = None
+    """None from a publisher before 0.6.0."""
 
     @property
     def publisher_id(self) -> int:

@@ -115,7 +115,7 @@ RIGHTS: dict[str, Right] = {
     "greet": Right(READERS, ADMIN),
     "own_greet": Right(MEMBERS),
     # Between nodes.
-    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "keyring"),
+    **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "keyring", "watched_meshes"),
     **_each(
         Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin", "job_lacks", "connect_back"
     ),

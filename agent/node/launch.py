@@ -190,6 +190,7 @@ def _listen(parts: Parts, stack: PartStack) -> None:
         "chains": ContainedNotes("chains", workload.chains),
         "data": ContainedNotes("copies", workload.data),
         "hosts": ContainedNotes("inventory", network.federation.inventory_sync),
+        "meshes": ContainedNotes("federation", network.federation.watch.sync),
         "clock": ContainedNotes("clock", clock),
     }
     sessions = api.methods.exec_sessions

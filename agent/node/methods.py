@@ -463,6 +463,7 @@ class NodeMethods:
             build_support.METHOD: build_support.reads_spec,
             **GreetMethods(network.seeds, network.federation.backbone, self._fanout).methods(),
             **network.federation.inventory_sync.methods(),
+            **network.federation.watch.sync.methods(),
             **self._relay.methods(),
             **workload.chains.replicas.methods(),
             **workload.data.methods(),

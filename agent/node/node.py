@@ -16,6 +16,7 @@ import time
 from functools import partial
 
 from agent.core.settings.config import Settings
+from agent.mesh.federation.federation import Federation
 from agent.node.absence import absence_after_goodbye_s
 from agent.node.base import StartTimes, open_base
 from agent.node.launch import launch
@@ -130,12 +131,18 @@ def _set_absence(parts: Parts, *, killed: bool) -> None:
         swim.update_self(time.monotonic(), back_within_s=back_within_s)
 
 
+async def _leave_backbone(federation: Federation) -> None:
+    with contained("federation"):
+        await federation.announce_shutdown()
+    await federation.backbone.leave()
+
+
 async def _leave(parts: Parts) -> None:
     """Sends the goodbye by gossip, over links and on the backbone, and waits until enough members have it."""
     pool, federation = parts.gossip.pool, parts.network.federation
     pool.swim.leave(time.monotonic())
     over_links = asyncio.create_task(parts.network.connections.send_leave(pool.swim.encode_goodbye()))
-    on_backbone = asyncio.create_task(federation.backbone.leave())
+    on_backbone = asyncio.create_task(_leave_backbone(federation))
     pool.flush()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(LEAVE_MAX_S):

@@ -87,6 +87,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("secrets", topics.admin_state_changed, parts.workload.secrets.admin_changed)
     latest("members", topics.admin_state_changed, parts.api.rows.keep_admin_state)
     latest("inventory", topics.admin_state_changed, free_forgotten_places)
+    latest("federation", topics.admin_state_changed, federation.admin_changed)
     latest("orders", topics.admin_state_changed, orders.admin_changed)
     latest("alerts", topics.admin_state_changed, alerts.admin_changed)
     latest("jobs", topics.admin_state_changed, parts.workload.jobs.admin_changed)

@@ -182,7 +182,7 @@ def _count(state: str) -> Column[MeshRow]:
 
 
 MESHES_HIDDEN: tuple[Column[MeshRow], ...] = (
-    hidden("expired", "flag", "whether no node publishes it any more", lambda m, now: m.expired),
+    hidden("expired", "flag", "whether its hosts have stopped reporting", lambda m, now: m.expired),
     hidden(
         "impostor",
         "flag",

@@ -196,7 +196,7 @@ class MeshRow:
         if self.expired:
             age = self.age_ms(now)
             heard = "" if age is None else f" for {formatting.age(age)}"
-            sentence = f"no reports{heard}: its nodes are unreachable, and are removed after 10 min"
+            sentence = f"no reports{heard}: if it is gone for good, run `qd meshes forget {self.name}`"
             found.append(MeshMark("EXPIRED", "dead", sentence))
         if self.backbone_problem:
             sentence = (
@@ -206,7 +206,7 @@ class MeshRow:
         if self.has_no_publisher:
             sentence = "no node publishes it: other meshes don't see it; start a gateway or console"
             found.append(MeshMark("no publisher", "hot", sentence))
-        if self.counts_only:
+        if self.counts_only and not self.expired:
             sentence = "counts only: it must list this mesh's key in its config/authorized_meshes"
             found.append(MeshMark("counts only", "text", sentence))
         if mine:

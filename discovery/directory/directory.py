@@ -184,6 +184,14 @@ class Directory:
         if mesh == self.home:
             self._home_pub, self.home_order = pub, (0, 0)
 
+    def drop(self, mesh: str) -> None:
+        """Removes a listed mesh now. Its pin stays, and a newer summary lists it again."""
+        self._drop_mesh(self._meshes[mesh])
+
+    def is_pinned(self, pub: bytes) -> bool:
+        """Returns True for the key of a mesh that is or was listed, or is configured."""
+        return any(pin.pub == pub for pin in self._pins.values())
+
     def expires_in_s(self, mesh: str, now: float) -> float | None:
         """Returns the remaining time of a mesh's summary: 0 once expired, None for an unlisted mesh."""
         mesh_entry = self._meshes.get(mesh)
@@ -409,6 +417,13 @@ class Directory:
         if full or mesh_entry.has_rows:
             mesh_entry.rows_at = now
         return True
+
+    def clear_rows(self, mesh: str) -> None:
+        """Removes all rows of a listed mesh, so that only the counts of its summary are known."""
+        mesh_entry = self._meshes[mesh]
+        for node in list(mesh_entry.members):
+            self._remove_row(mesh_entry, node)
+        mesh_entry.rows_at = None
 
     def mark_rows_current(self, mesh: str, now: float) -> None:
         """Marks the rows as current, because the publisher reports no changes. This doesn't extend the mesh's summary."""

@@ -55,6 +55,8 @@ class Departures:
                 )
         for node in before.keys() - members.keys():
             name, state = before[node]
+            if node not in gone and state is not State.DEAD:
+                continue  # The source doesn't know the node, as a console that has just started. That is no death.
             evidence = _parse_evidence(gone.get(node))
             self.gone[node] = DepartedRemote(mesh, name, evidence, time.monotonic())
             self._emit(

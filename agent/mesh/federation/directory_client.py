@@ -20,6 +20,7 @@ import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.mesh.federation.directory_frame import Frame, PackedSummary
+from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.missing_nodes import MissingNodes
 from agent.mesh.federation.node_backbone import NodeBackbone
 from agent.mesh.federation.publisher_candidates import PublisherCandidates
@@ -93,6 +94,7 @@ class Owner(Protocol):
     missing_nodes: MissingNodes
     candidates: PublisherCandidates
     backbone: NodeBackbone
+    watch: MeshWatch
 
     def receive_summary(
         self, signed: SignedSummary, age_s: float, addr: Addr | None, *, of_member: bool
@@ -100,8 +102,10 @@ class Owner(Protocol):
     def feed(
         self, mesh: str, entries: list[NodeEntry], gone: dict[int, str], now: float, *, full: bool
     ) -> None: ...
+    def clear_rows(self, mesh: str) -> None: ...
     def refresh(self, mesh: str, now: float) -> None: ...
     def update_last_seen(self, mesh: str, seen: list[tuple[int, int]], now: float) -> None: ...
+    def update_listening(self) -> None: ...
     def mark_changed(self) -> None: ...
     def flush_soon(self) -> None: ...
 
@@ -118,6 +122,10 @@ class DirectoryClient:
         self.mesh_rows: dict[str, tuple[float, dict[str, Any]]] = {}
         """Rows of `qd meshes` from the candidate that this node follows, with the time when they came."""
         self._source: asyncio.Task[None] | None = None
+        self.source: Member | None = None
+        """The candidate of this mesh that was asked last."""
+        self.is_following = False
+        """True while this node follows a candidate, or tries to."""
         self._complete = asyncio.Event()
         self._last_read_at = 0.0
         self._readers = 0
@@ -165,6 +173,8 @@ class DirectoryClient:
                 subscription.problem = why.sentence
                 if why.code == "login":
                     subscription.listed, subscription.refused = False, True
+                    if self._home_member(subscription.mesh) is None:
+                        self._federation.clear_rows(subscription.mesh)
             except QuarterdeckError as why:
                 subscription.problem = str(why)
             subscription.route = subscription.rtt_s = None
@@ -215,6 +225,18 @@ class DirectoryClient:
             if link.closed:
                 self._federation.backbone.check_member(member.id)
 
+    async def publisher_answers(self, summary: Summary, timeout_s: float) -> bool:
+        """Returns True if the agent that published this summary is running and can be reached."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._router.call(publisher_member(summary), "hello", {}, timeout_s)
+        except Refused as error:
+            # An agent proves its host key before it refuses a login.
+            return error.code == "login"
+        except (QuarterdeckError, TimeoutError):
+            return False
+        return True
+
     def _home_member(self, mesh: str) -> Member | None:
         """Returns a node of `mesh` that runs in this home, which lets all meshes of the home log in; None without one."""
         running = self._context.home.running()
@@ -263,6 +285,7 @@ class DirectoryClient:
     async def _run_source(self) -> None:
         """Follows one candidate after the other while there are readers, the lease holder first."""
         tried: set[int] = set()
+        self._set_following(True)
         while self._readers or time.monotonic() - self._last_read_at < LINGER_S:
             sources = self._federation.candidates.sources()
             member = next((m for m in sources if m.id not in tried), None)
@@ -273,6 +296,7 @@ class DirectoryClient:
             try:
                 async with asyncio.timeout(READY_TIMEOUT_S):
                     link, _ = await self._router.link_to(member)
+                self.source = member
                 updates: dict[str, PartialUpdate] = {}
                 async for frame in _frames(link.stream("directory", {"scope": "all"}), SOURCE_TIMEOUT_S):
                     tried.clear()
@@ -283,6 +307,8 @@ class DirectoryClient:
                         self._context.topics.view_changed.publish(())
                     for summary in frame.get("summaries", ()):
                         self._take_summary(summary, of_member=True)
+                    if "watched" in frame:
+                        self._federation.watch.sync.merge(frame["watched"])
                     if frame.get("whole"):
                         self._complete.set()
                     if not self._readers and time.monotonic() - self._last_read_at >= LINGER_S:
@@ -291,6 +317,11 @@ class DirectoryClient:
                 pass
             tried.add(member.id)
         self._complete.clear()
+        self._set_following(False)
+
+    def _set_following(self, is_following: bool) -> None:
+        self.is_following = is_following
+        self._federation.update_listening()
 
     # --- frames
 

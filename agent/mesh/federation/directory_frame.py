@@ -29,5 +29,7 @@ class Frame(PackedSummary, total=False):
     rows: list[dict[str, Any]]
     """Rows of `qd meshes`."""
     summaries: list[PackedSummary]
+    watched: bytes
+    """The sender's watched meshes, as `WatchSync` encodes them."""
     whole: bool
     """True once all meshes have been sent."""

@@ -20,6 +20,7 @@ from agent.core.host_figures import shown_disk
 from agent.core.lists.list_spec import Row
 from agent.mesh.federation.departures import Departures
 from agent.mesh.federation.directory_frame import Frame, PackedSummary
+from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.missing_nodes import MISSING_MAX, MissingNodes, encode_missing, from_inventory
 from agent.mesh.inventory.inventory import Inventory
 from discovery.directory import Directory, NodeEntry, encode_entries, entry_of
@@ -116,6 +117,7 @@ class Owner(Protocol):
     inventory: Inventory
     missing_nodes: MissingNodes
     departures: Departures
+    watch: MeshWatch
 
     @property
     def rows(self) -> Callable[[], list[Row]]: ...
@@ -327,7 +329,8 @@ class DirectoryServer:
         with self.remote_log.follow() as follower:
             for frame in self._full_frames():
                 yield frame
-            yield {"whole": True, "rows": meshes.rows()}
+            watch_version = meshes.watch.version
+            yield {"whole": True, "rows": meshes.rows(), "watched": meshes.watch.sync.encode()}
             sent_version = 0
             while True:
                 with contextlib.suppress(TimeoutError):
@@ -345,6 +348,9 @@ class DirectoryServer:
                     sent_version = meshes.missing_nodes.version
                     for mesh in list(meshes.directory.meshes):
                         yield {"mesh": mesh, "away": encode_missing(meshes.missing_nodes.in_mesh(mesh))}
+                if watch_version != meshes.watch.version:
+                    watch_version = meshes.watch.version
+                    yield {"watched": meshes.watch.sync.encode()}
                 yield {"rows": meshes.rows(), "summaries": meshes.packed_summaries()}
 
     def _full_frames(self) -> Iterator[Frame]:
@@ -352,7 +358,8 @@ class DirectoryServer:
         gone = meshes.departures.by_mesh()
         for mesh, listing in list(meshes.directory.meshes.items()):
             entries = [self._entry(m, now) for m in listing.members.values()]
-            for rows in _row_frames(mesh, entries, gone.get(mesh, ()), full=True):
+            departed = gone.get(mesh, ()) if listing.has_rows else ()
+            for rows in _row_frames(mesh, entries, departed, full=True):
                 yield {**meshes.packed_summary(mesh), **rows}
 
     def close(self) -> None:

@@ -14,17 +14,23 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from agent.chain.admin.admin_state import AdminState
 from agent.context.node_context import NodeContext
 from agent.mesh.federation.departures import Departures
 from agent.mesh.federation.directory_client import DirectoryClient
 from agent.mesh.federation.directory_frame import PackedSummary
 from agent.mesh.federation.directory_server import Delta, DirectoryServer
+from agent.mesh.federation.host_report import infer_report
 from agent.mesh.federation.known_meshes import PINS_KEY, KnownMeshes
 from agent.mesh.federation.mesh_rows import MeshRows
+from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.missing_nodes import MissingNodes
 from agent.mesh.federation.node_backbone import NodeBackbone
+from agent.mesh.federation.own_hosts import report_hosts
 from agent.mesh.federation.publisher_candidates import PublisherCandidates
 from agent.mesh.federation.summary_publisher import SummaryPublisher
+from agent.mesh.federation.watch_sync import WatchSync
+from agent.mesh.federation.watch_table import MeshState, WatchTable
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_sync import InventorySync
 from agent.mesh.network.connections import ConnectionPool
@@ -42,7 +48,7 @@ from discovery.lease_claim import TIERS
 from discovery.lifecycle import Evidence
 from discovery.member import Addr, addr_text
 from discovery.sshkey import pub_fingerprint
-from discovery.summary import LEASE_TOPIC, STAND_IN_TOPIC, SignedSummary, Summary, pack_summary
+from discovery.summary import LEASE_TOPIC, STAND_IN_TOPIC, HostReport, SignedSummary, Summary, pack_summary
 from discovery.wire import Note
 
 EPOCH_KEY = "lease_epoch"
@@ -86,6 +92,11 @@ class Federation:
         )
         self.lease.raise_epoch(int(me.journal.get(EPOCH_KEY, 0)), now)
         self.missing_nodes = MissingNodes(self.directory)
+        table = WatchTable()
+        sync = WatchSync(table, swim, connections.call_queued, self.flush_soon)
+        self.watch = MeshWatch(me, table, sync, is_host=swim.local.record.is_host)
+        self._admin_state = AdminState()
+        self._leaving = False
         self.backbone: NodeBackbone = NodeBackbone(me, pool, tasks, connections, self)
         self.rows: MeshRows = MeshRows(me, swim, name_of, self)
         self.departures = Departures(self.directory, me.events.emit)
@@ -114,6 +125,7 @@ class Federation:
         if self.candidate:
             self._join_backbone()
         self.inventory.start()
+        self.update_listening()
         self.members_changed()
 
     def _join_backbone(self) -> None:
@@ -127,8 +139,23 @@ class Federation:
         if leaving:
             self.directory_server.announce_leave()
             await asyncio.sleep(0)  # lets the streams send the goodbye
+        was_publisher = self.lease.is_holder
         self.lease.resign(time.monotonic())
         self._flush()
+        self._leaving = leaving
+        if leaving and was_publisher:
+            await self.announce_shutdown()  # stopping the daemons may outlast the current summary
+
+    async def announce_shutdown(self) -> None:
+        """Publishes a last summary if no other node will, so that a planned shutdown isn't taken for an outage."""
+        if self.identity is None or not self._swim.local.record.is_host:
+            return
+        has_successor = self.lease.holder in self._swim.present
+        watchers = [name for name, entry in self.watch.table.entries.items() if not entry.silent]
+        has_readers = any(not listing.expired for listing in self.directory.meshes.values())
+        if not has_successor and (watchers or has_readers):
+            self._join_backbone()
+            await self.summary_publisher.publish_last(self.identity)
 
     def remove_departed(self, node: int) -> None:
         """Removes a node of another mesh that has said goodbye on the backbone."""
@@ -145,6 +172,7 @@ class Federation:
             if handle is not None:
                 handle.cancel()
         await self.inventory_sync.close()
+        await self.watch.close()
         await self.backbone.close()
 
     # --- summaries, and the notes in this mesh's gossip (`discovery.swim.delegate.Delegate`)
@@ -157,6 +185,13 @@ class Federation:
         those of expired meshes."""
         now = time.monotonic()
         news = self.directory.merge_summary(signed, age_s, now, addr, even_expired=of_member)
+        source = self.directory_client.source if of_member else None
+        for listing in self.directory.meshes.values():
+            was_accepted = listing.signed is signed
+            if was_accepted and not listing.expired:
+                self.watch.observe(
+                    listing, self.backbone.members(), source, has_gateway=self.candidates.has_gateway
+                )
         self.summary_publisher.observe_published(self.directory.home_order, now)
         self.flush_soon()
         return news
@@ -185,7 +220,10 @@ class Federation:
     def set_calm(self, is_calm: bool) -> None:
         """Lets the lease rest while the mesh is calm, if it has never met another one."""
         may_rest = is_calm and not (
-            self.directory.meshes or self.directory.remembered or self.backbone.has_readers
+            self.directory.meshes
+            or self.directory.remembered
+            or self.watch.table.entries
+            or self.backbone.has_readers
         )
         if may_rest != self._may_rest:
             self._may_rest = may_rest
@@ -220,12 +258,16 @@ class Federation:
             self._apply_lease_effect(effect)
         for event in self.directory.drain():
             self._handle_directory_event(event)
+        if self.watch.flush():
+            self.mark_changed()
         self.summary_publisher.publish_if_changed()
         self._pool.flush()
         self._schedule_wake()
 
     def _schedule_wake(self) -> None:
-        at = min(self.lease.deadline(), self.directory.deadline(), self.missing_nodes.deadline)
+        at = min(
+            self.lease.deadline(), self.directory.deadline(), self.missing_nodes.deadline, self.watch.deadline
+        )
         if self._timer is not None:
             self._timer.cancel()
         loop = asyncio.get_running_loop()
@@ -269,6 +311,7 @@ class Federation:
 
     def _stand_in(self, begins: bool) -> None:
         """Starts or stops following the other meshes, because this node has got or lost the lease as a stand-in."""
+        self.update_listening()
         if begins:
             self._join_backbone()
             self.follow_all()
@@ -298,12 +341,46 @@ class Federation:
         self.lease.set_candidates({}, now)
         self.members_changed()
 
+    # --- the watch on other meshes
+
+    def host_report(self) -> HostReport:
+        return report_hosts(self._swim, self.inventory, self._admin_state, leaving=self._leaving)
+
+    def admin_changed(self, state: AdminState) -> None:
+        """Takes forgotten meshes, and the planned work on this mesh's hosts."""
+        self._admin_state = state
+        if state.forgotten_meshes != self.watch.table.forgotten:
+            self.watch.table.set_forgotten(state.forgotten_meshes, time.monotonic())
+            for listing in list(self.directory.meshes.values()):
+                self._drop_if_not_missed(listing)
+            self.flush_soon()
+
+    def update_listening(self) -> None:
+        """Tells the watch whether summaries reach this node."""
+        listening = self.candidate or self.directory_client.is_following
+        self.watch.table.set_listening(listening, time.monotonic())
+        self.flush_soon()
+
+    def _drop_if_not_missed(self, listing: MeshEntry) -> bool:
+        """Removes an expired mesh that was forgotten or had no hosts. Returns True if it did."""
+        if not listing.expired or listing.mesh in self.watch.table.entries:
+            return False
+        hosts = listing.summary.hosts or infer_report(listing, ())
+        if hosts.total and listing.mesh not in self.watch.table.forgotten:
+            return False
+        self.directory.drop(listing.mesh)
+        self.flush_soon()
+        return True
+
     # --- the directory
 
     def feed(
         self, mesh: str, entries: Sequence[NodeEntry], gone: Mapping[int, str], now: float, *, full: bool
     ) -> None:
         """Takes rows of another mesh from its publisher."""
+        if full and not entries and not gone:
+            self.clear_rows(mesh)  # The source has only the counts.
+            return
         listing = self.directory.meshes.get(mesh)
         fed = listing is not None and listing.has_rows
         members = listing.members if listing is not None else {}
@@ -315,6 +392,18 @@ class Federation:
         if fed:
             self.departures.update(mesh, before, gone)
             self.missing_nodes.add_departed(mesh, left, now)
+        elif full:
+            self._forward_rows(mesh, list(members), (), full=True)
+        self._flush()
+
+    def clear_rows(self, mesh: str) -> None:
+        """Removes the rows of a mesh that no longer lets this one read them. Its nodes haven't departed."""
+        listing = self.directory.meshes.get(mesh)
+        if listing is None or not listing.has_rows:
+            return
+        self.directory.clear_rows(mesh)
+        self.missing_nodes.drop(mesh)
+        self.mark_changed()
         self._flush()
 
     def refresh(self, mesh: str, now: float) -> None:
@@ -367,6 +456,11 @@ class Federation:
                 self._follow_publisher(summary)
                 self.mark_changed()
             case directory_events.Expired(mesh=mesh):
+                listing = self.directory.meshes.get(mesh)
+                if listing is None or self._drop_if_not_missed(listing):
+                    return
+                if self.candidate:
+                    self.watch.note_expiry(listing, self.missing_nodes)
                 emit("mesh.expired", mesh=mesh, node=None, id=None, reason=f"no message from {mesh} in time")
                 self.directory_client.unfollow(mesh)
                 self.missing_nodes.wake(time.monotonic())
@@ -409,20 +503,24 @@ class Federation:
         for listing in self.directory.meshes.values():
             self._follow_publisher(listing.summary)
 
-    def _forward_rows(self, mesh: str, changed: Iterable[int], gone: Iterable[int]) -> None:
+    def _forward_rows(
+        self, mesh: str, changed: Iterable[int], gone: Sequence[int], *, full: bool = False
+    ) -> None:
         """Sends rows of another mesh to the members that follow this node."""
         listing = self.directory.meshes.get(mesh)
         if listing is None or not self.directory_server.remote_log.followers:
             return
         now = time.monotonic()
+        known = self.departures.gone
+        departed = tuple((node, known[node].evidence.value) for node in gone if node in known)
+        if any(node not in known for node in gone):
+            # Only a full list can remove a row without saying how its node ended.
+            full = True
+            changed = listing.members
         entries = tuple(
             entry_of(listing.members[n], now, self._name_of) for n in changed if n in listing.members
         )
-        departed = tuple(
-            (n, self.departures.gone[n].evidence.value if n in self.departures.gone else "silent")
-            for n in gone
-        )
-        self.directory_server.remote_log.append(Delta(mesh, entries, departed))
+        self.directory_server.remote_log.append(Delta(mesh, entries, departed, full))
 
     def _mark_rows_changed(self, mesh: str) -> None:
         listing = self.directory.meshes.get(mesh)
@@ -450,6 +548,11 @@ class Federation:
         others = self.directory.find(node) or self.backbone.member(node)
         return node in members or node in stones or others is not None or node in self.departures.gone
 
+    def knows_mesh_key(self, pub: bytes) -> bool:
+        """Returns True for the identity key of a mesh that has been seen on the backbone."""
+        watched = self.watch.table.entries.values()
+        return self.directory.is_pinned(pub) or any(entry.summary.mesh_pub == pub for entry in watched)
+
     def remote_nodes(self) -> Iterable[tuple[MeshEntry, RemoteNode]]:
         """Yields every node of the other meshes, with its mesh."""
         for listing in self.directory.meshes.values():
@@ -457,8 +560,13 @@ class Federation:
                 yield listing, member
 
     def is_expired(self, listing: MeshEntry) -> bool:
-        """Returns True if no node publishes the mesh although one should. A mesh whose last nodes said goodbye is not
+        """Returns True if no host of the mesh reports although one should. A mesh whose last nodes said goodbye is not
         expired before they are missed."""
+        state = self.watch.state(listing.mesh)
+        if state is MeshState.UNKNOWN:
+            return listing.expired
+        if state is not MeshState.UNWATCHED:
+            return state is MeshState.DOWN
         ended = listing.has_rows and self.missing_nodes.ended(listing)
         return listing.expired and (not ended or self.missing_nodes.is_missed(listing.mesh))
 

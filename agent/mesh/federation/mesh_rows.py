@@ -12,14 +12,18 @@ from agent.core.lists.list_spec import Row
 from agent.mesh.federation.authorized_meshes import AuthorizedMeshes
 from agent.mesh.federation.directory_client import DirectoryClient
 from agent.mesh.federation.directory_server import DirectoryServer
+from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.node_backbone import NodeBackbone
 from agent.mesh.federation.publisher_candidates import PublisherCandidates
+from agent.mesh.federation.watch_table import MeshState, WatchedMesh
+from agent.process.event_log import wall_ms
 from discovery.directory import Directory, MeshEntry
 from discovery.identity import Identity, id_text
 from discovery.lease import Lease
 from discovery.lifecycle import State
 from discovery.member import Member, addr_text
 from discovery.sshkey import pub_fingerprint
+from discovery.summary import Summary
 from discovery.swim import Swim
 
 
@@ -34,6 +38,7 @@ class Owner(Protocol):
     backbone: NodeBackbone
     directory_client: DirectoryClient
     directory_server: DirectoryServer
+    watch: MeshWatch
 
     def is_expired(self, listing: MeshEntry) -> bool: ...
 
@@ -58,8 +63,14 @@ class MeshRows:
         if own["mesh"] in source_rows:
             own |= _complete_own_row(own, *source_rows[own["mesh"]])
         rows = [own]
-        for mesh in sorted(self._federation.directory.meshes):
-            rows.append(self._row(self._federation.directory.meshes[mesh], source_rows.get(mesh)))
+        listings = self._federation.directory.meshes
+        watch = self._federation.watch
+        for mesh in sorted({*listings, *watch.table.entries}):
+            if watch.state(mesh) is MeshState.DOWN:
+                # A console of that mesh may still publish it, so the directory doesn't count.
+                rows.append(self._down_row(watch.table.entries[mesh], own, source_rows.get(mesh)))
+            elif mesh in listings:
+                rows.append(self._row(listings[mesh], source_rows.get(mesh)))
         return rows
 
     def _own_row(self) -> Row:
@@ -107,18 +118,14 @@ class MeshRows:
             counts = Counter(m.state for m in listing.members.values())
             hosts = Counter(m.state for m in listing.members.values() if m.record.is_host)
         else:
-            counts = hosts = Counter(dict(summary.counts))
+            counts = Counter(summary.counts)
+            hosts = _host_states(summary)
         expired = self._federation.is_expired(listing)
         left_s = self._federation.directory.expires_in_s(listing.mesh, now)
-        addr = summary.addrs[0] if summary.addrs else None
         rtt_s = subscription.rtt_s if subscription else None
         return {
             "mesh": listing.mesh,
-            "publisher": {
-                "id": id_text(summary.publisher_id),
-                "name": summary.publisher_name,
-                "addr": addr_text((addr[0], addr[1])) if addr else None,
-            },
+            "publisher": _publisher(summary),
             "epoch": summary.epoch,
             "version": summary.version,
             "expires_in_ms": _ms(left_s) if left_s is not None else None,
@@ -136,6 +143,35 @@ class MeshRows:
             "rtt_ms": round(rtt_s * 1000, 3) if rtt_s is not None else source_row.get("rtt_ms"),
             "listed": subscription.listed if subscription else source_row.get("listed"),
             "reason": (subscription.problem if subscription else source_row.get("reason")) or None,
+        }
+
+    def _down_row(self, entry: WatchedMesh, own: Row, source_rows: tuple[float, Row] | None) -> Row:
+        """Returns the row of a mesh whose hosts are unreachable, from their last sighting."""
+        summary = entry.summary
+        subscription = self._federation.directory_client.subscriptions.get(entry.name)
+        source_row = source_rows[1] if source_rows else {}
+        listed = subscription.listed if subscription else source_row.get("listed")
+        hosts = _counts({State.DEAD: entry.hosts.total}, known=False)
+        return {
+            "mesh": entry.name,
+            "publisher": _publisher(summary),
+            "epoch": summary.epoch,
+            "version": summary.version,
+            "expires_in_ms": 0,
+            "expired": True,
+            "nodes": hosts,
+            "hosts": hosts,
+            "cpu": None,
+            "mem": None,
+            "age_ms": max(0, wall_ms() - entry.seen_ms),
+            "home": summary.mesh_pub in self._federation.authorized_meshes.home_meshes(),
+            "pub": pub_fingerprint(summary.mesh_pub),
+            "impostors": self._impostors(entry.name) or source_row.get("impostors") or [],
+            "backbone": own["backbone"],
+            "route": None,
+            "rtt_ms": None,
+            "listed": bool(listed),  # clients take null for the agent's own mesh
+            "reason": None,
         }
 
     def _impostors(self, mesh: str) -> list[Row]:
@@ -158,6 +194,24 @@ def summary_load(members: Iterable[Member]) -> tuple[int | None, int | None]:
     cpu = [vitals.cpu for vitals in loads if vitals.cpu is not None]
     mem = [vitals.mem for vitals in loads if vitals.mem is not None]
     return round(sum(cpu) / len(cpu)) if cpu else None, round(sum(mem) / len(mem)) if mem else None
+
+
+def _publisher(summary: Summary) -> Row:
+    addr = addr_text(summary.addrs[0]) if summary.addrs else None
+    return {"id": id_text(summary.publisher_id), "name": summary.publisher_name, "addr": addr}
+
+
+def _host_states(summary: Summary) -> Counter[State]:
+    """Returns the counts of a summary without consoles and workstations, which are assumed to be the healthiest nodes."""
+    states = Counter(summary.counts)
+    if summary.hosts is None:
+        return states
+    surplus = states.total() - states[State.DEAD] - states[State.LEAVING] - summary.hosts.running
+    for state in (State.JOINING, State.ALIVE, State.DEGRADED):
+        removed = max(0, min(surplus, states[state]))
+        states[state] -= removed
+        surplus -= removed
+    return states
 
 
 def _complete_own_row(own: Row, at: float, row: Row) -> Row:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import logging
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -20,6 +21,7 @@ import msgspec
 from agent.context.node_context import NodeContext
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.federation.directory_server import DirectoryServer
+from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.peer_cache import PeerCache
 from agent.process.home import RunEntry, read_private, read_secret
@@ -43,6 +45,8 @@ if TYPE_CHECKING:
     from discovery.backbone.nats_backbone import NatsBackbone
     from discovery.backbone.nats_login import NatsLogin
 
+_log = logging.getLogger(__name__)
+
 POLL_S = 1.0
 LONE_POLL_S = 5.0
 """Interval while no other mesh is known. One that starts in this home greets this node by itself."""
@@ -51,6 +55,9 @@ OLD_PEERS_KEY = "backbone_remembered"
 INTRODUCED_KEY = "backbone_introduced"
 INTRODUCED_MAX = 32
 LEAVE_MAX_S = 0.3
+LAST_SUMMARY_MAX_S = 1.0
+"""Longest delay of a shutdown for reaching the other meshes."""
+JOIN_POLL_S = 0.05
 
 
 class Owner(Protocol):
@@ -59,6 +66,7 @@ class Owner(Protocol):
     identity: Identity | None
     directory: Directory
     directory_server: DirectoryServer
+    watch: MeshWatch
 
     def newest_summary(self) -> tuple[SignedSummary, float] | None: ...
     def may_take_over(self, holder: int, epoch: int) -> bool: ...
@@ -293,7 +301,12 @@ class NodeBackbone:
         loop = asyncio.get_running_loop()
         saved_addrs = self._peer_cache.addrs()
         while self._pool is not None:
-            addrs = [*self._nearby_addrs(), *saved_addrs, *self._introduced()]
+            addrs = [
+                *self._nearby_addrs(),
+                *saved_addrs,
+                *self._introduced(),
+                *self._federation.watch.addrs(),
+            ]
             for addr in self._hosts:
                 addrs += await loop.run_in_executor(None, addresses.resolve, addr)
             member_addrs = {a for m in self._pool.members.values() if m.present for a in m.record.addrs}
@@ -432,6 +445,23 @@ class NodeBackbone:
                     m.id for m in self._pool.members.values() if m.present and id_text(m.id) not in following
                 ]
                 self._pool.renew(signed, others)
+
+    async def publish_last(self, signed: SignedSummary) -> None:
+        """Sends the summary of a node that is shutting down, and may only just have joined the backbone."""
+        try:
+            async with asyncio.timeout(LAST_SUMMARY_MAX_S):
+                while not self._reaches_another_mesh():  # noqa: ASYNC110
+                    await asyncio.sleep(JOIN_POLL_S)
+                if self._nats is not None and self._nats_up:
+                    await self._nats.publish(signed, urgent=True)
+                elif self._pool is not None:
+                    self._pool.publish(signed)
+        except TimeoutError:
+            _log.debug("no other mesh was reached with the last summary")
+
+    def _reaches_another_mesh(self) -> bool:
+        meshes = {member.record.tags.get("mesh") for member in self.members() if member.present}
+        return self._nats_up or bool(meshes - {self._context.mesh})
 
     async def leave(self) -> None:
         """Says goodbye on the backbone, and releases the lease's entry in NATS."""

@@ -54,6 +54,11 @@ class PublisherCandidates:
         """True if this node follows the other meshes itself."""
         return self._is_regular or self._is_stand_in
 
+    @property
+    def has_gateway(self) -> bool:
+        """True if a gateway of this mesh is present."""
+        return any(member.record.kind == "gateway" for member in self._regulars.values())
+
     def update_if_holder_changed(self) -> None:
         """Updates the candidates if another node has claimed the lease, because a stand-in that holds it is one of them."""
         if self._lease.last_holder != self._holder:

@@ -12,12 +12,13 @@ from agent.mesh.federation.directory_frame import PackedSummary
 from agent.mesh.federation.directory_server import DirectoryServer
 from agent.mesh.federation.mesh_rows import summary_load
 from agent.mesh.federation.node_backbone import NodeBackbone
+from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from discovery.directory import is_material_change
 from discovery.identity import Identity
 from discovery.lease import Lease
 from discovery.lifecycle import State
-from discovery.summary import SignedSummary, Summary, pack_summary, seal_summary
+from discovery.summary import HostReport, SignedSummary, Summary, pack_summary, seal_summary
 from discovery.swim import Swim
 
 SUMMARY_TTL_MS = 8_000
@@ -38,6 +39,7 @@ class Owner(Protocol):
     backbone: NodeBackbone
     directory_server: DirectoryServer
 
+    def host_report(self) -> HostReport: ...
     def reclaim_lease(self) -> None: ...
     def flush_soon(self) -> None: ...
 
@@ -171,6 +173,16 @@ class SummaryPublisher:
             meshes.directory_server.own_log.notify()
         meshes.flush_soon()
 
+    async def publish_last(self, identity: Identity) -> None:
+        """Tells the other meshes how long this one may be silent, because this host stops and no node has the lease.
+
+        The summary stays in the last epoch, so any successor outranks it. Its renewal number is the time, which outranks
+        the summaries of the last holder and of hosts that stopped earlier.
+        """
+        self._renewal = max(self._renewal + 1, wall_ms())
+        summary = self._build_summary(self._federation.lease.epoch, identity.pub)
+        await self._federation.backbone.publish_last(seal_summary(summary, identity.sign))
+
     def _build_summary(self, epoch: int, mesh_pub: bytes) -> Summary:
         swim, record = self._swim, self._swim.local.record
         cpu, mem = summary_load([swim.local, *swim.members.values()])
@@ -188,4 +200,5 @@ class SummaryPublisher:
             mem=mem,
             version=self._federation.directory_server.version,
             ttl_ms=SUMMARY_TTL_MS,
+            hosts=self._federation.host_report(),
         )

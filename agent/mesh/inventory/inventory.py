@@ -246,7 +246,7 @@ class Inventory:
         self._timer = None
         now_ms, last_ms = wall_ms(), self._checked_ms
         self._checked_ms = now_ms
-        found = [(entry, dead_from_ms(entry, self._context.start_ms)) for entry in self.away()]
+        found = [(entry, self.dead_from_ms(entry)) for entry in self.away()]
         late = [entry for entry, at_ms in found if at_ms is not None and last_ms < at_ms <= now_ms]
         for entry in late:
             gone = entry.known.gone
@@ -291,12 +291,20 @@ class Inventory:
         if self._expected and time.monotonic() >= self._settled_at:
             self._mark_missing()
         if self._away is None:
-            now_ms, start_ms = wall_ms(), self._context.start_ms
+            now_ms = wall_ms()
             self._away = [
-                with_death(entry, now_ms, start_ms)
+                with_death(entry, now_ms, self._host_start_ms)
                 for entry in away_entries(self._all_entries(), self._present_ids(), self._ended)
             ]
         return self._away
+
+    @property
+    def _host_start_ms(self) -> int | None:
+        return self._context.start_ms if self._swim.local.record.is_host else None
+
+    def dead_from_ms(self, entry: Entry) -> int | None:
+        """Returns the time from which a node that is away counts as dead, or None if it is not missed."""
+        return dead_from_ms(entry, self._host_start_ms)
 
     def _mark_missing(self) -> None:
         """Marks nodes as away that were present when this node last ran and have not returned. Nobody saw how
@@ -341,6 +349,9 @@ class Inventory:
     def has_met(self, node: int) -> bool:
         """Returns True if a host has been present at some time since this process started."""
         return node in self._met
+
+    def has_met_any_host(self) -> bool:
+        return bool(self._met)
 
     def machine(self, node: int) -> HostFacts | None:
         """Returns the current facts about a node's host. For an absent node the uptime is left out."""

@@ -187,11 +187,12 @@ def away_entries(entries: Iterable[Entry], there: Container[int], ended: Mapping
     return sorted(found, key=lambda entry: (-last_seen_ms(entry), entry.id))
 
 
-def dead_from_ms(entry: Entry, start_ms: int) -> int | None:
+def dead_from_ms(entry: Entry, start_ms: int | None) -> int | None:
     """Returns the time from which a node that is away counts as dead, or None if it is not missed.
 
     A node that said goodbye has as long as its goodbye says. If nobody saw a node go, because all others were off too,
-    it has that long from `start_ms`, the start of the node that asks.
+    it has that long from `start_ms`, the start of the node that asks. That is None for a console or workstation,
+    whose start is no sign that the hosts are booting.
     """
     gone, within_s = entry.known.gone, entry.record.back_within_s
     if gone is None or entry.record.workstation:
@@ -200,10 +201,14 @@ def dead_from_ms(entry: Entry, start_ms: int) -> int | None:
         return gone.at_ms + within_s * 1000 if within_s else None
     if gone.by or within_s is None:
         return gone.at_ms
-    return max(gone.at_ms, start_ms) + within_s * 1000 if within_s else None
+    if not within_s:
+        return None
+    if start_ms is None:
+        return gone.at_ms
+    return max(gone.at_ms, start_ms) + within_s * 1000
 
 
-def with_death(entry: Entry, now_ms: int, start_ms: int) -> Entry:
+def with_death(entry: Entry, now_ms: int, start_ms: int | None) -> Entry:
     """Returns the entry of a node that is away, with `dead` as it is at `now_ms`."""
     at_ms = dead_from_ms(entry, start_ms)
     return msgspec.structs.replace(entry, dead=at_ms is not None and at_ms <= now_ms)

@@ -132,7 +132,7 @@ METHODS: dict[str, set[str]] = {
     "job_output": {"home", "admin"} | MEMBER,
     **dict.fromkeys(("keep_copies", "kept_copy"), MEMBER),
     **dict.fromkeys(("snapshot", "newest_snapshot", "offer_snapshot"), MEMBER),
-    **dict.fromkeys(("machine", "inventory", "ages"), MEMBER),
+    **dict.fromkeys(("machine", "inventory", "ages", "watched_meshes"), MEMBER),
     **dict.fromkeys(("unconfirmed", "orders"), PEOPLE),
     "arrive": set(),  # of a gateway that is a member by gossip, which nobody here is
     "self_test": {"home"},

@@ -28,6 +28,7 @@ def test_changed_rows_are_events_and_departed_nodes_are_remembered() -> None:
         directory, lambda kind, **fields: reported.append((kind, fields["node"], fields["id"]))
     )
     before = {2: ("busy", ALIVE), 3: ("same", ALIVE), 4: ("left", ALIVE), 5: ("lost", ALIVE)}
+    before[6] = ("unknown to the new source", ALIVE)
     departed.update("beta", before, {4: Evidence.LEFT.value, 5: "a word of a later build"})
     assert sorted(reported) == [
         ("node.changed", "busy", id_text(2)),

@@ -1,0 +1,74 @@
+"""Builds the part of a summary that tells other meshes whether silence is an outage. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from agent.chain.admin.admin_state import Planned
+from agent.core.planned_work import is_planned
+from discovery.directory import MeshEntry
+from discovery.lifecycle import State
+from discovery.member import Member, Record
+from discovery.summary import GRACE_MAX_S, HostReport
+
+NO_KNOWLEDGE = HostReport(running=0, total=0, grace_s=0, by_host=False)
+"""Report of a console or workstation that has met no host. Watchers ignore it."""
+
+
+def seconds_until(at_ms: int | None, now_ms: int) -> int | None:
+    """Returns a deadline as a grace period; None for no deadline."""
+    if at_ms is None:
+        return None
+    return min(GRACE_MAX_S, max(0, round((at_ms - now_ms) / 1000)))
+
+
+def shortest_grace_s(periods: Iterable[int | None]) -> int | None:
+    """Returns the time until the first host is missed; None if none ever is."""
+    return min((period for period in periods if period is not None), default=None)
+
+
+def running_host_grace_s(
+    record: Record, planned: Mapping[str, Planned], now_ms: int, *, may_be_stopping: bool
+) -> int | None:
+    """Returns how long a running host may be silent from now on; None for no limit.
+
+    `may_be_stopping`: the publisher is shutting down. If nobody takes over, this host was shut down with it.
+    """
+    grace_s = 0
+    if may_be_stopping:
+        if not record.back_within_s:
+            return None
+        grace_s = record.back_within_s
+    if not is_planned(record, record.state):
+        return grace_s
+    for work in planned.keys() & {"drain", "maintenance"}:
+        remaining_s = seconds_until(planned[work].as_of(now_ms).until_ms, now_ms)
+        if remaining_s is None:
+            return None
+        grace_s = max(grace_s, remaining_s)
+    return grace_s
+
+
+def infer_report(listing: MeshEntry, backbone_members: Iterable[Member]) -> HostReport:
+    """Estimates the report of a publisher before 0.6.0, whose counts include consoles."""
+    summary = listing.summary
+    others = {member.id for member in listing.members.values() if not member.record.is_host}
+    for member in backbone_members:
+        record = member.record
+        if member.present and record.kind == "console" and record.tags.get("mesh") == summary.mesh:
+            others.add(member.id)
+    # Over NATS there are no member records, and only its default name identifies a console.
+    if summary.publisher_name.startswith(f"{summary.mesh}.console"):
+        others.add(summary.publisher_id)
+
+    total = max(0, sum(summary.counts.values()) - len(others))
+    absent = summary.counts.get(State.DEAD, 0) + summary.counts.get(State.LEAVING, 0)
+    by_host = summary.publisher_id not in others
+    # A host that is shutting down is draining too, but it has given up the lease by then.
+    all_drained = by_host and summary.counts.get(State.DRAINING, 0) >= max(1, total)
+    return HostReport(
+        running=max(int(by_host), total - absent),
+        total=max(int(by_host), total),
+        grace_s=None if all_drained else 0,
+        by_host=by_host,
+    )

@@ -1,0 +1,115 @@
+"""Feeds the watch table from the directory, and keeps it in the journal."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable
+from math import inf
+
+import msgspec
+
+from agent.context.node_context import NodeContext
+from agent.mesh.federation.host_report import infer_report, shortest_grace_s
+from agent.mesh.federation.missing_nodes import MissingNodes
+from agent.mesh.federation.watch_sync import WatchSync
+from agent.mesh.federation.watch_table import MeshState, WatchedMesh, WatchTable
+from agent.process.event_log import wall_ms
+from discovery.directory import MeshEntry
+from discovery.errors import Refused
+from discovery.member import Addr, Member
+
+_log = logging.getLogger(__name__)
+
+FACT_PREFIX = "watched mesh "
+
+
+class MeshWatch:
+    """This node's memory of other meshes. A console or workstation stores none: it gets that of the hosts."""
+
+    def __init__(self, context: NodeContext, table: WatchTable, sync: WatchSync, *, is_host: bool) -> None:
+        self._journal = context.journal
+        self._is_host = is_host
+        self.table = table
+        self.sync = sync
+        self.deadline = inf
+        """Time at which `flush` is due without any input."""
+        self.version = 0
+        """Grows with each change that is worth a write."""
+        self._load()
+
+    def _load(self) -> None:
+        for key in self._journal.keys(FACT_PREFIX):
+            try:
+                entry = msgspec.json.decode(self._journal.get(key, ""), type=WatchedMesh)
+            except msgspec.MsgspecError as error:
+                _log.debug("%s is unreadable, and has to come from another member: %s", key, error)
+                continue
+            self.table.merge(entry, time.monotonic(), wall_ms())
+        self.table.to_store.clear()
+
+    def state(self, name: str) -> MeshState:
+        return self.table.state(name, time.monotonic(), wall_ms())
+
+    def addrs(self) -> list[Addr]:
+        """Returns the addresses of the last publishers of the meshes that still have hosts."""
+        entries = self.table.entries.values()
+        return [addr for entry in entries if entry.hosts.total for addr in entry.summary.addrs]
+
+    def observe(
+        self, listing: MeshEntry, backbone: Iterable[Member], source: Member | None, *, has_gateway: bool
+    ) -> None:
+        """Takes a new summary. `source` is the member of this mesh that forwarded it, if one did."""
+        from_operator_machine = source is not None and not source.record.is_host
+        if from_operator_machine and self._is_host and listing.mesh not in self.table.entries:
+            # A laptop may reach meshes that no host can. They would all be down when it is closed.
+            return
+        from_gateway = source is not None and source.record.kind == "gateway"
+        sighting = WatchedMesh(
+            summary=listing.summary,
+            hosts=listing.summary.hosts or infer_report(listing, backbone),
+            seen_ms=max(0, wall_ms() - round(listing.silent_s(time.monotonic()) * 1000)),
+            via_gateway=has_gateway or from_gateway,
+        )
+        self.table.observe(sighting, listing.made_at)
+
+    def note_expiry(self, listing: MeshEntry, missing: MissingNodes) -> None:
+        """Recognizes the orderly shutdown of a mesh before 0.6.0 by its rows, if this mesh may read them."""
+        entry = self.table.entries.get(listing.mesh)
+        if entry is None or entry.summary.hosts is not None:
+            return
+        ended_with_host = entry.hosts.by_host and entry.summary.publisher == listing.summary.publisher
+        said_goodbye = listing.has_rows and missing.ended(listing)
+        if ended_with_host and said_goodbye and not missing.is_missed(listing.mesh):
+            periods = (host.record.back_within_s or None for host in missing.in_mesh(listing.mesh))
+            self.table.note_shutdown(listing.mesh, shortest_grace_s(periods))
+
+    def flush(self) -> bool:
+        """Runs due timers, then stores and announces changes. Returns True if there were any."""
+        table = self.table
+        self.deadline = table.expire(time.monotonic())
+        if not table.to_store:
+            return False
+        self.version += 1
+        self._store(table.to_store)
+        self.sync.announce(table.to_announce)
+        table.to_store.clear()
+        table.to_announce.clear()
+        return True
+
+    def _store(self, names: Iterable[str]) -> None:
+        if not self._is_host:
+            return
+        try:
+            for name in names:
+                entry = self.table.entries.get(name)
+                text = None if entry is None else msgspec.json.encode(entry).decode()
+                self._journal.set(FACT_PREFIX + name, text)
+            self._journal.flush()
+        except Refused as error:
+            # A full disk is reported elsewhere, and the other members have a copy.
+            _log.debug("watched meshes not stored: %s", error)
+
+    async def close(self) -> None:
+        self._store(self.table.entries)  # for the exact times of the last sightings
+        await self.sync.close()

@@ -1,0 +1,134 @@
+"""Replicates the watch table between the members of a mesh.
+
+A change is sent to a few members at once. Every push/pull compares a checksum, and repairs any difference.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection
+from typing import Annotated, Any
+from zlib import crc32
+
+import msgspec
+
+from agent.mesh.federation.watch_table import WATCHED_MAX, Natural, WatchedMesh, WatchTable
+from agent.process.event_log import wall_ms
+from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.directory.node_entry import is_ip
+from discovery.errors import QuarterdeckError, RemoteError
+from discovery.identity import MESH_NAME
+from discovery.levels import MESH_WATCH, supports
+from discovery.links import Handler, Link
+from discovery.member import Member
+from discovery.swim import Swim
+
+_log = logging.getLogger(__name__)
+
+METHOD = "watched_meshes"
+CALL_TIMEOUT_S = 5.0
+ANNOUNCE_DELAY_S = 0.2
+"""Changes within this time share one call."""
+ANNOUNCE_TO = 8
+
+
+class WatchUpdate(msgspec.Struct):
+    now_ms: Natural
+    """The sender's clock, which dates the entries."""
+    entries: Annotated[list[WatchedMesh], msgspec.Meta(max_length=WATCHED_MAX)]
+    wants_reply: bool = False
+
+
+class WatchSync:
+    """`call(member, method, params, timeout_s)` calls a member. `on_merge` runs after entries have arrived."""
+
+    def __init__(
+        self,
+        table: WatchTable,
+        swim: Swim,
+        call: Callable[[Member, str, Any, float], Awaitable[Any]],
+        on_merge: Callable[[], None],
+    ) -> None:
+        self._table = table
+        self._swim = swim
+        self._call = call
+        self._on_merge = on_merge
+        self._unsent: set[str] = set()
+        self._tasks = Tasks("federation", PEER_ERRORS)
+
+    def methods(self) -> dict[str, Handler]:
+        return {METHOD: self.watched_meshes}
+
+    async def watched_meshes(self, link: Link, params: object) -> bytes | None:
+        """Takes the watched meshes of a member, and returns those of this node if it asks for them."""
+        update = self.merge(params)
+        return self.encode() if update.wants_reply else None
+
+    def encode(self, names: Collection[str] | None = None, *, wants_reply: bool = False) -> bytes:
+        """Returns an update with the entries of these meshes, or with all."""
+        entries = [entry for name, entry in self._table.entries.items() if names is None or name in names]
+        if not self._swim.local.record.is_host:
+            entries = []  # What an operator's machine can reach says nothing about the hosts.
+        return msgspec.msgpack.encode(WatchUpdate(wall_ms(), entries, wants_reply))
+
+    def merge(self, body: object) -> WatchUpdate:
+        """Merges an encoded update, and returns it. Raises RemoteError if it is malformed."""
+        if not isinstance(body, bytes):
+            raise RemoteError("invalid list of watched meshes: not bytes")
+        try:
+            update = msgspec.msgpack.decode(body, type=WatchUpdate)
+        except (msgspec.MsgspecError, ValueError) as error:
+            raise RemoteError(f"invalid list of watched meshes: {error}") from error
+        now_ms = wall_ms()
+        for entry in filter(self._is_valid, update.entries):
+            age_ms = max(0, update.now_ms - entry.seen_ms)
+            dated = msgspec.structs.replace(entry, seen_ms=max(0, now_ms - age_ms))
+            self._table.merge(dated, time.monotonic(), now_ms)
+        self._on_merge()
+        return update
+
+    def _is_valid(self, entry: WatchedMesh) -> bool:
+        if entry.name == self._swim.local.record.mesh or not MESH_NAME.fullmatch(entry.name):
+            return False
+        return all(is_ip(host) for host, _ in entry.summary.addrs)
+
+    def announce(self, names: Collection[str]) -> None:
+        """Sends the entries of these meshes to a few members soon."""
+        if not names or not self._swim.local.record.is_host:
+            return
+        if not self._unsent:
+            self._tasks.spawn(self._send_unsent())
+        self._unsent.update(names)
+
+    async def _send_unsent(self) -> None:
+        await asyncio.sleep(ANNOUNCE_DELAY_S)
+        body = self.encode(self._unsent)
+        self._unsent.clear()
+        members = [member for member in self._swim.present.values() if supports(member.record, MESH_WATCH)]
+        # `tells` starts with a member's rank as alert sender, and the sender needs the entries first.
+        members.sort(key=lambda member: (not member.record.tells, member.record.tells))
+        await asyncio.gather(*(self._send(member, body) for member in members[:ANNOUNCE_TO]))
+
+    async def _send(self, member: Member, body: bytes) -> None:
+        try:
+            reply = await self._call(member, METHOD, body, CALL_TIMEOUT_S)
+            if reply is not None:
+                self.merge(reply)
+        except QuarterdeckError as error:
+            _log.debug("watched meshes wait for the next push/pull with %s: %s", member.record.name, error)
+
+    def note(self) -> int:
+        """Returns the checksum of the table, for a push/pull."""
+        versions = {name: entry.version for name, entry in self._table.entries.items()}
+        return crc32(msgspec.msgpack.encode(versions, order="sorted"))
+
+    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+        """Exchanges all entries with a member whose checksum differs. Versions before 0.6.0 send none."""
+        member = self._swim.present.get(node)
+        if act and member is not None and isinstance(note, int) and note != self.note():
+            self._tasks.spawn(self._send(member, self.encode(wants_reply=True)))
+
+    async def close(self) -> None:
+        await self._tasks.close()

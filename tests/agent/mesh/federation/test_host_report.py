@@ -1,0 +1,59 @@
+"""What a summary says about the hosts of its mesh."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from agent.chain.admin.admin_state import Planned
+from agent.mesh.federation.host_report import infer_report, running_host_grace_s
+from discovery.lifecycle import State
+from discovery.summary import HostReport
+from tests.agent.mesh.federation.test_watch_table import sighting
+from tests.discovery.test_member import record
+
+NOW_MS = 10_000_000
+OPEN_ENDED = Planned("ann", 0)
+FOR_AN_HOUR = Planned("ann", 0, until_ms=NOW_MS + 3_600_000)
+OVERDUE = Planned("ann", 0, until_ms=NOW_MS - 1)
+
+
+@pytest.mark.parametrize(
+    ("fields", "planned", "may_be_stopping", "grace_s"),
+    [
+        ({"back_within_s": 180}, {}, False, 0),
+        ({"back_within_s": 180}, {}, True, 180),
+        ({"back_within_s": 0}, {}, False, 0),
+        ({"back_within_s": 0}, {}, True, None),
+        ({"state": State.UPDATING}, {"cordon": OPEN_ENDED}, False, 0),
+        ({"state": State.DRAINING}, {"drain": OPEN_ENDED}, False, None),
+        ({"maintenance": "maintenance"}, {"maintenance": FOR_AN_HOUR}, False, 3_600),
+        ({"maintenance": "maintenance"}, {"maintenance": OVERDUE}, False, 0),
+        ({"maintenance": "drain_failed"}, {"maintenance": OPEN_ENDED}, False, 0),
+    ],
+)
+def test_running_host_may_go_silent_only_as_planned(
+    fields: dict[str, Any], planned: dict[str, Planned], may_be_stopping: bool, grace_s: int | None
+) -> None:
+    assert running_host_grace_s(record(**fields), planned, NOW_MS, may_be_stopping=may_be_stopping) == grace_s
+
+
+@pytest.mark.parametrize(
+    ("publisher", "counts", "report"),
+    [
+        ("shop-1", {State.ALIVE: 2}, HostReport(2, 2, 0, True)),
+        ("shop-1", {State.DRAINING: 2}, HostReport(2, 2, None, True)),
+        ("shop-1", {State.DRAINING: 1, State.DEAD: 1}, HostReport(1, 2, 0, True)),
+        ("shop.console.684dbd", {State.ALIVE: 1}, HostReport(0, 0, 0, False)),
+        ("shop.console.684dbd", {State.ALIVE: 1, State.DEAD: 2}, HostReport(0, 2, 0, False)),
+    ],
+)
+def test_report_of_an_older_publisher_follows_from_its_counts(
+    publisher: str, counts: dict[State, int], report: HostReport
+) -> None:
+    summary = replace(sighting(0).summary, publisher_name=publisher, counts=counts)
+    listing: Any = SimpleNamespace(summary=summary, members={})
+    assert infer_report(listing, ()) == report
