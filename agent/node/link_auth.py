@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from agent.context.node_context import NodeContext
@@ -17,6 +19,7 @@ from agent.mesh.network.ssh_join import SshJoin
 from agent.process.event_log import wall_ms
 from agent.process.home import read_identity
 from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, Refused
 from discovery.identity import node_id, openssh_blob, openssh_pub
 from discovery.links import VISITOR, Link, Login, StockSession, VisitHandler
@@ -64,6 +67,10 @@ class LinkAuth:
         """Refusals since the last event, by code, host and key."""
         self._unknown_nodes: dict[str, int] = {}
         """Ids of nodes that logged in before gossip had reported them, by the fingerprint of their key."""
+        self._unlisted_meshes = BoundedDict[str, bytes](UNKNOWN_NODES_MAX)
+        """Keys of meshes that asked for the rows of this one without being authorized, by fingerprint."""
+        self.routine_refusals: Counter[str] = Counter()
+        """Refusals of known nodes and meshes, by code. They are part of normal operation, and no cause for a warning."""
         self._tasks = Tasks("links", PEER_ERRORS)
         self.own_calls = 0
         """Connections that logged in with this node's own key: from itself, or from a copy of its disk."""
@@ -108,7 +115,10 @@ class LinkAuth:
             return Login("knock", None, pub, print_, None, key_line)
         if username == "mesh":
             listed = self._federation.authorized_meshes.role_of(key_line, pub, peer[0], wall_ms())
-            return None if listed is None else Login("mesh", None, pub, print_, listed, key_line)
+            if listed is None:
+                self._unlisted_meshes[print_] = pub
+                return None
+            return Login("mesh", None, pub, print_, listed, key_line)
         return None
 
     def _member(self, kind: LoginKind, member: Member | None, pub: bytes, key_line: str) -> Login | None:
@@ -175,16 +185,31 @@ class LinkAuth:
     def refused(self, code: str, addr: Addr, print_: str | None) -> None:
         """Reports a connection that became no link. All are counted elsewhere."""
         node = self._unknown_nodes.get(print_ or "")
+        mesh_key = self._unlisted_meshes.get(print_ or "")
         if node is not None:
-            self._tasks.spawn(self._report_stranger(node, code, addr, print_))
-        elif code != "closed_early":
+            is_known = partial(self._knows_node, node)
+        elif code == "closed_early":
+            return
+        elif mesh_key is not None:
+            # Every mesh on the backbone asks for the rows, and makes do with the counts if it is refused.
+            is_known = partial(self._federation.knows_mesh_key, mesh_key)
+        else:
             self._report(code, addr, print_)
+            return
+        self.routine_refusals[code] += 1
+        self._tasks.spawn(self._report_stranger(is_known, code, addr, print_))
 
-    async def _report_stranger(self, node: int, code: str, addr: Addr, print_: str | None) -> None:
-        """Reports a refused node, unless gossip soon says that it is a member. After a start the other nodes log in before
+    def _knows_node(self, node: int) -> bool:
+        return node == self._context.id or self._federation.knows(node)
+
+    async def _report_stranger(
+        self, is_known: Callable[[], bool], code: str, addr: Addr, print_: str | None
+    ) -> None:
+        """Reports a refused node or mesh, unless gossip soon introduces it. After a start the other nodes log in before
         this one knows them, and it may call itself at an earlier address."""
         await asyncio.sleep(INTRODUCED_WITHIN_S)
-        if node != self._context.id and not self._federation.knows(node):
+        if not is_known():
+            self.routine_refusals[code] -= 1
             self._report(code, addr, print_)
 
     def _report(self, code: str, addr: Addr, print_: str | None) -> None:

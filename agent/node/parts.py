@@ -77,7 +77,7 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
         open_link=connections.open_link,
         accept_socket=listener.accept_socket,
     )
-    counters = RejectCounters(base, gossip, network, workload, listener, relay)
+    counters = RejectCounters(base, gossip, network, workload, listener, relay, link_auth)
     methods = NodeMethods(
         base, gossip, network, workload, member_rows=rows, code_watch=code, relay=relay, counters=counters
     )

@@ -9,6 +9,7 @@ import msgspec
 from agent.mesh.network.relay import Relay
 from agent.node.base import Base
 from agent.node.gossip import Gossip
+from agent.node.link_auth import LinkAuth
 from agent.node.network import Network
 from agent.node.workload import Workload
 from discovery.links import Listener
@@ -27,6 +28,7 @@ class RejectCounters(msgspec.Struct, frozen=True):
     workload: Workload
     listener: Listener
     relay: Relay
+    link_auth: LinkAuth
 
     def counted(self) -> Counter[str]:
         """Returns the counters of all parts together."""
@@ -41,7 +43,8 @@ class RejectCounters(msgspec.Struct, frozen=True):
             found.update({code: n for code, n in counters.items() if code not in HARMLESS})
         found.update(self.network.federation.counters())
         found.update(self.relay.counters)
-        found.update({code: n for code, n in self.listener.counters.items() if code not in ACCEPTED})
+        connections = self.listener.counters - self.link_auth.routine_refusals
+        found.update({code: n for code, n in connections.items() if code not in ACCEPTED})
         found.update({code: n for code, n in workload.ops.counters.items() if code.startswith("refused")})
         found.update(self.network.invitations.counters)
         data = workload.data.counters().items()

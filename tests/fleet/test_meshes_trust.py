@@ -103,7 +103,7 @@ def test_mesh_that_lists_nobody_shows_counts_until_it_lists_us(ours: Fleet, thei
     )
     assert found["publisher"]["name"] == "dee" and not found["home"]
     assert {"dee", "dum"}.isdisjoint(ours.rows("gate"))
-    assert first.wait("login.refused")["reason"] == "login"
+    assert "login" not in theirs.node(first)["counters"], "a known mesh is no intruder"
 
     key = (ours.home / "config" / "meshes" / "alpha" / "identity_ed25519.pub").read_text()
     (theirs.home / "config" / "authorized_meshes").write_text(f'environment="QD_ROLE=observe" {key}')
@@ -127,9 +127,16 @@ def test_mesh_published_from_another_home_is_shown_by_its_node_in_ours(ours: Fle
     far.wait("node.joined", node="bee")
     bee.stop()
     far.wait("lease.changed", to="far")
-    far.wait("login.refused", reason="login")
+    wait_for(lambda: mesh_row(ours, "gate", "beta")["listed"] is False, "far refuses alpha")
     ours.agent("guest", "--join", theirs.addr(far), mesh="beta").start().wait("node.joined", node="far")
     wait_for(lambda: {"far", "guest"} <= set(ours.rows("gate")), "the rows of beta")
+
+    member = ours.agent("member", join=ours.agents["gate"]).start()
+    wait_for(lambda: "far" in ours.rows(member), "a member of alpha has them too")
+    ours.agents["guest"].stop()
+    wait_for(lambda: "far" not in ours.rows(member), "rows that no node updates are removed")
+    assert mesh_row(ours, "member", "beta")["hosts"]["total"] >= 1
+    assert not member.of("node.evicted", node="far")
 
 
 def test_stranger_without_the_backbone_key_is_never_seen(
