@@ -96,9 +96,20 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
                     f"if somebody copied the key of {mesh} from there, it still works; "
                     f"`qd rotate-key --retire 1s --mesh {mesh}` replaces it"
                 )
-            elif mesh in scope.home.meshes():
+                continue
+            await _end_watches(of_mesh[mesh])
+            if mesh in scope.home.meshes():
                 say(f"mesh {mesh} has no host any more; its keys stay in {scope.home.mesh_dir(mesh)}")
     return print_results(scope, tasks)
+
+
+async def _end_watches(membership: MeshMembership) -> None:
+    failures = await membership.end_watches()
+    for watcher, reason in sorted(failures.items()):
+        say(
+            f"mesh {watcher} may still watch {membership.mesh}: {reason}; "
+            f"run `qd meshes forget {membership.mesh}` later"
+        )
 
 
 def _by_node_name(scope: Scope, task: HostTask) -> HostTask:
@@ -162,6 +173,7 @@ async def _drain(
             host.task.tell("draining")
             deadline_ms = scope.more["deadline"] or DRAIN_MS
             await host.leave(True)
+            await membership.announce_end(host.node)
             if left := await membership.drained(host.node, leaving, deadline_ms):
                 why = (
                     f"not stopped or moved after {deadline_ms / 1000:g} s: {left}; nothing was "

@@ -21,6 +21,7 @@ from agent.programs.copies.member_fitness import CONSOLE
 from agent.views.chains import ChainRow
 from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused, Unreachable
+from discovery.levels import MESH_WATCH, supports
 from discovery.member import Addr, addr_text
 from tui.client.all_nodes import all_nodes, resolve_missing
 from tui.client.any_host import NoHostAnswers, attach_any
@@ -364,6 +365,46 @@ class MeshMembership:
             if asyncio.get_running_loop().time() > until:
                 return why
             await asyncio.sleep(LOOK_EVERY_S)
+
+    async def announce_end(self, node: str) -> None:
+        """Drains one of the mesh's last hosts, without waiting. Other meshes then take its silence as planned, including
+        those that this machine can't ask to forget it."""
+        if not self._is_ending:
+            return
+        with contextlib.suppress(QuarterdeckError):  # `end_watches` follows, and reports its failures
+            await self._act(await self.client(), "drain", node, {})
+
+    async def end_watches(self) -> dict[str, str]:
+        """Has the other meshes of this machine forget this one. Returns the reason of each failure, by mesh."""
+        home = self._scope.home
+        failures = {}
+
+        async def end_watch(mesh: str) -> None:
+            other = MeshMembership(self._scope, mesh)
+            try:
+                await other._forget_mesh(self.mesh)
+            except QuarterdeckError as error:
+                failures[mesh] = str(error)
+            finally:
+                await other.close()
+
+        with_hosts = {host.mesh for host in KnownHosts(home).all()}
+        with_hosts.update(entry.mesh for entry in home.running() if entry.kind != "console")
+        await asyncio.gather(*map(end_watch, with_hosts - {self.mesh}))
+        return failures
+
+    async def _forget_mesh(self, name: str) -> None:
+        client = await self.client()
+        able_hosts = [row for row in await client.nodes(self.mesh) if is_host(row) and is_up(row)]
+        if supports(client.hello, MESH_WATCH):
+            target = client.id
+        else:
+            target = next((str(row["id"]) for row in able_hosts if supports(row, MESH_WATCH)), "")
+        if not target:
+            return  # Versions before 0.6.0 watch no mesh.
+        result = await self._act(client, "forget_mesh", target, {"name": name})
+        if result["result"] not in TAKEN:
+            raise Refused(str(result["code"]), str(result["reason"] or result["result"]))
 
     async def _act(self, client: Client, verb: str, target: str, fields: Mapping[str, object]) -> OpResult:
         from tui.ops.sender import OpSender
