@@ -193,7 +193,13 @@ class AlertLoop:
             pass  # the next poll tries again
         finally:
             notifies = self._notifies_of(name)
-            self._polls.fetched(name, time.monotonic(), notifies=notifies, awaits_news=awaits_news)
+            self._polls.fetched(
+                name,
+                time.monotonic(),
+                notifies=notifies,
+                awaits_news=awaits_news,
+                only_builtin=self._remote_rows.is_brief(name),
+            )
             self.wake()
 
     async def _described(self, alert: Alert) -> Alert:
@@ -216,7 +222,9 @@ class AlertLoop:
         try:
             worded = [(self._worded(alert, word, message.receiver), word) for alert, word in news]
             notification = make_digest(worded, self._mesh, wall_ms())
-            if not await dispatch(alerts.contacts, message, notification, self._peers):
+            if not await dispatch(
+                alerts.contacts, message, notification, self._peers, self._remote_rows.meshes
+            ):
                 self.delivery.withdrawn(message, _now())
                 return
             changed = self.delivery.accepted(message, _now())

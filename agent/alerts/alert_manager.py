@@ -42,12 +42,12 @@ from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import LocalFailure
 from agent.spec.alert_rules import AlertRule, needs_of
-from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.builtin_alerts import as_applied_before_0_6, rules_in_force
 from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
-from discovery.levels import REPORTS
+from discovery.levels import MESH_WATCH, REPORTS
 from discovery.wording import counted
 
 if TYPE_CHECKING:
@@ -145,6 +145,9 @@ class AlertManager:
         self.start_timeouts_s.clear()
         self.start_timeouts_s.update({daemon.name: daemon.start_timeout_s for daemon in spec.daemon})
         self._of_spec, self._stored = spec.alert, self.admin_state.contacts
+        record = self._chains.spec_record
+        if record is not None and record.level < MESH_WATCH:
+            self._of_spec = [as_applied_before_0_6(alert) for alert in spec.alert]
         self._update_rules()
 
     def admin_changed(self, state: AdminState) -> None:

@@ -10,7 +10,7 @@ from agent.alerts.evaluation import Now
 from agent.alerts.event_rows import OUTAGE, is_part_of
 from agent.alerts.partition import MeshSight, Peers
 from agent.alerts.row_matches import make_match, troubles_of
-from agent.core.lists.trouble import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, PAUSED, Trouble, death
+from agent.core.lists.trouble import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Trouble, death
 from agent.core.safe_text import shorten
 from agent.views.fleet import NodeRow
 from discovery.identity import id_text
@@ -143,6 +143,8 @@ class Blame:
         if alert.cause == DEAD:
             row = self._fleet().get(alert.node_id or "")
             return row is not None and is_silent(row)
+        if alert.cause == MESH_LOST:
+            return True  # The whole site may have lost its uplink.
         is_alone = self.sight.hosts_seen <= 1 and not alert.is_event
         return alert.cause == CUT_OFF or (
             is_alone and match is not None and self._may_be_own_line(match, now)

@@ -21,7 +21,7 @@ from agent.alerts.holds import Hold
 from agent.alerts.notices import Notice, Round, after_delivery, company_of, name_of
 from agent.alerts.receivers import Receiver
 from agent.alerts.send_attempt import SendFailure
-from agent.core.lists.trouble import DEAD
+from agent.core.lists.trouble import DEAD, MESH_LOST
 from agent.spec.alert_rules import AlertRule, reminder_ms
 
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 30.0
@@ -53,6 +53,14 @@ class Message(NamedTuple):
     @property
     def receiver(self) -> Receiver:
         return self.notices[0].receiver
+
+    @property
+    def missed_meshes(self) -> set[str]:
+        """Names of the meshes whose answer would show that the message isn't true any more."""
+        if isinstance(self.queue, Rest):
+            return set()  # It counts as delivered, and can't be withdrawn.
+        firing = (notice.alert for notice in self.notices if notice.word == FIRING and notice.alert.is_firing)
+        return {alert.row for alert in firing if alert.cause == MESH_LOST and alert.doubtful}
 
 
 @dataclass(slots=True)
@@ -243,7 +251,9 @@ class Delivery:
             return []
         # the receiver has answered, so this node's own line isn't why others are silent
         alerts = (self._known.alerts.get(notice.alert.id, notice.alert) for notice in message.notices)
-        return self._put(replace(a, doubtful=False) for a in alerts if a.doubtful and a.cause == DEAD)
+        return self._put(
+            replace(a, doubtful=False) for a in alerts if a.doubtful and a.cause in (DEAD, MESH_LOST)
+        )
 
     def withdrawn(self, message: Message, now: Now) -> None:
         """Notes that a message wasn't sent, because a node that it misses has answered. The others follow in a moment."""

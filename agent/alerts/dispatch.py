@@ -8,6 +8,7 @@ import time
 
 from agent.alerts.delivery import Message
 from agent.alerts.gossip_peers import GossipPeers
+from agent.alerts.mesh_source import MeshSource
 from agent.alerts.notifiers import Connected, Notification, send
 from agent.alerts.receivers import Receiver, ReceiverProblem, Receivers
 from agent.core.lists.trouble import CUT_OFF
@@ -20,8 +21,10 @@ SLOW_CONNECT_S = 0.9
 """Time for a connection from which its first packet was lost, so that the line may have come back only now."""
 
 
-async def dispatch(contacts: Receivers, message: Message, word: Notification, peers: GossipPeers) -> bool:
-    """Returns True once the receiver has the message; False if a node that it reports as missing has answered first.
+async def dispatch(
+    contacts: Receivers, message: Message, word: Notification, peers: GossipPeers, meshes: MeshSource
+) -> bool:
+    """Returns True once the receiver has the message; False if a node or mesh that it reports as missing has answered first.
     Raises ReceiverProblem.
 
     After a failed attempt this node's own line may have been down. The first attempt that gets through would then report
@@ -36,14 +39,17 @@ async def dispatch(contacts: Receivers, message: Message, word: Notification, pe
     async def check() -> None:
         """Greets the missing nodes between connecting and sending: then the line is known to work."""
         nonlocal is_outdated
-        if is_doubted or time.monotonic() - began_s > SLOW_CONNECT_S:
+        line_was_down = is_doubted or time.monotonic() - began_s > SLOW_CONNECT_S
+        if missed and line_was_down:
             is_outdated = await peers.find(missed, RETRY_GREETING_S if message.is_retry else GREETING_S)
+        if message.missed_meshes and not is_outdated:
+            is_outdated = await meshes.find(message.missed_meshes, RETRY_GREETING_S if line_was_down else 0.0)
         if is_outdated:
             raise ReceiverProblem("the line of this host was down")
 
     is_checked = missed and (is_doubted or is_plain_json(receiver.url))  # with Apprise it costs a process
     try:
-        await _send(contacts, receiver, word, check if is_checked else None)
+        await _send(contacts, receiver, word, check if is_checked or message.missed_meshes else None)
     except ReceiverProblem:
         if not is_outdated:
             raise

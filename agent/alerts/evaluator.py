@@ -32,7 +32,7 @@ from agent.alerts.muting import Muting, RowsBehind
 from agent.alerts.partition import Peers
 from agent.chain.admin.admin_state import AdminState
 from agent.core.lists import LISTS
-from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD, PAUSED, Trouble, death
+from agent.core.lists.trouble import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Trouble, death
 from agent.spec.alert_rules import AlertRule, for_ms
 from agent.views.fleet import NodeRow
 from agent.views.registry import LocatorError
@@ -428,6 +428,9 @@ class Evaluator:
             return self.sight.is_cut_off and bool(self._groups.rows_of(alert.key) or self._sees(alert))
         if alert.cause == DEAD:
             return not self._sees(alert) and alert.node_id not in self.sight.verdict.unsure
+        if alert.cause == MESH_LOST:
+            match = self.evaluation.matches.get(alert.key)
+            return match is not None and not match.is_paused
         return (alert.name, death(alert.row)) not in self.evaluation.matches
 
     def is_confirmed(self, alert: Alert) -> bool:

@@ -33,7 +33,7 @@ COVERED = Hold(
 )
 ANOTHER_COMES = Hold("another alert is about to report its cause", "that one is sent, or is over")
 SERVICE_COMES = Hold("a failed service on its port may explain it", "a minute has passed")
-COMPANY_COMES = Hold("other checks of its host or origin may join it", "15 s have passed")
+COMPANY_COMES = Hold("other checks of its host or origin, or other meshes, may join it", "15 s have passed")
 OUTAGE_COMES = Hold(
     "a message about an outage of all hosts may cover it", "the hosts have had their time to start"
 )

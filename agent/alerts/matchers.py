@@ -18,6 +18,7 @@ from agent.alerts.alert_record import FUTURE_MS, Alert, AlertKey
 from agent.alerts.alert_silence import silenced_alert
 from agent.alerts.evaluation import Now
 from agent.alerts.match_groups import MatchGroups
+from agent.alerts.mesh_troubles import for_user_rule
 from agent.alerts.row_matches import end_text, lasted_text, make_match, return_text, troubles_of
 from agent.chain.admin.admin_state import Silence
 from agent.core import formatting
@@ -123,6 +124,7 @@ class RuleMatcher:
             None if wider == locator else compile_filter(wider, table.schema, table.search, table.tags)
         )
         self.when = alert.when
+        self._is_user_rule_on_meshes = self.view == "meshes" and not alert.builtin
         is_known = now is not None and alert.since_ms <= now.ms + FUTURE_MS
         self._since_s = now.s - (now.ms - alert.since_ms) / 1000 if now and is_known else -inf
         """Events before this time are no news. It is no wall time, since the clock of their host may be wrong."""
@@ -164,7 +166,15 @@ class RuleMatcher:
     def trouble_of(self, row: Any, now: float) -> Trouble:
         """Returns the trouble of a row that the condition is about."""
         first, *others = troubles_of(row, now)
+        if self._is_user_rule_on_meshes:
+            return for_user_rule(first)
         return next((each for each in others if self._columns.intersection(each.columns)), first)
+
+    def is_paused(self, row: Any, now: float) -> bool:
+        """Returns True if this row may not start an alert now."""
+        if isinstance(row, NodeRow) or self._is_user_rule_on_meshes:
+            return False
+        return troubles_of(row, now)[0].is_paused
 
     def _is_news(self, event: Any, now: float) -> bool:
         return bool((event.age_ms(now) or 0.0) <= min(EVENT_NEWS_MS, (now - self._since_s) * 1000))
@@ -312,7 +322,7 @@ class ViewRows:
     def _matches(self, alert: RuleMatcher, row: Any, due: MatchGroups, now: Now) -> bool:
         """Returns True if a row matches, or if its alert fires and its figure has not yet got clear of the threshold."""
         key, matches = (alert.name, row.id), alert.matches(row, now.s)
-        if matches and not isinstance(row, NodeRow) and troubles_of(row, now.s)[0].is_paused:
+        if matches and alert.is_paused(row, now.s):
             matches = due.is_firing(due.group_of(key))
         if not matches and alert.is_near(row, now.s) and due.is_firing(key):
             return now.s - self._near_since_s.setdefault(key, now.s) < NEAR_THRESHOLD_S

@@ -10,7 +10,7 @@ from agent.alerts.alert_record import Alert
 from agent.alerts.evaluation import FIRING, OVER
 from agent.alerts.notifiers import APPRISE_TYPES, Notification
 from agent.alerts.row_matches import lasted_text
-from agent.core.lists.trouble import CUT_OFF, DEAD, REPORT
+from agent.core.lists.trouble import CUT_OFF, DEAD, MESH_LOST, REPORT
 from agent.core.safe_text import clean, elide, shorten
 from agent.process.system.passwords import without_passwords
 from agent.process.system.textfiles import strip_colours
@@ -103,9 +103,10 @@ def make_notification(
 def _make_shared(alerts: Sequence[Alert], word: str, mesh: str, now_ms: int) -> Notification:
     """Returns the notification for alerts of one company, which names them all."""
     names = [alert.title or alert.subject for alert in alerts]
-    more = [f"{counted(len(names), 'check')}: {', '.join(shorten(name, 40) for name in names)}"] * (
-        len(names) > 3
-    )
+    more = []
+    if len(names) > 3:
+        plural = "meshes" if alerts[0].cause == MESH_LOST else "checks"
+        more.append(f"{len(names)} {plural}: {', '.join(shorten(name, 40) for name in names)}")
     more += [_short_sentence(alert, word) for alert in alerts[1:4]]
     return make_notification(replace(alerts[0], title=some_names(names, 3)), word, mesh, now_ms, more)
 
@@ -140,6 +141,8 @@ def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Not
         for head, (alert, word) in zip(heads, ordered, strict=True)
     ]
     foot = f"More: qd alerts\n(mesh {mesh})"
+    if any(alert.cause == MESH_LOST and alert.is_firing for alert, _ in ordered):
+        foot = f"If a mesh is gone for good: qd meshes forget NAME\n{foot}"
     text, shown = "\n".join([*full, foot]), len(titles)
     while not _fits(text):  # every alert is named before any is explained
         rest = [f"and {counted(len(titles) - shown, 'more alert')}"] if shown < len(titles) else []

@@ -22,7 +22,7 @@ from agent.alerts.receivers import Receiver
 from agent.alerts.row_matches import removal_text
 from agent.core.lists.checks import DOWN, EXPIRING
 from agent.core.lists.daemons import DAEMONS
-from agent.core.lists.trouble import CUT_OFF, DEAD, PAUSED, death
+from agent.core.lists.trouble import CUT_OFF, DEAD, MESH_LOST, PAUSED, death
 from agent.spec.alert_rules import AlertRule, reminder_ms
 
 SAME_TIME_MS = 15_000
@@ -74,6 +74,13 @@ def company_of(notice: Notice) -> object:
     is_first = word == FIRING and alert.is_firing and name_of(receiver) not in (alert.notified or ())
     may_share = alert.company and receiver.takes_digests and (word == OVER or is_first) and not is_worse
     return (receiver.target, alert.name, alert.company, word, alert.removed) if may_share else None
+
+
+def _group_wait_start_ms(alert: Alert) -> int:
+    # Meshes that are lost together expire seconds apart, and so fire seconds apart, long after they were lost.
+    if alert.cause == MESH_LOST and alert.began:
+        return alert.began[-1]
+    return alert.began_ms
 
 
 def after_delivery(alert: Alert, notice: Notice, others: Iterable[Receiver], by: str, now_ms: int) -> Alert:
@@ -164,10 +171,8 @@ class Round:
         for notices in together.values():
             first, word, receiver, _ = notices[0]
             if word == FIRING:
-                size, from_ms = (
-                    self._evaluator.match_of(first).company_size,
-                    min(n.alert.began_ms for n in notices),
-                )
+                size = self._evaluator.match_of(first).company_size
+                from_ms = min(_group_wait_start_ms(notice.alert) for notice in notices)
             else:
                 alike = (each for each in self._known.all_firing() if each.company == first.company)
                 size = len(notices) + sum(self._has_reached(each, receiver.target) for each in alike)

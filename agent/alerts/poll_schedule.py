@@ -13,6 +13,8 @@ from agent.core.lists import LISTS
 
 EVERY_S = {"meshes": 1.0} | dict.fromkeys(LISTS, 5.0) | {"disks": 10.0, "hardware": 20.0}
 """Seconds between two fetches of each view, while an alert uses it."""
+BUILTIN_EVERY_S = EVERY_S | {"meshes": 5.0}
+"""The same while only built-in conditions use the view."""
 STANDBY_EVERY_S = 30.0
 CALM_EVERY_S = 60.0
 CALM_AFTER_S = 200.0
@@ -59,11 +61,14 @@ class PollSchedule:
             self._after_news_s.pop(view, None)
         return views
 
-    def fetched(self, view: str, now_s: float, *, notifies: bool, awaits_news: bool) -> None:
+    def fetched(
+        self, view: str, now_s: float, *, notifies: bool, awaits_news: bool, only_builtin: bool = False
+    ) -> None:
         """Sets the time of the next fetch. `awaits_news`: no alert about this view can begin or end without news."""
         (self.old_views.discard if notifies else self.old_views.add)(view)
         if view in self._due_s:
-            soon_s = self._aligned(now_s, EVERY_S[view] if notifies else STANDBY_EVERY_S)
+            periods = BUILTIN_EVERY_S if only_builtin else EVERY_S
+            soon_s = self._aligned(now_s, periods[view] if notifies else STANDBY_EVERY_S)
             is_calm = awaits_news and now_s >= self._calm_from_s
             self._after_news_s[view] = soon_s
             self._due_s[view] = self._aligned(now_s, CALM_EVERY_S) if is_calm else soon_s

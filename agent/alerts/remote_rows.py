@@ -10,6 +10,7 @@ from agent.alerts.alert_details import DetailSources, with_details
 from agent.alerts.alert_record import Alert
 from agent.alerts.ends import WholeList
 from agent.alerts.event_rows import failures_for_alerts
+from agent.alerts.mesh_source import MeshSource
 from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
@@ -22,7 +23,6 @@ from agent.process.ticker import is_calm
 from agent.rpc.judged_rows import judged_rows, whole_list
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
-from agent.views.meshes import mesh_rows
 from agent.views.registry import SECOND_NAMES, VIEWS
 from discovery.errors import QuarterdeckError
 
@@ -50,6 +50,7 @@ class RemoteRows:
     ) -> None:
         self._mesh = mesh
         self._federation = federation
+        self.meshes = MeshSource(federation)
         self._sources = sources
         self._rules = rules
         self._whole: dict[str, _Whole] = {}
@@ -61,9 +62,11 @@ class RemoteRows:
     def is_announced(self, view: str) -> bool:
         """Returns True if hosts announce every change that the rules about a view look at. Nobody announces the
         steps of a job, but no job is at work in a calm mesh."""
-        return (view != JOBS.name or is_calm()) and bool(self._conditions(view)) and self._is_brief(view)
+        if view == "meshes":
+            return self.is_brief(view) and self.meshes.is_idle
+        return (view != JOBS.name or is_calm()) and bool(self._conditions(view)) and self.is_brief(view)
 
-    def _is_brief(self, view: str) -> bool:
+    def is_brief(self, view: str) -> bool:
         """Returns True if only built-in conditions use a view. They are in force all day, and need no costly columns."""
         return self._conditions(view) <= {rule.when for rule in BUILTIN.values()}
 
@@ -75,12 +78,10 @@ class RemoteRows:
         """Returns the rows of a view, and the names of nodes that didn't answer. `announced`: as in `Query`."""
         now = time.monotonic()
         if view == "meshes":
-            with self._federation.directory_client.reading():
-                await self._federation.directory_client.ready()
-            return list(mesh_rows(self._federation.rows(), now)), set()
+            return await self.meshes.rows(only_watched=self.is_brief(view)), set()
         spec = LISTS[view]
         found = await judged_rows(
-            self._sources.gather, spec, self._mesh, brief=self._is_brief(view), announced=announced
+            self._sources.gather, spec, self._mesh, brief=self.is_brief(view), announced=announced
         )
         rows, silent = VIEWS[view].items(found.rows, now), set(found.missing.names)
         if spec is FAILURES:

@@ -1,6 +1,6 @@
 """Finds the trouble of any row that an alert matches, and words its end. Pure.
 
-Lists declare their trouble themselves. Only nodes and meshes, which are no lists, are worded here.
+Lists declare their trouble themselves. Nodes are worded here, and meshes in `mesh_troubles`.
 """
 
 from __future__ import annotations
@@ -8,8 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 from agent.alerts.alert_record import FUTURE_MS, Alert
+from agent.alerts.mesh_troubles import mesh_trouble
 from agent.core.lists import LISTS
-from agent.core.lists.trouble import CUT_OFF, DAEMON, Trouble, failing, place, with_reason
+from agent.core.lists.trouble import CUT_OFF, DAEMON, Trouble, failing, place
 from agent.views.fleet import NodeRow
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments, plain_reason
@@ -24,7 +25,7 @@ def troubles_of(row: Any, now: float) -> list[Trouble]:
     """Returns the troubles of a row as of `row.received`; the first is about its state."""
     if isinstance(row, NodeRow):
         return [_of_node(row).completed()]
-    return [_of_mesh(row, now).completed()] if isinstance(row, MeshRow) else row.troubles
+    return [mesh_trouble(row, now).completed()] if isinstance(row, MeshRow) else row.troubles
 
 
 def make_match(row: Any, trouble: Trouble, now: float) -> Trouble:
@@ -54,19 +55,13 @@ def _of_node(row: NodeRow) -> Trouble:
     return found
 
 
-def _of_mesh(row: MeshRow, now: float) -> Trouble:
-    text = with_reason(f"mesh {row.name}: {row.lease_text(now)}", row.detail(now))
-    end = None if row.expired else (f"mesh {row.name} is back", "")
-    return Trouble(
-        row.name, None, None, since_ms=row.expired_ms(row.received), text=text, more="qd meshes", end=end
-    )
-
-
 def end_text(alert: Alert, view: str, trouble: Trouble | None) -> str:
     """Returns the sentence about the end of an alert. `trouble` is that of its row now; None if the row has gone."""
     after, title = f"after {lasted_text(alert)}", alert.title or alert.subject
     if alert.cause == CUT_OFF:
         return f"{alert.subject} sees its mesh again {after}"
+    if alert.removed and view == "meshes":
+        return removal_text(alert, "it was forgotten, undeployed or shut down")
     if alert.removed:
         return removal_text(alert)
     watch = LISTS[view].watch if view in LISTS else None

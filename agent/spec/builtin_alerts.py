@@ -17,11 +17,13 @@ from agent.spec.spec_file import AlertSpec
 from discovery.errors import LocalError
 from discovery.wording import some_names
 
+MESH_DOWN = BuiltinAlert("mesh down", "meshes expired:yes", "5m")
 BUILTIN: Mapping[str, AlertRule] = {
     name: AlertRule(name=name, when=when, for_=lasting, builtin=True)
     for name, when, lasting in (
         BuiltinAlert("host down", "fleet state:dead", "30s"),
         *(alert for spec in LISTS.values() if spec.watch for alert in spec.watch.alerts),
+        MESH_DOWN,
     )
 }
 JOB_ALERT = AlertRule(name="job paused, too few nodes reachable", when="jobs no_majority:yes", for_="10s")
@@ -49,6 +51,13 @@ def rules_in_force(
     if contacts or any_contact:
         rules += [rule for name, rule in builtin.items() if name not in named]
     return rules
+
+
+def as_applied_before_0_6(alert: AlertSpec) -> AlertSpec:
+    """Returns an alert of a spec from before `mesh down` was built in. One of that name inherits no keys."""
+    if alert.name == MESH_DOWN.name and alert.when is not None and alert.to is None:
+        return msgspec.structs.replace(alert, to=[])
+    return alert
 
 
 def _stands_alone(alert: AlertSpec) -> bool:

@@ -22,6 +22,7 @@ from agent.core.ops.message import NAMESPACE, VERBS, ApplySpec, Op, decode_op
 from discovery import sshsig
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text, node_id
+from discovery.levels import LEVEL
 from discovery.sshkey import Certificate, PublicKey, Reader
 
 ADMIN = "admin"
@@ -52,6 +53,7 @@ def op_body(
         if len(content) > CONTENT_MAX_BYTES:
             raise Refused("too_large", f"a spec of {len(content)} bytes; at most {CONTENT_MAX_BYTES}")
         body["content"] = content
+        body["level"] = LEVEL
     return body
 
 
@@ -90,6 +92,8 @@ class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
     op: Op | None = None
     message: bytes | None = None
     signature: str | None = None
+    level: int = 0
+    """For a spec: the level of the node that committed it; 0 before 0.6.0."""
     fields: dict[str, Any] = {}
     defect: tuple[str, str] | None = None
     """Code and reason if the record is malformed or a signature is wrong; otherwise None."""
@@ -165,6 +169,7 @@ def _read_op(facts: dict[str, Any], body: dict[str, Any], node: int, mesh: str, 
     keys: tuple[str, ...] = (signer.fingerprint,)
     if signer.certificate is not None:
         keys += (Certificate.parse(signer.certificate).ca.fingerprint,)
+    level = body.get("level")
     return AdminEvent(
         **facts,
         targets=(asked.target,),
@@ -173,6 +178,7 @@ def _read_op(facts: dict[str, Any], body: dict[str, Any], node: int, mesh: str, 
         signer=signer.blob,
         flags=signer.flags,
         op=op,
+        level=level if isinstance(level, int) else 0,
         message=message,
         signature=signature,
     )

@@ -159,6 +159,7 @@ class Rules:
                     event.fingerprint or "",
                     args.confirm,
                     signer=event.signer or b"",
+                    level=event.level,
                 ),
                 args.base,
                 counted,

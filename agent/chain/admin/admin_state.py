@@ -123,6 +123,8 @@ class Spec(msgspec.Struct, frozen=True):
     """True if nobody confirmed it in time."""
     signer: bytes = b""
     """The key or certificate that signed it. Hosts check its rights again before each turn in a window."""
+    level: int = 0
+    """Level of the node that accepted it; 0 before 0.6.0."""
 
 
 class Acked(msgspec.Struct, frozen=True):

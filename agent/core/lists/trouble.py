@@ -12,6 +12,8 @@ from agent.core.safe_text import clean, shorten
 DEAD, CUT_OFF, DAEMON, PAUSED = "dead", "cut off", "daemon", "paused"
 """Causes that many alerts can share: a node died, the notifier sees less than half of its mesh, daemons fail, or a job waits
 for a majority of the nodes."""
+MESH_LOST = "mesh"
+"""Cause of the alert `mesh down`."""
 REPORT = "report"
 """`Trouble.state` of news that tells of nothing wrong."""
 KEY_CHARS, TEXT_CHARS, LINE_CHARS = 256, 900, 1024
@@ -76,7 +78,7 @@ class Trouble(NamedTuple):
     causes: tuple[str, ...] = ()
     """Keys that are only ever compared. A receiver gets one message for a cause, whichever alerts have it."""
     cause: str = ""
-    """DEAD, CUT_OFF, DAEMON or PAUSED."""
+    """DEAD, CUT_OFF, DAEMON, PAUSED or MESH_LOST."""
     daemons: tuple[str, ...] = ()
     """With DAEMON: what fails, as `failing` words it."""
     missing: tuple[str, ...] = ()

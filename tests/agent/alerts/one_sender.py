@@ -13,6 +13,7 @@ from agent.alerts.evaluation import Now
 from agent.alerts.evaluator import Evaluator
 from agent.alerts.event_rows import failures_for_alerts
 from agent.alerts.matchers import with_daemons
+from agent.alerts.mesh_troubles import AlertMeshRow
 from agent.alerts.messages import make_digest
 from agent.alerts.notifiers import Notification
 from agent.alerts.receivers import Receiver
@@ -55,6 +56,7 @@ class Mesh:
         self.checks: list[dict[str, Any]] = []
         self.jobs: list[dict[str, Any]] = []
         self.unwatched: list[dict[str, Any]] = []
+        self.meshes: dict[str, AlertMeshRow] = {}
         self.overdue: set[str] = set()
         self.turns: set[str] = set()
         """Hosts that have their turn in a job."""
@@ -200,6 +202,8 @@ class Mesh:
                 if name == "failures":
                     found = failures_for_alerts(found, now.s, everybody_here=self.has_everybody)
                 evaluator.put_rows(evaluator.views[name], found, (), now)
+        if "meshes" in evaluator.views:
+            evaluator.put_rows(evaluator.views["meshes"], list(self.meshes.values()), (), now)
 
     def _row(self, node: int) -> dict[str, Any]:
         age_ms = (self.now_s - self._verdicts[node]) * 1000 if self.states[node] == "dead" else 0

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from agent.alerts.alert_record import Alert
 from agent.alerts.delivery import Message
@@ -18,6 +19,7 @@ from agent.alerts.dispatch import dispatch, dispatch_to_all
 from agent.alerts.messages import make_notification
 from agent.alerts.notices import Notice
 from agent.alerts.receivers import Receiver, Receivers
+from agent.core.lists.trouble import MESH_LOST
 from agent.spec.alert_rules import AlertRule
 from tests.fleet.alert_receiver import AlertReceiver
 
@@ -125,5 +127,20 @@ def test_missing_node_is_greeted_between_connecting_and_sending(
         notice = Notice(DOWN, "firing", Receiver("phone", receiver.url + options))
         message = Message("phone", (notice,), is_retry=True, missed_nodes=frozenset({"n1"}))
         word = make_notification(DOWN, "firing", "alpha", 5_000)
-        assert asyncio.run(dispatch(Receivers(tmp_path), message, word, peers)) is not is_back
+        assert asyncio.run(dispatch(Receivers(tmp_path), message, word, peers, None)) is not is_back
+        assert len(receiver.received) == (not is_back)
+
+
+@pytest.mark.parametrize("is_back", [True, False])
+def test_missing_mesh_is_probed_between_connecting_and_sending(tmp_path: Path, is_back: bool) -> None:
+    async def find(names: object, timeout_s: float) -> bool:
+        assert names == {"shop"}
+        return is_back
+
+    meshes: Any = SimpleNamespace(find=find)
+    alert = replace(DOWN, row="shop", cause=MESH_LOST, doubtful=True)
+    with AlertReceiver() as receiver:
+        message = Message("phone", (Notice(alert, "firing", Receiver("phone", receiver.url)),), is_retry=True)
+        notification = make_notification(alert, "firing", "alpha", 5_000)
+        assert asyncio.run(dispatch(Receivers(tmp_path), message, notification, None, meshes)) is not is_back
         assert len(receiver.received) == (not is_back)

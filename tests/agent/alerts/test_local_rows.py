@@ -92,4 +92,4 @@ def test_view_is_announced_only_if_all_its_conditions_are(when: str, is_announce
     rules = [*BUILTIN.values(), AlertRule(name="own", when=when)]
     others = RemoteRows("alpha", None, DetailSources(None, None, None, None), lambda: rules)  # type: ignore[arg-type]
     assert others.is_announced("daemons") == is_announced and others.is_announced("disks")
-    assert not others.is_announced("jobs") and not others.is_announced("meshes")
+    assert not others.is_announced("jobs")

@@ -1,0 +1,68 @@
+"""Turns the row of a mesh into the trouble that alerts evaluate. Pure."""
+
+from __future__ import annotations
+
+from agent.core.lists.trouble import MESH_LOST, Trouble, same_row, with_reason
+from agent.views.meshes import MeshRow
+from discovery.wording import counted, span_text
+
+
+class AlertMeshRow(MeshRow):
+    """The row of a mesh, with what only the alert sender knows about it."""
+
+    is_retired = False
+    """True if the mesh was forgotten, or is off as planned."""
+    is_listed = True
+    """False for a row that `qd meshes` lacks, and that is only there to end alerts."""
+    is_undecided = False
+    """True while the sender hasn't listened for long enough to say whether its hosts are up."""
+    is_local_fault = False
+    """True if the sender's own gateway or backbone explains the silence."""
+    watched_meshes = 1
+
+
+def mesh_trouble(row: MeshRow, now: float) -> Trouble:
+    trouble = _unreachable(row, now) if row.expired else _reachable(row, now)
+    if not isinstance(row, AlertMeshRow):
+        return trouble
+    return trouble._replace(
+        is_ignored=row.is_retired,
+        may_ring=row.is_listed,
+        is_current=not row.is_undecided,
+        is_paused=row.is_local_fault,
+        company_size=row.watched_meshes,
+    )
+
+
+def for_user_rule(trouble: Trouble) -> Trouble:
+    """Returns the trouble without the grouping and inhibition of `mesh down`: a user's rule fires for every row."""
+    return trouble._replace(cause="", causes=(), company="", is_paused=False)
+
+
+def _reachable(row: MeshRow, now: float) -> Trouble:
+    text = with_reason(f"mesh {row.name}: {row.lease_text(now)}", row.detail(now))
+    return Trouble(row.name, None, None, text=text, more="qd meshes", end=(f"mesh {row.name} is back", ""))
+
+
+def _unreachable(row: MeshRow, now: float) -> Trouble:
+    hosts = counted(int(row.total), "host") if row.total else "hosts"
+    text = f"mesh {row.name} is unreachable: no report from its {hosts}"
+    age_ms = row.age_ms(now)
+    if age_ms is not None:
+        text += f" for {span_text(round(age_ms))}"
+    details = [f"If it is gone for good: qd meshes forget {row.name}"]
+    if row.backbone_problem:
+        details.insert(0, "The NATS server doesn't answer either, which may be the cause.")
+    # `for` doesn't count from the last report: after an outage of the sender, that is old for healthy meshes too.
+    return Trouble(
+        row.name,
+        None,
+        None,
+        since_ms=row.expired_ms(row.received),
+        text=text,
+        details=tuple(details),
+        more="qd meshes",
+        cause=MESH_LOST,
+        causes=(same_row("meshes", row.id),),
+        company=MESH_LOST,
+    )
