@@ -15,6 +15,7 @@ from agent.views.meshes import MeshRow, impostor_text
 from agent.views.overview import AWAY, DEAD, EXPIRED, IMPOSTOR, NOTED, Case, TroubleLine, notice
 from agent.views.spans import Line
 from agent.views.table import Table
+from agent.views.trouble_text import trouble_words
 from discovery.wording import counted
 
 NOTICE_MS = 600_000
@@ -93,7 +94,10 @@ def notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.
 
     `now`: the viewer's clock, by which the meshes age.
     """
-    return [each.what for each in ranked_notices(fleet, wall_ms, update_key, now)]
+    return [
+        trouble_words(each) if each.names else each.what
+        for each in ranked_notices(fleet, wall_ms, update_key, now)
+    ]
 
 
 def ranked_notices(
@@ -143,13 +147,12 @@ def _unreachable_meshes(meshes: Sequence[MeshRow], now: float) -> list[TroubleLi
         Case("", f"mesh {mesh.name} expired", "", mesh.name, _outage_text(mesh, now), mesh.age_ms(now))
         for mesh in meshes
     ]
+    line = TroubleLine(EXPIRED, "dead", (), "", view="meshes")
     if len(cases) <= TEXTS_MAX:
-        return [
-            replace(notice(EXPIRED, "meshes", case.reason, case.subject), cases=(case,)) for case in cases
-        ]
+        return [replace(line, what=case.reason, brief=case.subject, cases=(case,)) for case in cases]
     brief = f"{len(cases)} meshes expired, their nodes are unreachable"
     names = ", ".join(mesh.name for mesh in meshes)
-    return [replace(notice(EXPIRED, "meshes", f"{brief}: {names}", brief), cases=tuple(cases))]
+    return [replace(line, what=f"{brief}: {names}", brief=brief, cases=tuple(cases))]
 
 
 def _outage_text(mesh: MeshRow, now: float) -> str:
@@ -158,8 +161,7 @@ def _outage_text(mesh: MeshRow, now: float) -> str:
         return f"{mesh.expiry_text(now)}; its nodes are unreachable; {advice}"
     age_ms = mesh.age_ms(now)
     extent = "from this machine" if age_ms is None else f"for {formatting.age(age_ms)}"
-    cause = mesh.text("reason").partition("; ")[0]
-    return f"mesh {mesh.name} is unreachable {extent}: {cause}; {advice}"
+    return f"mesh {mesh.name} is unreachable {extent}; {advice}"
 
 
 def _hidden_mesh(mesh: MeshRow) -> TroubleLine:

@@ -22,7 +22,7 @@ def trouble_sentence(trouble: TroubleLine, cells: int, ellipsis: str = "…") ->
     """Returns `web-3 dead 12s: process gone` or `3 nodes dead: web-3, db-1, +1 more`, in at most `cells`."""
     names, why = trouble.names, trouble.reason
     if not names:
-        return [(shorten_reason(trouble.what, cells, ellipsis), "text")]
+        return [(shorten_reason(trouble.what, cells, ellipsis), trouble.role or "text")]
     known = [ms for ms in trouble.since_ms if ms is not None]
     age = f" {formatting.age(min(known))}" if known and len(names) == 1 else ""
     if len(names) == 1:

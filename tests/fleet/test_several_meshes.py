@@ -132,6 +132,17 @@ def test_name_selects_its_mesh_and_an_equal_one_the_first(laptop):
     assert laptop.qd_json("uncordon", "db", "--mesh", "shop")[0]["mesh"] == "shop"
 
 
+def test_console_names_the_mesh_of_a_host_with_an_equal_name(laptop):
+    with terminal(laptop, "console", "fleet @shop name=db") as console:
+        console.shows("1 of 4 hosts")
+        console.keys("X")
+        console.shows("Kill 1 node in shop")
+        console.keys("Escape")
+        console.shows_not("Kill 1 node")
+        console.keys("l")
+        console.shows("db@shop")
+
+
 def test_ids_of_jobs_and_changes_find_their_mesh(laptop):
     assert laptop.qd("run", "--rolling", "--settle", "0", "shop-1", "--", "true").returncode == 0
     job = laptop.qd_json("jobs")[0]
@@ -140,7 +151,7 @@ def test_ids_of_jobs_and_changes_find_their_mesh(laptop):
     spec.write_text("daemon = []\n")
     [applied] = laptop.qd_json("apply", str(spec), "--mesh", "shop", "--confirm", "10m")
     assert laptop.qd_json("specs", "show", applied["op_id"])["mesh"] == "shop"
-    assert {row["result"] for row in laptop.qd_json("confirm", applied["confirm_id"])} == {"done"}
+    assert {row["result"] for row in laptop.qd_json("confirm")} == {"done"}
 
 
 def test_dark_site_is_a_problem_until_it_is_forgotten(laptop):

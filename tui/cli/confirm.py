@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from agent.core.lists.listing import Query
+from agent.core.lists.listing import Listing, Query
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.quantities import DEADLINE_MAX_MS, duration_ms, duration_text
 from agent.process.event_log import wall_ms
@@ -17,7 +17,6 @@ from discovery.errors import Refused
 from discovery.levels import NEW_CONNECTIONS, UNDOING, supports, too_old
 from discovery.wording import some_names, span_text
 from tui.cli.common import document, must_confirm, out, run, scoped
-from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import print_failure
 from tui.client.all_nodes import all_nodes
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
@@ -104,8 +103,6 @@ def confirm(scope: Scope, ids: tuple[str, ...], force: bool) -> int:
       qd confirm k3f9a2xy
       qd confirm --dry-run
     """
-    if not ids and not scope.more["dry_run"]:
-        scope = choose_mesh(scope)
     return run(_confirm(scope, ids, force))
 
 
@@ -115,18 +112,19 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
 
     async with await attach_to_meshes(scope) as client:
         found = await client.fetch(UNCONFIRMED)
-        owners = {row["mesh"] for row in found.rows if row["id"] in ids}
-        mesh = next(iter(owners)) if len(owners) == 1 else client.mesh
-        if len(owners) == 1 and found.more_by_mesh:
-            # Silent hosts of other meshes are no reason to fail.
-            found = await client.fetch(UNCONFIRMED, Query(mesh=mesh))
+        meshes = {row["mesh"] for row in found.rows if not ids or row["id"] in ids}
+        if meshes and found.more_by_mesh:
+            # Silent hosts of a mesh in which nothing waits are no reason to fail.
+            found = Listing.join(*[await client.fetch(UNCONFIRMED, Query(mesh=mesh)) for mesh in meshes])
+        meshes = meshes or {client.mesh}
         waiting, missing = found.rows, found.missing
         # A host that was away before a change was made doesn't have it.
         ages = [row["age_ms"] or 0 for row in waiting if not ids or row["id"] in ids]
         missing.silent |= {
             row["name"]
-            for row in (await all_nodes(client, mesh))["rows"]
-            if row["state"] in ("dead", "leaving")
+            for row in (await all_nodes(client))["rows"]
+            if row["mesh"] in meshes
+            and row["state"] in ("dead", "leaving")
             and row["kind"] != "console"
             and (row["since_ms"] or 0) < max(ages, default=DEADLINE_MAX_MS)
         }

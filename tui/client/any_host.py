@@ -37,6 +37,8 @@ ADDR_HEAD_START_S = 0.01
 DIRECT_HEAD_START_S = 0.4
 LOGIN_HEAD_START_S = 0.7
 BEFORE_RELAY_S = 1.5
+RELAY_KEEPALIVE_S = 45.0
+"""A relay closes a tunnel after 120 s without traffic, as during a command that prints nothing."""
 GREETING_S = 4.0
 LOGIN_S = 10.0
 ADDRS_TRIED = 128
@@ -129,6 +131,18 @@ class HostClient(Client):
         self.route = route
         self.own_id = None
         self.through = route.text if route.addr is None else ""
+        if route.relay is not None:
+            self._keepalive = asyncio.create_task(self._keep_relay_open())
+            link.on_close(self._stop_keepalive)
+
+    async def _keep_relay_open(self) -> None:
+        while True:
+            await asyncio.sleep(RELAY_KEEPALIVE_S)
+            with contextlib.suppress(QuarterdeckError):  # the user of the link notices its loss
+                await self.call("hello")
+
+    def _stop_keepalive(self) -> None:
+        self._keepalive.cancel()
 
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         return await (await self.route.open()).log_in(keys, username)

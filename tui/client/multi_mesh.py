@@ -25,7 +25,7 @@ from tui.client.mesh_config import MeshConfig
 from tui.client.mesh_connections import MeshConnections, is_denied
 from tui.client.mesh_failure import describe_failure
 from tui.client.mesh_requests import MeshResponses, ask_meshes, merge_streams
-from tui.client.mesh_watch import MeshWatch
+from tui.client.watch_streams import WatchStreams
 from tui.model.merged_frames import FrameMerger
 from tui.model.merged_rows import MeshFailure, is_own_event, merge_mesh_rows, merge_node_rows
 
@@ -209,7 +209,7 @@ class MultiMeshClient(Client):
         is_for_all = not any(params.get(key) for key in ("mesh", *NODE_KEYS))
         has_several = len(self.followed) > 1
         if is_for_all and method == "watch" and (has_several or self.follows_directory):
-            items = MeshWatch(self, params).frames()
+            items = WatchStreams(self, params).frames()
         elif is_for_all and method == "follow" and has_several:
             items = merge_streams([self._follow_events(mesh, params) for mesh in self.followed])
         elif is_for_all and method == "search" and await self._spans_meshes():

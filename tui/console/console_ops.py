@@ -225,9 +225,28 @@ class ConsoleOps:
 
         rows = [row for node in nodes if (row := app.fleet.rows.get(node or ""))]
         panel = Confirm(
-            look, confirmed, self._signer, app.view_shown().hidden_marks(), lasting, explained=explained
+            self._with_meshes(look, rows),
+            confirmed,
+            self._signer,
+            app.view_shown().hidden_marks(),
+            lasting,
+            explained=explained,
         )
         self._if_allowed(verb, rows, lambda: app.open_panel(panel))
+
+    def _with_meshes(
+        self, look: Callable[[], Forecast], targets: Sequence[NodeRow]
+    ) -> Callable[[], Forecast]:
+        """Adds the meshes of the targets to a forecast's title, where names alone could mean another site."""
+        if not targets or not self._app.fleet.has_equal_names():
+            return look
+        meshes = some_names(sorted({row.mesh for row in targets}))
+
+        def look_with_meshes() -> Forecast:
+            effects = look()
+            return replace(effects, title=f"{effects.title} in {meshes}")
+
+        return look_with_meshes
 
     def _ask_alerts(self, verb: str) -> None:
         """Opens the panel for an op on the marked alerts, or on the selected one."""
@@ -368,7 +387,13 @@ class ConsoleOps:
         hidden = app.view_shown().hidden_marks()
         app.open_panel(
             Confirm(
-                look, send, self._signer, hidden, VERBS[verb].deadline, DEADLINE_MAX_MS, VERBS[verb].explained
+                self._with_meshes(look, targets),
+                send,
+                self._signer,
+                hidden,
+                VERBS[verb].deadline,
+                DEADLINE_MAX_MS,
+                VERBS[verb].explained,
             )
         )
 

@@ -48,7 +48,7 @@ class MeshFailure:
             "causes": [],
             "daemons": {"running": None, "total": None},
             "access": self.access,
-            "reason": self.reason,
+            "reason": "its mesh refuses your key" if self.access == "refused" else "its mesh is unreachable",
         }
         return [{**row, **unknown} for row in self.hosts]
 

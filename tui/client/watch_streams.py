@@ -46,7 +46,7 @@ class WatchedMeshes(Protocol):
     def note_rows(self, rows: Sequence[Row]) -> None: ...
 
 
-class MeshWatch:
+class WatchStreams:
     """Serves one `watch` stream of a `MultiMeshClient`."""
 
     def __init__(self, client: WatchedMeshes, params: Row) -> None:
