@@ -258,6 +258,7 @@ def test_check_passes_on_every_promise(tmp_path: Path, fleet: str) -> None:
         "trail",
         "SIGSTOP",
         "signal 9",
+        "separate homes",
     ):
         assert promise in played
     assert not list(tmp_path.iterdir())

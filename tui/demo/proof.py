@@ -8,7 +8,6 @@ import functools
 import os
 import shutil
 import signal
-import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -19,12 +18,13 @@ from typing import Any, Literal
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.listing import Query
 from agent.process.home import make_identity
-from agent.process.home.spawn import agent_environment
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.lease_claim import TIERS
 from tui.client.client import Client
 from tui.client.connect import BUSY_LIMIT_S, attach_entry
 from tui.demo.demo_fleet import SETTLED, Fleet, FleetNode
+from tui.demo.proof_steps import Broken, run_qd, wait_until
+from tui.demo.sites_proof import check_separate_homes
 from tui.keys.signers import find_signer
 from tui.ops.op_result import OpResult
 from tui.ops.sender import OpSender
@@ -39,7 +39,6 @@ LEASE_LIMIT_S = 30.0
 UPDATE_LIMIT_S = 60.0
 SILENT_LIMIT_S = 60.0
 """Longer than the longest suspicion timeout at this size."""
-LOOK_EVERY_S = 0.05
 NOT_AUTHORISED = 4
 ENOUGH = 2
 """Nodes that a mesh needs for the checks: one to lose, one to watch."""
@@ -55,10 +54,6 @@ class Finding:
     verdict: Verdict
     text: str
     took_ms: int | None = None
-
-
-class Broken(QuarterdeckError):
-    """Raised when a promise didn't hold, with what was seen instead."""
 
 
 async def play(fleet: Fleet, tell: Callable[[str], None]) -> list[Finding]:
@@ -84,6 +79,7 @@ async def play(fleet: Fleet, tell: Callable[[str], None]) -> list[Finding]:
         ("stopped by SIGSTOP: dead as silent; continued: alive again", proof.silence),
         ("killed by message: gone from other views as left", proof.kill),
         ("killed by signal 9: dead in other views as exited", proof.crash),
+        ("separate homes: console and CLI read a second mesh, and report its outage", check_separate_homes),
     ]
     for what, act in plan:
         tell(what)
@@ -125,7 +121,7 @@ class Proof:
                 rows = await (await self._client(viewer)).nodes()
                 return {str(r["id"]) for r in rows if r.get("state") in SETTLED} == wanted
 
-            await self._until(same, ACROSS_LIMIT_S, f"{viewer.name} to show all {len(wanted)} nodes")
+            await wait_until(same, ACROSS_LIMIT_S, f"{viewer.name} to show all {len(wanted)} nodes")
         return f"{len(viewers)} views of {len(self._fleet.plan)} meshes"
 
     async def takeover(self) -> str:
@@ -139,7 +135,7 @@ class Proof:
         async def published() -> bool:
             return all([(await self._mesh(v, mesh)).get("publisher", {}).get("id") for v in viewers])
 
-        await self._until(published, ACROSS_LIMIT_S, f"a publisher of {mesh}")
+        await wait_until(published, ACROSS_LIMIT_S, f"a publisher of {mesh}")
         holder = (await self._mesh(viewers[0], mesh))["publisher"]["id"]
         target = next(n for n in self._here(mesh) if n.id == holder)
         viewers = [v for v in viewers if v is not target] or [self._witnesses(target)[0]]
@@ -152,7 +148,7 @@ class Proof:
                 raise Broken(f"{mesh} went blank in a view while its lease moved")
             return all(row["publisher"]["id"] not in (None, holder) for row in found)
 
-        await self._until(another, LEASE_LIMIT_S, f"another node than {target.name} to publish {mesh}")
+        await wait_until(another, LEASE_LIMIT_S, f"another node than {target.name} to publish {mesh}")
         took_s = time.monotonic() - began
         name = (await self._mesh(viewers[0], mesh))["publisher"]["name"]
         await self._until_all(target, self._dead_as("exited"), SOON_S, "dead as exited")
@@ -165,13 +161,13 @@ class Proof:
         await self._fleet.add(mesh, "gateway")
         target = self._candidates(mesh)[-1]
         seen = functools.partial(self._in_view, caller, target)
-        await self._until(seen, ACROSS_LIMIT_S, f"{caller.name} to see {target.name}")
+        await wait_until(seen, ACROSS_LIMIT_S, f"{caller.name} to see {target.name}")
         answer = await self._op("kill", target, caller)
-        await self._until(lambda: _true(not target.running()), SOON_S, f"the process of {target.name} to end")
+        await wait_until(lambda: _true(not target.running()), SOON_S, f"the process of {target.name} to end")
         began = time.monotonic()
         for witness in (caller, *self._witnesses(target)):
             left = functools.partial(self._left, witness, target)
-            await self._until(left, SOON_S, f"{witness.name} to see {target.name} gone as left")
+            await wait_until(left, SOON_S, f"{witness.name} to see {target.name} gone as left")
         return (
             f"{caller.name} killed {target.name} ({answer['route']}, {answer['took_ms']} ms), "
             f"left in {1 + len(self._witnesses(target))} views within {time.monotonic() - began:.2f} s"
@@ -183,15 +179,15 @@ class Proof:
         with tempfile.TemporaryDirectory(prefix="qd-stranger-") as folder:
             key = Path(folder) / "id_ed25519"
             make_identity(key, "a stranger")
-            code, err = await self._qd(
-                "kill", target.id, "--via", target.mesh, "--operator-key", str(key), "--yes"
+            done = await run_qd(
+                self._fleet.home, "kill", target.id, "--via", target.mesh, "--operator-key", str(key), "--yes"
             )
-        if code != NOT_AUTHORISED:
-            raise Broken(f"qd kill {target.name} exits {code} ({err}), not {NOT_AUTHORISED}")
+        if done.status != NOT_AUTHORISED:
+            raise Broken(f"qd kill {target.name} exits {done.status} ({done.stderr}), not {NOT_AUTHORISED}")
         await self._all_see(target, SETTLED, SOON_S)
         if not target.running():
             raise Broken(f"{target.name} has ended all the same")
-        return f"exit {code}: {err.removeprefix('qd: ').partition(';')[0]}"
+        return f"exit {done.status}: {done.stderr.removeprefix('qd: ').partition(';')[0]}"
 
     async def cycle(self) -> str:
         """Drains, updates and resumes one node, and checks the states that it went through."""
@@ -202,7 +198,7 @@ class Proof:
         await self._all_see(target, {"draining"}, SOON_S)
         await self._op("update", target)
         back = functools.partial(self._restarted, target, before)
-        await self._until(back, UPDATE_LIMIT_S, f"{target.name} to come back from its update")
+        await wait_until(back, UPDATE_LIMIT_S, f"{target.name} to come back from its update")
         await self._op("resume", target)
         await self._all_see(target, SETTLED, SOON_S)
         if target.pid != pid or not target.running():
@@ -224,9 +220,9 @@ class Proof:
             spec.write_text(
                 f'[[daemon]]\nname = "proof"\ncommand = ["sleep", "3600"]\non = "node={target.name}"\n'
             )
-            code, output = await self._qd("apply", str(spec), "--via", witness.name, "--json")
-        if code:
-            raise Broken(f"qd apply: exit {code}: {output}")
+            done = await run_qd(self._fleet.home, "apply", str(spec), "--via", witness.name, "--json")
+        if done.status:
+            raise Broken(f"qd apply: exit {done.status}: {done.stderr}")
 
         async def runs() -> int | None:
             rows = (await (await self._client(witness)).fetch(DAEMONS, Query(mesh=target.mesh))).rows
@@ -239,14 +235,14 @@ class Proof:
         async def in_maintenance() -> bool:
             return (await self._row(witness, target)).get("maintenance") == "maintenance"
 
-        await self._until(running, SOON_S, f"the daemon to run on {target.name}")
+        await wait_until(running, SOON_S, f"the daemon to run on {target.name}")
         first = await runs()
         await self._op("maintenance_enter", target, witness)
-        await self._until(in_maintenance, SOON_S, f"{target.name} to be in maintenance")
+        await wait_until(in_maintenance, SOON_S, f"{target.name} to be in maintenance")
         if await running():
             raise Broken(f"{target.name} is in maintenance and still runs the daemon")
         await self._op("maintenance_exit", target, witness)
-        await self._until(running, SOON_S, f"the daemon to run on {target.name} again")
+        await wait_until(running, SOON_S, f"the daemon to run on {target.name} again")
         return f"{target.name}: process {first}, then {await runs()}"
 
     async def audited(self) -> str:
@@ -256,9 +252,9 @@ class Proof:
         if shutil.which("ssh-keygen") is None:
             raise Broken("ssh-keygen is not installed: the audit can't be verified")
         with tempfile.TemporaryDirectory() as place:
-            code, audit_output = await self._qd("audit", "--export", place, "--via", viewer.name)
-            if code:
-                raise Broken(f"qd audit: exit {code}: {audit_output}")
+            done = await run_qd(self._fleet.home, "audit", "--export", place, "--via", viewer.name)
+            if done.status:
+                raise Broken(f"qd audit: exit {done.status}: {done.stderr}")
             signed = sorted(Path(place).glob("*.json.sig"))
             if not signed:
                 raise Broken("no op in the audit")
@@ -282,7 +278,7 @@ class Proof:
         if answer["result"] not in ("done", "accepted"):
             raise Broken(f"kill of {target.name}: {answer['result']}: {answer['reason']}")
         seen = await self._until_all(target, self._left, SOON_S, "gone as left")
-        await self._until(lambda: _true(not target.running()), SOON_S, f"the process of {target.name} to end")
+        await wait_until(lambda: _true(not target.running()), SOON_S, f"the process of {target.name} to end")
         code = target.process.returncode if target.process else None
         if code != 0:
             raise Broken(f"{target.name} ended with {code}, not 0")
@@ -392,22 +388,8 @@ class Proof:
         witnesses = self._witnesses(target)
         for witness in witnesses:
             held = functools.partial(seen, witness, target)
-            await self._until(held, limit_s, f"{witness.name} to see {target.name} {what}")
+            await wait_until(held, limit_s, f"{witness.name} to see {target.name} {what}")
         return len(witnesses)
-
-    async def _until(self, held: Callable[[], Awaitable[bool]], limit_s: float, what: str) -> None:
-        until = time.monotonic() + limit_s
-        while True:
-            try:
-                if await held():
-                    return
-            except Broken:
-                raise
-            except QuarterdeckError:
-                pass
-            if time.monotonic() > until:
-                raise Broken(f"waited {limit_s:g} s in vain for {what}")
-            await asyncio.sleep(LOOK_EVERY_S)
 
     async def _restarted(self, target: FleetNode, before: object) -> bool:
         """Returns True if a witness sees `target` settled or draining in a new incarnation, and the target itself
@@ -434,18 +416,6 @@ class Proof:
         if answer["result"] not in ("done", "accepted"):
             raise Broken(f"{verb} of {target.name}: {answer['result']}: {answer['reason']}")
         return answer
-
-    async def _qd(self, *args: str) -> tuple[int, str]:
-        """Runs `qd` in this home and returns its exit status and stderr."""
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-P", "-m", "tui.cli", *args, "--home", str(self._fleet.home.root)),
-            env=agent_environment(self._fleet.home),
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
-        )
-        _, err = await process.communicate()
-        return process.returncode or 0, err.decode("utf-8", "replace").strip()
 
 
 def _holds(trail: Sequence[str], wanted: Sequence[str]) -> bool:

@@ -1,0 +1,55 @@
+"""Steps that the checks of `--check` share: running `qd`, and waiting for a condition."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from agent.process.home import Home
+from agent.process.home.spawn import agent_environment
+from discovery.errors import QuarterdeckError
+
+POLL_INTERVAL_S = 0.05
+
+
+class Broken(QuarterdeckError):
+    """Raised when a promise didn't hold, with what was seen instead."""
+
+
+class CommandResult(NamedTuple):
+    status: int
+    stdout: str
+    stderr: str
+
+
+async def run_qd(home: Home, *args: str) -> CommandResult:
+    """Runs `qd` in this home, as a process of its own."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", "-m", "tui.cli", *args, "--home", str(home.root)),
+        env=agent_environment(home),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    stdout, stderr = (output.decode("utf-8", "replace").strip() for output in await process.communicate())
+    return CommandResult(process.returncode or 0, stdout, stderr)
+
+
+async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float, what: str) -> None:
+    """Polls a condition until it holds, and raises Broken after the timeout. Failed requests are retried."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        cause = ""
+        try:
+            if await condition():
+                return
+        except Broken:
+            raise
+        except QuarterdeckError as error:
+            cause = f": {error}"
+        if time.monotonic() > deadline:
+            raise Broken(f"waited {timeout_s:g} s in vain for {what}{cause}")
+        await asyncio.sleep(POLL_INTERVAL_S)

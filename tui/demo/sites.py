@@ -1,0 +1,100 @@
+"""Meshes in separate homes, and an operator's home that knows their hosts: the state after `qd deploy`, on loopback.
+
+Meshes that share a home also share its keys, and so have rights in each other that deployed meshes lack.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import AsyncIterator, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home
+from discovery.errors import QuarterdeckError
+from tui.client.attach import attach
+from tui.demo.demo_fleet import LOOPBACK, Fleet, Plan
+from tui.keys.known_hosts import KnownHost, KnownHosts
+
+BACKBONE_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.1
+LOOPBACK_ONLY = f'bind = "{LOOPBACK}"\nno_mdns = true\n'
+"""Settings that keep commands and the console's own node off the LAN."""
+
+
+@dataclass(frozen=True)
+class Sites:
+    operator: Home
+    """Has the keys of all meshes, and runs no agent."""
+    fleets: dict[str, Fleet]
+    """The agents of each mesh, by its name."""
+
+
+@contextlib.asynccontextmanager
+async def running_sites(plan: Plan) -> AsyncIterator[Sites]:
+    """Boots each mesh in a temporary home, and yields once all have found each other on the backbone."""
+    async with contextlib.AsyncExitStack() as cleanup:
+        fleets: dict[str, Fleet] = {}
+        for mesh, kinds in plan:
+            fleets[mesh] = Fleet.under([(mesh, kinds)], None, lambda line: None)
+            cleanup.push_async_callback(fleets[mesh].stop)
+        # A fleet's home is removed even if this process is killed, so the operator's home lies inside one.
+        first = next(iter(fleets.values()))
+        operator = create_operator_home(Path(str(first.home.root), "operator"), fleets)
+        for mesh, fleet in fleets.items():
+            copy_mesh_keys(operator, fleet.home, mesh)
+            await fleet.boot()
+            add_known_hosts(operator, fleet)
+        sites = Sites(operator, fleets)
+        await _connect_backbone(sites)
+        yield sites
+
+
+def create_operator_home(root: Path, meshes: Iterable[str]) -> Home:
+    """Returns a new home with the keys of these meshes."""
+    home = Home.open(root)
+    for mesh in meshes:
+        create_mesh(home, mesh)
+    (home.config / "config.toml").write_text(LOOPBACK_ONLY)
+    return home
+
+
+def copy_mesh_keys(source: Home, target: Home, mesh: str) -> None:
+    """Copies the files that a host of `mesh` gets. The operator's private key and the client key stay behind."""
+    shutil.copytree(source.mesh_dir(mesh), target.mesh_dir(mesh))
+    shutil.copy(source.backbone_key_file, target.backbone_key_file)
+    shutil.copy(source.operators_file, target.operators_file)
+
+
+def add_known_hosts(home: Home, fleet: Fleet) -> None:
+    """Stores the agents as known hosts, and as the seeds through which the console's node joins."""
+    for node in fleet.nodes:
+        host = KnownHost(mesh=node.mesh, name=node.name, id=node.id, addr=(LOOPBACK, node.port))
+        KnownHosts(home).add(host)
+        with home.mesh_seeds_file(node.mesh).open("a") as seeds:
+            seeds.write(f"{LOOPBACK}:{node.port}\n")
+
+
+async def _connect_backbone(sites: Sites) -> None:
+    """Gives every mesh the address of the first one, and waits until each directory is complete."""
+    first, *others = sites.fleets
+    seed = (LOOPBACK, sites.fleets[first].nodes[0].port)
+    for mesh in others:
+        async with await attach(sites.operator, mesh=mesh) as client:
+            await client.call("greet", {"backbone": [seed]})
+    try:
+        async with asyncio.timeout(BACKBONE_TIMEOUT_S):
+            for fleet in sites.fleets.values():
+                await _wait_for_directory(fleet, len(sites.fleets))
+    except TimeoutError:
+        raise QuarterdeckError(f"the meshes haven't found each other in {BACKBONE_TIMEOUT_S:g} s") from None
+
+
+async def _wait_for_directory(fleet: Fleet, mesh_count: int) -> None:
+    client = fleet.nodes[0].client
+    assert client is not None
+    while len(await client.meshes()) < mesh_count:  # noqa: ASYNC110 (another process has the state)
+        await asyncio.sleep(POLL_INTERVAL_S)

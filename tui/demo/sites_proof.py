@@ -1,0 +1,94 @@
+"""Checks the console's client and the CLI against two meshes that have no rights in each other."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+
+from agent.process.home import Home
+from tui.client.client import Client
+from tui.client.console_source import ConsoleSource
+from tui.demo.demo_fleet import Fleet, FleetNode, parse_plan
+from tui.demo.proof_steps import Broken, run_qd, wait_until
+from tui.demo.sites import running_sites
+from tui.exit_codes import FAILED
+
+PLAN = "lab=gateway:1 shop=gateway:1"
+DAEMON = "till"
+LOG_LINE = "the till is open"
+SPEC = f'[[daemon]]\nname = "{DAEMON}"\ncommand = ["sh", "-c", "echo {LOG_LINE}; exec sleep 3600"]\n'
+TIMEOUT_S = 30.0
+
+
+async def check_separate_homes() -> str:
+    """Reads a log in the second mesh, then kills its only host. Returns what was seen, or raises Broken."""
+    async with running_sites(parse_plan(PLAN)) as sites:
+        home = sites.operator
+        shop = sites.fleets["shop"]
+        host = shop.nodes[0]
+        await _start_daemon(home, host)
+        console = ConsoleSource(home, None, [], list(sites.fleets))
+        try:
+            async with await console.connect() as client:
+                await _read_log_in_console(client, host)
+                await _read_log_beside_console(home, host)
+        finally:
+            await console.stop()
+        shop.lose(host)
+        # The outage must outlast the first mesh's directory entry, which a restart drops at once.
+        await _restart(sites.fleets["lab"])
+        await _expect_outage(home, host.mesh)
+    return f"both read {host.name}/{DAEMON}; without that host, qd status exits {FAILED} and names its mesh"
+
+
+async def _start_daemon(home: Home, host: FleetNode) -> None:
+    spec = home.config / "spec.toml"
+    spec.write_text(f'{SPEC}on = "node={host.name}"\n')
+    done = await run_qd(home, "apply", str(spec), "--mesh", host.mesh, "--json")
+    if done.status:
+        raise Broken(f"qd apply: exit {done.status}: {done.stderr}")
+
+
+async def _read_log_in_console(client: Client, host: FleetNode) -> None:
+    async def has_log_line() -> bool:
+        if all(row["id"] != host.id for row in await client.nodes()):
+            return False
+        async with contextlib.aclosing(client.daemon_log(host.id, DAEMON, limit=10)) as log:
+            return LOG_LINE in [item.get("line") async for item in log]
+
+    await wait_until(has_log_line, TIMEOUT_S, f"the console to read {host.name}/{DAEMON}")
+
+
+async def _read_log_beside_console(home: Home, host: FleetNode) -> None:
+    async def has_console_node() -> bool:
+        return bool(home.running())
+
+    # The console's node has no rights in the second mesh, so a command must not choose it.
+    await wait_until(has_console_node, TIMEOUT_S, "the console's node to start")
+    done = await run_qd(home, "logs", f"{host.name}/{DAEMON}")
+    if LOG_LINE not in done.stdout:
+        raise Broken(f"qd logs beside the console: exit {done.status}: {done.stderr}")
+
+
+async def _restart(fleet: Fleet) -> None:
+    node = fleet.nodes[0]
+
+    async def has_ended() -> bool:
+        return not node.running()
+
+    async def is_back() -> bool:
+        return bool(fleet.home.running())
+
+    fleet.lose(node)
+    await wait_until(has_ended, TIMEOUT_S, f"{node.name} to end")
+    fleet.bring_back(node)
+    await wait_until(is_back, TIMEOUT_S, f"{node.name} to start again")
+
+
+async def _expect_outage(home: Home, mesh: str) -> None:
+    done = await run_qd(home, "status", "--json")
+    if done.status != FAILED or not done.stdout:
+        raise Broken(f"mesh {mesh} is down, but qd status reports no problem: exit {done.status}")
+    subjects = [problem["subject"] for problem in json.loads(done.stdout)["trouble"]]
+    if not any(subject.startswith(f"mesh {mesh}") for subject in subjects):
+        raise Broken(f"mesh {mesh} is down, but qd status names only {', '.join(subjects)}")
