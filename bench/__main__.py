@@ -31,6 +31,8 @@ SUBJECTS = (
     "table",
     "artifacts",
     "meshes",
+    "sites",
+    "many_meshes",
     "directory",
     "chains",
     "demo",

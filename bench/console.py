@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import fcntl
 import os
@@ -24,7 +25,7 @@ BAR_MS = 400.0
 LIMIT_S = 15.0
 SIZES = ((80, 24), (160, 45))
 SEQUENCE = re.compile(
-    rb"\x1b\[(?P<args>[0-9;?<>=]*)(?P<final>[@-~])|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|\x1b[PX^_].*?\x1b\\|\x1b."
+    rb"\x1b\[(?P<args>[0-9;?<>=]*)(?P<final>[@-~])|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|\x1b[PX^_].*?\x1b\\|\x1b[^\[]"
     rb"|(?P<control>[\x00-\x1a\x1c-\x1f])|(?P<text>[^\x00-\x1f]+)",
     re.DOTALL,
 )
@@ -58,6 +59,7 @@ class Screen:
         self.cells = [[""] * columns for _ in range(rows)]
         self.row = self.column = 0
         self._rest = b""
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a read may end inside a character
 
     def feed(self, data: bytes) -> None:
         data = self._rest + data
@@ -66,7 +68,7 @@ class Screen:
             data, self._rest = data[:last], data[last:]
         for found in SEQUENCE.finditer(data):
             if (text := found["text"]) is not None:
-                self._write(text.decode("utf-8", "replace"))
+                self._write(self._decoder.decode(text))
             elif found["control"] == b"\n":
                 self.row = min(self.row + 1, self.rows - 1)
             elif found["control"] == b"\r":

@@ -71,29 +71,36 @@ class Seen:
     """A console and the content of its terminal."""
 
     def __init__(self, process: subprocess.Popen[bytes], main: int) -> None:
-        self._main, self._process = main, psutil.Process(process.pid)
+        self.terminal, self._process = main, psutil.Process(process.pid)
         self.screen = Screen(160, 45)
 
     def until(self, text: str, within_s: float = 60.0) -> None:
         """Reads until the text is on the screen."""
+        self.until_any([text], within_s)
+
+    def until_any(self, texts: list[str], within_s: float = 60.0) -> None:
         limit = time.monotonic() + within_s
-        while text not in self.screen.text:
+        while not any(text in self.screen.text for text in texts):
             if time.monotonic() > limit:
-                raise RuntimeError(f"no {text!r} in {within_s:g} s; it shows:\n{self.screen.text.rstrip()}")
+                raise RuntimeError(f"no {texts} in {within_s:g} s; it shows:\n{self.screen.text.rstrip()}")
             self.read(0.5)
 
     def read(self, patience_s: float) -> bool:
         """Reads the next output. Returns False if none came in time."""
-        if not select.select([self._main], [], [], patience_s)[0]:
+        if not select.select([self.terminal], [], [], patience_s)[0]:
             return False
-        self.screen.feed(os.read(self._main, 1 << 16))
+        self.screen.feed(os.read(self.terminal, 1 << 16))
         return True
+
+    def read_for(self, duration_s: float) -> None:
+        deadline = time.monotonic() + duration_s
+        while time.monotonic() < deadline:
+            self.read(max(0.0, deadline - time.monotonic()))
 
     def busy(self, window_s: float = WINDOW_S) -> float:
         """Returns the processor use in percent while somebody only watches."""
         before, began = self._used_s(), time.monotonic()
-        while time.monotonic() < began + window_s:
-            self.read(0.1)
+        self.read_for(window_s)
         return 100 * (self._used_s() - before) / (time.monotonic() - began)
 
     def _used_s(self) -> float:
@@ -104,7 +111,7 @@ class Seen:
         """Returns the milliseconds from a key to the first output."""
         self.rest()
         began = time.monotonic()
-        os.write(self._main, key)
+        os.write(self.terminal, key)
         self.read(5.0)
         return 1000 * (time.monotonic() - began)
 
