@@ -150,6 +150,7 @@ def test_planned_shutdown_and_console_only_mesh_never_expire(sites: Sites) -> No
     gate.wait("mesh.dropped", mesh="desk")
     row = sites.row(gate, "shop")
     assert not row["expired"] and row["publisher"]["name"] == "shop-2"
+    assert row["reason"] == "its hosts are off as planned"
     assert not gate.of("mesh.expired", mesh="desk")
 
 

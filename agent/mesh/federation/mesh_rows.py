@@ -66,11 +66,17 @@ class MeshRows:
         listings = self._federation.directory.meshes
         watch = self._federation.watch
         for mesh in sorted({*listings, *watch.table.entries}):
-            if watch.state(mesh) is MeshState.DOWN:
+            state = watch.state(mesh)
+            if state is MeshState.DOWN:
                 # A console of that mesh may still publish it, so the directory doesn't count.
                 rows.append(self._down_row(watch.table.entries[mesh], own, source_rows.get(mesh)))
             elif mesh in listings:
-                rows.append(self._row(listings[mesh], source_rows.get(mesh)))
+                row = self._row(listings[mesh], source_rows.get(mesh))
+                if state is MeshState.OFF and row["listed"] is False:
+                    # The counts of its last summary lack the hosts that stopped earlier.
+                    row["hosts"] = _last_known_hosts(watch.table.entries[mesh])
+                    row["reason"] = "its hosts are off as planned"
+                rows.append(row)
         return rows
 
     def _own_row(self) -> Row:
@@ -151,7 +157,7 @@ class MeshRows:
         subscription = self._federation.directory_client.subscriptions.get(entry.name)
         source_row = source_rows[1] if source_rows else {}
         listed = subscription.listed if subscription else source_row.get("listed")
-        hosts = _counts({State.DEAD: entry.hosts.total}, known=False)
+        hosts = _last_known_hosts(entry)
         return {
             "mesh": entry.name,
             "publisher": _publisher(summary),
@@ -194,6 +200,10 @@ def summary_load(members: Iterable[Member]) -> tuple[int | None, int | None]:
     cpu = [vitals.cpu for vitals in loads if vitals.cpu is not None]
     mem = [vitals.mem for vitals in loads if vitals.mem is not None]
     return round(sum(cpu) / len(cpu)) if cpu else None, round(sum(mem) / len(mem)) if mem else None
+
+
+def _last_known_hosts(entry: WatchedMesh) -> dict[str, int]:
+    return _counts({State.DEAD: entry.hosts.total}, known=False)
 
 
 def _publisher(summary: Summary) -> Row:
