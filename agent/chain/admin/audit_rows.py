@@ -25,7 +25,18 @@ from agent.chain.journal.effects import EFFECT_KIND, effect_key
 from agent.chain.record import Record
 from agent.core.lists.list_spec import Row
 from agent.core.ops.job_args import JobArgs, JobRef
-from agent.core.ops.message import NAMESPACE, Ack, Args, Chains, Grant, Revoke, Silence, is_op_id, signed_ms
+from agent.core.ops.message import (
+    NAMESPACE,
+    Ack,
+    Args,
+    Chains,
+    ForgetMesh,
+    Grant,
+    Revoke,
+    Silence,
+    is_op_id,
+    signed_ms,
+)
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from discovery import sshsig
@@ -226,7 +237,7 @@ def _subject(args: Args) -> str:
             return some_names(args.ids)
         case Silence():
             return args.locator
-        case SetSecret() | AddContact() | SecretRef():
+        case SetSecret() | AddContact() | SecretRef() | ForgetMesh():
             return args.name
         case Chains():
             return some_names(args.chains)
