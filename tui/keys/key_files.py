@@ -19,8 +19,8 @@ from discovery.sshkey import blob_of
 
 PASSPHRASE_TRIES = 3
 PUBLIC_MAX_BYTES = 64 * 1024
-_passphrases: dict[bytes, str | None] = {}
-"""By the text of the key file. One command may log in at several hosts and sign, and asks only once."""
+_private_keys: dict[bytes, asyncssh.SSHKey] = {}
+"""By the text of the key file. A command logs in to each mesh and signs, but asks and decrypts only once."""
 
 
 @dataclass(frozen=True)
@@ -89,10 +89,17 @@ def load(path: Path) -> Any:
     """
     text = _read(path)
     certificate = _certificate(path)
-    passphrase = _passphrases.get(text)
+    if text not in _private_keys:
+        _private_keys[text] = _import_private_key(path, text)
+    key = _private_keys[text]
+    return asyncssh.load_keypairs([key if certificate is None else (key, certificate)])[0]
+
+
+def _import_private_key(path: Path, text: bytes) -> asyncssh.SSHKey:
+    passphrase = None
     for _ in range(1 + PASSPHRASE_TRIES):
         try:
-            key = asyncssh.import_private_key(text, passphrase)
+            return asyncssh.import_private_key(text, passphrase)
         except (asyncssh.KeyEncryptionError, asyncssh.KeyImportError, ValueError) as why:
             locked = isinstance(why, asyncssh.KeyEncryptionError) or "passphrase" in str(why).lower()
             if not locked:
@@ -100,9 +107,6 @@ def load(path: Path) -> Any:
             if passphrase is not None:
                 print("wrong passphrase", file=sys.stderr)
             passphrase = _ask_passphrase(path, why)
-            continue
-        _passphrases[text] = passphrase
-        return asyncssh.load_keypairs([key if certificate is None else (key, certificate)])[0]
     raise LocalError(f"operator key {path}: wrong passphrase; add the key to an ssh-agent, or try again")
 
 

@@ -9,6 +9,7 @@ import contextlib
 import fcntl
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -74,6 +75,12 @@ class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return list(dict.fromkeys([(self.hostname or self.addr[0], self.addr[1]), self.addr]))
 
 
+@lru_cache(maxsize=1)
+def _decode_hosts(content: bytes) -> tuple[KnownHost, ...]:
+    """Parses the file once for each content: a client reads it several times for each mesh."""
+    return msgspec.json.decode(content, type=tuple[KnownHost, ...])
+
+
 class KnownHosts:
     """The file. Its first host of a mesh is the one that answered last."""
 
@@ -82,7 +89,7 @@ class KnownHosts:
 
     def all(self) -> list[KnownHost]:
         try:
-            return msgspec.json.decode(self.path.read_bytes(), type=list[KnownHost])
+            return list(_decode_hosts(self.path.read_bytes()))
         except (FileNotFoundError, NotADirectoryError, PermissionError):
             return []
         except (OSError, ValueError, msgspec.MsgspecError) as why:
