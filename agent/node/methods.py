@@ -257,7 +257,7 @@ class NodeMethods:
                 return await workload.host_services.states()
             if query.brief:
                 return workload.host_services.brief(await workload.failed_services.services())
-            return await workload.host_services.services(query.all, query.units)
+            return await workload.host_services.services(query.all, query.units, usage=query.usage)
 
         async def disks(query: Query) -> Report[ListedDisk]:
             report = await workload.disks.report(query)

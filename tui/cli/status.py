@@ -143,9 +143,10 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
 
     async def read(spec: ListSpec[Any], client: Client) -> None:
         try:
-            found.lists[spec.name] = await (
-                daemons_and_trouble(client, mesh) if spec is DAEMONS else client.fetch(spec, Query(mesh=mesh))
-            )
+            if spec is DAEMONS:
+                found.lists[spec.name] = await daemons_and_trouble(client, mesh, usage=False)
+            else:
+                found.lists[spec.name] = await client.fetch(spec, Query(mesh=mesh))
         except LinkClosed:
             raise
         except QuarterdeckError as why:

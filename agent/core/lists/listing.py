@@ -60,6 +60,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Only the check of this name, with its past."""
     units: Annotated[tuple[str, ...], msgspec.Meta(max_length=ROWS_PER_NODE)] | None = None
     """Of the units only these, also if `all` would leave them out, as the job of a timer."""
+    usage: bool = True
+    """False omits the CPU and memory use of services, which costs each host two scans of its processes and a pause."""
 
     @classmethod
     def of(cls, params: object) -> Query:

@@ -100,8 +100,10 @@ class HostServices:
         """Returns the units that are daemons of the spec."""
         return list(self._adopted_names("unit"))
 
-    async def services(self, every: bool, names: Sequence[str] | None = None) -> Report[Row]:
-        """Lists services, trouble first: all of them, or the short list. `names`: as `Query.units`."""
+    async def services(
+        self, every: bool, names: Sequence[str] | None = None, *, usage: bool = True
+    ) -> Report[Row]:
+        """Lists services, trouble first: all of them, or the short list. See `Query.units` and `Query.usage`."""
         asking = self._units.rows(every) if names is None else self._units.named(names)
         units, containers = await asyncio.gather(asking, self._containers.rows())
         daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
@@ -114,11 +116,16 @@ class HostServices:
         ]
         found = [*daemons, *adopted]
         shown = sort_services(found if every else short_list(found))
-        scan = await self._processes.sample(cpu=any(row.state not in ("stopped", "failed") for row in shown))
-        owners = ProcessOwners(scan, self._containers.names, daemons)
+        notes = list(units.notes)
+        if usage:
+            is_any_running = any(row.state not in ("stopped", "failed") for row in shown)
+            scan = await self._processes.sample(cpu=is_any_running)
+            owners = ProcessOwners(scan, self._containers.names, daemons)
+            shown = [owners.with_usage(row) for row in shown]
+            notes += unseen_notes(scan, self._containers.names)
         return Report(
-            self._rows(self._failing.judged(map(owners.with_usage, shown), time.monotonic())),
-            [*units.notes, *unseen_notes(scan, self._containers.names)],
+            self._rows(self._failing.judged(shown, time.monotonic())),
+            notes,
             unread=[*units.unread, *containers.unread],
         )
 

@@ -173,3 +173,15 @@ def test_every_list_keeps_its_units_while_the_bus_is_frozen_and_names_systemd(
     monkeypatch.setattr("agent.host.services.failed_services.FRESH_S", -1.0)
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
     run_scenario(socket_folder, monkeypatch, scenario)
+
+
+def test_list_without_usage_scans_no_processes(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/none")
+    monkeypatch.delattr("agent.host.services.process_table.scan_processes")
+    daemon = {"name": "web", "state": "crash_looping"}
+    services = HostServices(
+        {"node": "n1"}, daemons=lambda: [daemon], adopted=dict, stopped_by=lambda name: None
+    )
+    (row,) = asyncio.run(services.services(False, usage=False)).rows
+    assert (row["name"], row["failing"], row["cpu"]) == ("web", True, None)
