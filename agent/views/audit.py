@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.core import formatting
@@ -198,7 +198,7 @@ class Audit(FleetAnswers[AuditRow]):
         self._order, self.rows, self.answered_by, self.answered_at, self.error = [], {}, "", None, ""
         self.version += 1
 
-    def fold(self, answer: object, now: float) -> None:
+    def fold_stepwise(self, answer: object, now: float) -> Iterator[AuditRow]:
         """Applies `{"rows", "names", "answered_by", "silent"}`: rows oldest first, names by id. If there are
         too many, the newest are kept."""
         fields: Mapping[str, Any] = answer if isinstance(answer, Mapping) else {}
@@ -214,7 +214,7 @@ class Audit(FleetAnswers[AuditRow]):
             self.answered_at, self.error = now, ""
             return
         self._order, self._names = rows, names
-        super().fold({**fields, "rows": with_names(reversed(rows), names)}, now)
+        yield from super().fold_stepwise({**fields, "rows": with_names(reversed(rows), names)}, now)
 
     def is_stale(self, row: AuditRow, now: float) -> bool:
         """Returns True if the last answer is old. Records themselves don't age."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from agent.core import formatting
@@ -85,9 +85,9 @@ class Failures(FleetAnswers[FailureRow]):
     def __init__(self) -> None:
         super().__init__(FailureRow)
 
-    def fold(self, answer: object, now: float) -> None:
+    def fold_stepwise(self, answer: object, now: float) -> Iterator[FailureRow]:
         """Applies an answer."""
-        super().fold(answer, now)
+        yield from super().fold_stepwise(answer, now)
         drop_old_rests(sorted(self.rows.values(), key=lambda f: f.at_ms or 0.0))
 
 

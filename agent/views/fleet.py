@@ -44,6 +44,9 @@ _SELDOM_NEW = (
     "overdue",
     "period_ms",
     "workstation",
+    "fresh",
+    "incompatible",
+    "cordoned",
 )
 
 
@@ -66,6 +69,7 @@ class NodeRow:
         "is_host",
         "kind",
         "maintenance",
+        "may_need_notice",
         "mesh",
         "name",
         "period_ms",
@@ -120,6 +124,9 @@ class NodeRow:
         self.period_ms = number(data.get("period_ms")) or DEFAULT_PERIOD_MS
         """Milliseconds after which a newer row is expected."""
         self.causes = causes_of(data) if data.get("reason") else ()
+        is_marked = any(data.get(key) for key in ("reason", "incompatible", "cordoned"))
+        self.may_need_notice = is_marked or data.get("fresh") is False
+        """False for most nodes, so that loops over the whole fleet can skip them without parsing `fields`."""
         state = UNSEEN if self.expired else clean(data.get("state")) or UNSEEN
         if state != self.state:
             self.state, self.began = state, None

@@ -5,7 +5,7 @@ A silent node may still have rows. Its last ones stay for a while and age, and t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Generic, Protocol, TypeVar
 
 from agent.core import formatting
@@ -119,10 +119,15 @@ class FleetAnswers(Generic[T]):
 
     def fold(self, answer: object, now: float) -> None:
         """Applies a `Listing`, or an answer as it travels. Invalid parts are skipped and never raise."""
+        for _ in self.fold_stepwise(answer, now):
+            pass
+
+    def fold_stepwise(self, answer: object, now: float) -> Iterator[T]:
+        """Does the work of `fold`, and yields each new row so that the caller can pause. `rows` changes at the end."""
         given = Listing.join(answer)
         found: dict[str, T] = {}
-        self._left_out = max(0, len(given.rows) - (self._most or len(given.rows)))
-        for data in given.rows[self._left_out :]:
+        left_out = max(0, len(given.rows) - (self._most or len(given.rows)))
+        for data in given.rows[left_out:]:
             made = self._make(data, now)
             if made is None:
                 continue
@@ -131,6 +136,8 @@ class FleetAnswers(Generic[T]):
                 again += 1
                 made.id = f"{name}~{again}"
             found[made.id] = made
+            yield made
+        self._left_out = left_out
         self._gaps = Listing(missing=given.missing, notes=given.notes)
         self.silent = tuple(sorted({clean(name) for name in given.missing.names[:SILENT_MAX]} - {""}))
         pending = [mesh_source(mesh) for mesh in formatting.list_of(given.more.get(PENDING))]

@@ -389,11 +389,8 @@ def detail_for_scripts(row: NodeRow, now: float, mesh: MeshRow | None = None) ->
 
 def node_height(row: NodeRow) -> int:
     """Number of lines of a row: two if it has a detail."""
-    if (
-        row.rank >= 4
-        and row.is_host
-        and not (row.expired or row.maintenance or row.reason or row.fields.cordoned)
-    ):
+    may_have_detail = row.expired or row.away or row.maintenance or row.may_need_notice
+    if row.rank >= 4 and row.is_host and not may_have_detail:
         return 1
     return 2 if detail_for_scripts(row, row.received) else 1
 

@@ -100,6 +100,13 @@ def notice(rank: int, view: str, sentence: str, brief: str = "") -> TroubleLine:
     return TroubleLine(rank, "", (), sentence, view=view, brief=brief)
 
 
+def affects_overview(row: ReportedRow) -> bool:
+    """Returns False for a row of a watched list that `overview` would ignore, as it does most rows of a fleet."""
+    if isinstance(row, DaemonRow) and row.is_lost:
+        return True  # the line of its dead host names it
+    return any(trouble.rank > Rank.WELL for trouble in row.troubles)
+
+
 def overview(
     rows: Iterable[NodeRow],
     now: float,

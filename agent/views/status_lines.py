@@ -50,7 +50,8 @@ NODES_MAX = 3
 def host_count(table: Table[NodeRow]) -> str:
     """Returns `3 hosts`, or `1 of 3 hosts` under a filter. Consoles and workstations don't count."""
     total = sum(row.is_host for row in table.items.values())
-    shown = sum(table.items[key].is_host for key in table.order)
+    is_filtered = bool(table.locator.terms or table.locator.mesh)
+    shown = sum(table.items[key].is_host for key in table.order) if is_filtered else total
     return f"{shown} of " * (shown != total) + counted(total, "host")
 
 
@@ -199,7 +200,7 @@ def unconfirmed_texts(changes: Sequence[Mapping[str, Any]], now: float) -> list[
 def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[tuple[str, str]]:
     """Returns (trouble, advice) for troubles that several nodes share, and for the attached agent's counters."""
     found = []
-    rows = fleet.rows.values()
+    rows = [row for row in fleet.rows.values() if row.may_need_notice]
     marked = sum(row.fields.incompatible is True for row in rows)
     if marked and unnamed:
         found.append((counted(marked, "incompatible node"), "update the older ones"))

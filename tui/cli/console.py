@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import gc
 import os
 import shlex
 import sys
@@ -25,6 +26,11 @@ if TYPE_CHECKING:
     from agent.process.home import Home
     from tui.client.client import Client
     from tui.client.session import Connect
+
+GC_THRESHOLDS = (2_000, 2, 1_000)
+"""Keeps the young generations small. With a command's thresholds, a collection takes 0.1 s in a large fleet."""
+THREAD_SWITCH_S = 0.001
+"""A key press passes two threads, which each wait this long for the GIL several times while the event loop is busy."""
 
 
 @click.command()
@@ -154,6 +160,8 @@ async def run_app(scope: Scope, connect: Connect, locator: str, tries: Sequence[
             shell_command=partial(_shell_command, scope),
         )
         app = QuarterdeckApp(partial(_connect_across, scope, connect), signer.send, options)
+        gc.set_threshold(*GC_THRESHOLDS)
+        sys.setswitchinterval(THREAD_SWITCH_S)
         status = await app.run_async()
         return status if isinstance(status, int) else app.return_code or 0
 

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 FRAME_GAP_S = 0.05
+FRAME_ROWS = 500
+"""Most rows in one frame. The console handles no key while it applies a frame."""
 SILENCE_TIMEOUT_S = 6.0
 """An agent sends a frame every second. After this silence another host of its mesh is tried."""
 CUT_OFF_RETRY_S = 10.0
@@ -74,7 +76,9 @@ class WatchStreams:
                 if not self._merger.has_live_mesh:
                     continue
                 client.choose_primary()
-                frame = self._merger.take(client.followed, time.monotonic())
+                frame = self._merger.take(client.followed, time.monotonic(), FRAME_ROWS)
+                if self._merger.has_changed_rows:
+                    self._changed.set()
                 client.note_rows(frame["rows"])
                 if "meshes" in frame:
                     client.directory = {str(row.get("mesh")): row for row in frame["meshes"]}

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
+from agent.core.lists.listing import Listing
 from agent.core.safe_text import clean
+from agent.views.fleet_answers import FleetAnswers
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import too_old
 
@@ -15,9 +18,16 @@ if TYPE_CHECKING:
     from tui.console.app import QuarterdeckApp
     from tui.console.screens.base_view import ConsoleView
 
+log = logging.getLogger(__name__)
+
 EVERY_S = 1.0
 _EARLY_S = 0.1
 """A tick that comes this much early still asks."""
+LARGE_ROWS = 300
+"""A list with more rows is read in batches, because key presses would have to wait for it."""
+BATCH_ROWS = 50
+BATCH_PAUSE_S = 0.001
+"""More than zero, because a key press needs several turns of the event loop, and two other threads."""
 
 
 class Poll:
@@ -59,17 +69,19 @@ class PolledModel(Protocol):
 class FleetPoll(Poll):
     """Keeps `model` up to date for `view`. Calls `ask(client)` for each question and `fresh` after each answer.
 
-    Asks every `beats` times EVERY_S.
+    Asks every `beats` times EVERY_S. `prepare` is called for each row of a large list, to fill caches that `fresh` reads.
     """
 
     def __init__(
         self, app: QuarterdeckApp, view: ConsoleView, model: PolledModel, ask: Callable[[Any], Awaitable[Any]],
-        fresh: Callable[[], None], beats: int = 1,
+        fresh: Callable[[], None], beats: int = 1, prepare: Callable[[Any], object] = lambda row: None,
     ) -> None:  # fmt: skip
         super().__init__(app.now)
         self._app, self._view, self._model = app, view, model
         self._ask, self._fresh = ask, fresh
         self.beats = beats
+        self._prepare = prepare
+        self._partial_task: asyncio.Task[None] | None = None
         self._ignorant: Any = None
         """The client of an agent that doesn't know the question. It is asked again only on request."""
 
@@ -85,14 +97,47 @@ class FleetPoll(Poll):
 
     def show_partial(self, answer: Any) -> None:
         """Shows what the fast meshes have answered, while the request goes on."""
-        self._model.fold(answer, self._app.now())
-        self._fresh()
+        self._cancel_partial()
+        self._partial_task = asyncio.create_task(self._show_partial(answer))
+
+    def stop(self) -> None:
+        self._cancel_partial()
+        super().stop()
+
+    def _cancel_partial(self) -> None:
+        if self._partial_task is not None:
+            self._partial_task.cancel()
+
+    async def _show_partial(self, answer: Any) -> None:
+        try:
+            await self._fold(answer)
+        except Exception:
+            log.debug("invalid partial response; the complete one will report the error", exc_info=True)
+        else:
+            self._fresh()
+
+    async def _request(self, client: Client) -> Any:
+        try:
+            return await self._ask(client)
+        finally:
+            self._cancel_partial()  # it would overwrite the result
+
+    async def _fold(self, answer: Any) -> None:
+        model = self._model
+        is_large = isinstance(answer, Listing) and len(answer.rows) > LARGE_ROWS
+        if not is_large or not isinstance(model, FleetAnswers):
+            model.fold(answer, self._app.now())
+            return
+        for count, row in enumerate(model.fold_stepwise(answer, self._app.now())):
+            self._prepare(row)
+            if count % BATCH_ROWS == 0:
+                await asyncio.sleep(BATCH_PAUSE_S)
 
     async def _once(self, client: Client) -> None:
         app, model = self._app, self._model
         self._ignorant = None
         try:
-            model.fold(await self._ask(client), app.now())
+            await self._fold(await self._request(client))
         except Refused as why:
             old = why.code == "unknown_method"
             self._ignorant = client if old else None

@@ -26,6 +26,7 @@ from agent.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.views.fleet import NodeRow
 from agent.views.fleet_answers import SILENT_KEPT_S
 from agent.views.logs import LogSource, item_text
+from agent.views.overview import affects_overview
 from agent.views.registry import LIST_VIEWS
 from discovery.errors import Refused
 from tui.console.fleet_poll import FleetPoll, Poll
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 
 EVERY, EVERY_OF_FEW, FEW = 5, 2, 30
 """Seconds from one question about daemons to the next; where so few nodes have to be asked, what is told is newer."""
+DAEMON_NODES_PER_S = 250
+"""Limits the mean rate at which the daemons of a very large fleet are loaded."""
 ALERTS_EVERY = 5
 """Seconds from one question about alerts to the next, while some fire."""
 SERVICES_EVERY_S = 15.0
@@ -55,6 +58,12 @@ REMEMBERED = 500
 AWAY_MS = 5 * 60_000
 """After this time without a key press, the user counts as away."""
 NOTE_EVERY_MS = 60_000
+
+
+def _daemon_interval_s(nodes: int) -> int:
+    if nodes <= FEW:
+        return EVERY_OF_FEW
+    return max(EVERY, nodes // DAEMON_NODES_PER_S)
 
 
 class ServicePoll(Poll):
@@ -149,15 +158,19 @@ class TroublePoll:
         self._shown_at = app.now()
         self.daemons = Daemons()
         self.services = ServicePoll(app, lambda: self.poll.beat(now_please=True))
-        self.poll = FleetPoll(app, view, self.daemons, self._ask, self._on_answer, EVERY)
+        self.poll = FleetPoll(app, view, self.daemons, self._ask, self._on_answer, EVERY, affects_overview)
         self.alerts = Alerts()
         self._alert_poll = FleetPoll(app, view, self.alerts, self._ask_alerts, fresh, ALERTS_EVERY)
         self._models = {name: LIST_VIEWS[name].model() for name in WATCHED} | {DAEMONS.name: self.daemons}
         self._list_polls = {
-            name: FleetPoll(app, view, model, partial(self._ask_watched, name), fresh)
+            name: FleetPoll(
+                app, view, model, partial(self._ask_watched, name), fresh, prepare=affects_overview
+            )
             for name, model in self._models.items()
             if model is not self.daemons
         }
+        self._problem_cache: dict[str, tuple[int, list[Any]]] = {}
+        """For each list: the version of its model, and the rows of that version that affect the overview."""
         self._failed_meshes: set[str] = set()
         self._elder: asyncio.Task[None] | None = None
         self._client: Client | None = None
@@ -166,7 +179,7 @@ class TroublePoll:
         """Called every second, and when the fleet has changed."""
         self._drop_outdated()
         self._reload_if_meshes_changed()
-        self.poll.beats = EVERY_OF_FEW if len(self._app.fleet.rows) <= FEW else EVERY
+        self.poll.beats = _daemon_interval_s(len(self._app.fleet.rows))
         self.poll.beat()
         for name, poll in self._list_polls.items():
             poll.beats = WATCHED[name].every_s + round(A_NODE_S * len(self._app.fleet.rows))
@@ -225,11 +238,19 @@ class TroublePoll:
         return bool(fleet.firing) or any(row.data.get("listed") for row in fleet.directory.rows.values())
 
     def lists(self, mesh: str | None) -> dict[str, list[Any]]:
-        """Returns the rows of the watched lists in one mesh, or in all."""
+        """Returns the rows of the watched lists that affect the overview, in one mesh or in all."""
         return {
-            name: [row for row in model.rows.values() if mesh in (None, row.mesh)]
-            for name, model in self._models.items()
+            name: [row for row in self._problem_rows(name) if mesh in (None, row.mesh)]
+            for name in self._models
         }
+
+    def _problem_rows(self, name: str) -> list[Any]:
+        model = self._models[name]
+        version, rows = self._problem_cache.get(name, (None, []))
+        if version != model.version:
+            rows = list(filter(affects_overview, model.rows.values()))
+            self._problem_cache[name] = (model.version, rows)
+        return rows
 
     @property
     def is_complete(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 
 from agent.core.lists.contacts import GAP, GAPS
 from agent.core.lists.list_spec import Row
@@ -51,6 +52,10 @@ class FrameMerger:
     @property
     def has_live_mesh(self) -> bool:
         return bool(self._streams)
+
+    @property
+    def has_changed_rows(self) -> bool:
+        return bool(self._changed)
 
     def published_meshes(self) -> dict[str, Row]:
         """Returns the meshes that any connected agent knew at the last `take`, by name."""
@@ -124,16 +129,19 @@ class FrameMerger:
                     self._changed[node] = str(row.get("mesh"))
         self._streams.pop(mesh, None)
 
-    def take(self, order: Sequence[str], now: float) -> Row:
-        """Returns the changes since the last call. The first live mesh in `order` is the primary one."""
+    def take(self, order: Sequence[str], now: float, max_rows: int | None = None) -> Row:
+        """Returns the changes since the last call, up to `max_rows`. The first live mesh in `order` is the primary one."""
         streams = {mesh: self._streams[mesh] for mesh in order if mesh in self._streams}
         primary = next(iter(streams.values()))
-        rows = {node: self._best_row(node, mesh) for node, mesh in self._changed.items()}
+        rows = {node: self._best_row(node, mesh) for node, mesh in islice(self._changed.items(), max_rows)}
+        for node in rows:
+            del self._changed[node]
+        is_receiving = any(stream.summary.get("more") for stream in streams.values())
         is_connecting = any(failure.access == "connecting" for failure in self._failures.values())
         frame = {
             **_summary(streams),
             "full": self._is_first,
-            "more": is_connecting or any(stream.summary.get("more") for stream in streams.values()),
+            "more": is_connecting or is_receiving or self.has_changed_rows,
             "rows": [row for row in rows.values() if row is not None],
             "gone": [node for node, row in rows.items() if row is None],
             "events": _take_events(streams),
@@ -145,7 +153,6 @@ class FrameMerger:
             primary.has_new_meshes = False
             self._meshes_due_at = now + MESHES_INTERVAL_S
             frame["meshes"] = self._mesh_rows(streams)
-        self._changed = {}
         self._is_first = False
         return frame
 

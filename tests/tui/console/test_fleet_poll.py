@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.listing import Listing
+from agent.views.daemons import Daemons
 from discovery.errors import Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import daemons, delta, first_frame, fleet, row
@@ -378,3 +380,30 @@ def test_first_screen_shows_no_trouble_from_before_another_view_was_open_for_lon
             await here.until(lambda: lookout.lists(None)["daemons"], "fresh rows")
 
     asyncio.run(main())
+
+
+def test_large_list_appears_whole_and_supersedes_a_partial_one() -> None:
+    size = fleet_poll.LARGE_ROWS + 1
+    model = Daemons()
+    shown_sizes = []
+
+    def listing(count: int) -> Listing:
+        return Listing([{"name": f"web-{number}", "state": "running"} for number in range(count)])
+
+    async def main() -> None:
+        async def ask(client: Any) -> Listing:
+            poll.show_partial(listing(size))
+            await asyncio.sleep(0)
+            assert not model.rows
+            return listing(2 * size)
+
+        async with console() as here:
+            view = here.app.view_shown()
+            poll = fleet_poll.FleetPoll(
+                here.app, view, model, ask, lambda: shown_sizes.append(len(model.rows))
+            )
+            poll.beat()
+            await poll.finished()
+
+    asyncio.run(main())
+    assert shown_sizes == [2 * size]

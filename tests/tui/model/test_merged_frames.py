@@ -128,3 +128,10 @@ def test_hosts_vanish_only_when_their_mesh_says_so_or_is_forgotten(steps):
                 for name in hosts
                 for number in hosts[name]
             }
+
+
+def test_rows_beyond_the_limit_come_in_the_next_frame():
+    merger = Screen().merger
+    frames = [merger.take(MESHES, 0.0, max_rows=1) for _ in range(2)]
+    assert [frame["rows"] for frame in frames] == [[host("lab")], [host("shop")]]
+    assert [frame["more"] for frame in frames] == [True, False]
