@@ -395,6 +395,7 @@ class QuarterdeckApp(App[int], inherit_bindings=False):
                 self.say("press Enter again: it was pressed before this dialog was shown")
             else:
                 self.press(event.key, event.character)
+                self.pen.flush()  # otherwise the drawing waits for all else that is due in the event loop
         elif isinstance(event, events.Paste) and not event.is_forwarded:
             event.stop()
             self._paste(event.text)
