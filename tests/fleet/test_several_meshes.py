@@ -221,7 +221,9 @@ def test_incident_file_has_the_logs_of_the_second_mesh_without_its_secrets(lapto
     program = "import os, time; print('opens with', os.environ['X'], flush=True); time.sleep(600)"
     spec = laptop.home / "shop.toml"
     command = json.dumps([sys.executable, "-c", program])
-    spec.write_text(f'[[daemon]]\nname = "till"\ncommand = {command}\nsecrets = {{ X = "code" }}\n')
+    spec.write_text(
+        f'[[daemon]]\nname = "till"\non = "node=shop-1"\ncommand = {command}\nsecrets = {{ X = "code" }}\n'
+    )
     assert laptop.qd("apply", str(spec), "--mesh", "shop").returncode == 0
     wait_for(lambda: SECRET in laptop.qd("logs", "shop-1/till").stdout, "the daemon has logged its secret")
     file = str(laptop.home / "today.incident")
