@@ -24,12 +24,9 @@ from tui.client.spawner import slot_in_home
 SHELL = """echo "SHELL $0 $*"; stty -echo raw; dd bs=1 count=3 2>/dev/null | od -An -tx1; printf '\\033[31mred'; exit 7"""
 """A program in place of ssh: it reads three bytes as they are typed, and leaves the terminal in a bad state."""
 WITH_SHELL = f"""
-from types import SimpleNamespace
 async def shell(client, row, words):
     return ["sh", "-c", {SHELL!r}, row["name"], *words]
-async def close():
-    pass
-object.__setattr__(app.options, "elsewhere", SimpleNamespace(shell=shell, close=close))
+object.__setattr__(app.options, "shell_command", shell)
 """
 
 
