@@ -11,6 +11,8 @@ import time
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from agent.alerts.alert_manager import UNSETTLED_S, AlertManager
 from agent.alerts.alert_record import Alert
 from agent.alerts.blame import Seat
@@ -27,7 +29,8 @@ from agent.alerts.poll_schedule import PollSchedule
 from agent.alerts.receivers import Receiver, ReceiverProblem
 from agent.alerts.remote_rows import RemoteRows
 from agent.chain.admin.admin_state import AdminState
-from agent.core.lists.trouble import DEAD
+from agent.core.lists.trouble import DEAD, MESH_LOST
+from agent.core.suggested_commands import command_in_mesh
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.process.ticker import due, relaxed
@@ -214,6 +217,9 @@ class AlertLoop:
         return with_daemons(alert, sorted({*names, *self.evaluator.daemons_behind(alert)}))
 
     def _worded(self, alert: Alert, word: str, receiver: Receiver) -> Alert:
+        if self._remote_rows.meshes.has_others and alert.cause != MESH_LOST:
+            # Another mesh may have a host or a check of the same name.
+            alert = replace(alert, more=command_in_mesh(alert.more, self._mesh))
         is_reminder = word == FIRING and alert.is_firing and name_of(receiver) in (alert.notified or ())
         return as_reminder(alert, self.evaluator.match_of(alert).text, wall_ms()) if is_reminder else alert
 

@@ -34,6 +34,10 @@ class MeshSource:
         self._probes = BoundedDict[str, ProbeResult]()
 
     @property
+    def has_others(self) -> bool:
+        return bool(self._federation.watch.table.entries)
+
+    @property
     def is_idle(self) -> bool:
         """True if no mesh is watched, and the member that sees the first one will announce it."""
         if self._federation.watch.table.entries:

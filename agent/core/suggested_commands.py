@@ -12,12 +12,12 @@ _MESH_COMMAND = re.compile(
 
 def with_mesh_option(text: str, mesh: str) -> str:
     """Returns the text with `--mesh` in each suggested command that names no mesh or agent yet."""
+    return _MESH_COMMAND.sub(lambda match: f"`{command_in_mesh(match[0].strip('`'), mesh)}`", text)
 
-    def add_option(match: re.Match[str]) -> str:
-        command = match[0].strip("`")
-        if "--mesh" in command or "--via" in command:
-            return match[0]
-        arguments, redirect, file = command.partition(" >")
-        return f"`{arguments} --mesh {mesh}{redirect}{file}`"
 
-    return _MESH_COMMAND.sub(add_option, text)
+def command_in_mesh(command: str, mesh: str) -> str:
+    """Returns a `qd` command with `--mesh`, unless it names a mesh or an agent already."""
+    if not command.startswith("qd ") or "--mesh" in command or "--via" in command:
+        return command
+    arguments, redirect, file = command.partition(" >")
+    return f"{arguments} --mesh {mesh}{redirect}{file}"

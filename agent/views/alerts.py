@@ -135,7 +135,7 @@ VIEW = list_view(
     field("since_ms", "FOR", priority=1),
     field("name", "ALERT", (10, 22, 40), 1, role="name", grows=(1, 5)),
     field("subject", "", (14, 24, 40), 3, grows=(4,)),
-    field.mesh(),
+    field.mesh(1),
     text_column(
         "operator", "TAKEN BY", (8, 40), 1, AlertRow.operator_text, "who has acked or silenced it, until when, and why",
         cut=shorten, needs="taken", grows=(4,),

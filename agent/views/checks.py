@@ -127,7 +127,7 @@ field = Fields(CHECKS)
 VIEW = list_view(
     CHECKS,
     field("name", "", (8, 40), 0, role="name"),
-    field.mesh(),
+    field.mesh(1),
     field("state", "", (7,), 0, cell=STATES.cell, weight=_rank),
     field("since_ms", "FOR", (4,), 1),
     field("took_ms", "TOOK", (5,), 2, kind="number", cell=lambda row, c, n: [(took_text(row.fields.took_ms), "text")]),

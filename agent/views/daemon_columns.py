@@ -12,7 +12,7 @@ from agent.core.safe_text import elide, shorten_reason
 from agent.views.daemons import STATE_ROLES, STATES, DaemonRow, Daemons, daemon_key, saturation
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
-from agent.views.list_view import Fields, is_failing, list_view
+from agent.views.list_view import Fields, is_failing, list_view, mesh_facts
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden, text_column
 
@@ -75,7 +75,7 @@ def _note(daemon: DaemonRow) -> str:
 
 def _facts(rows: list[DaemonRow], me: str) -> frozenset[str]:
     """Returns the optional columns that have content."""
-    facts = {"meshes"} if len({daemon.mesh for daemon in rows}) > 1 else set()
+    facts = mesh_facts(rows)
     tests: dict[str, Callable[[DaemonRow], object]] = {
         "next": lambda daemon: daemon.left_ms(daemon.received) is not None,
         "saturation": lambda daemon: saturation(daemon) is not None,

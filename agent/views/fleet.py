@@ -414,14 +414,19 @@ def acked_text(alert: Doc) -> str:
     sentence = (
         f"{clean(alert.get('by'))} takes care of {clean(alert.get('name'))}: {clean(alert.get('subject'))}"
     )
-    return ": ".join(filter(None, (sentence, clean(alert.get("reason")))))
+    return ": ".join(filter(None, (sentence + _in_mesh(alert), clean(alert.get("reason")))))
 
 
 def silence_text(silence: Doc) -> str:
     """Returns `ops silenced daemons name:noisy until 12-24 15:20: known trouble`."""
     until = minute(number(silence.get("until_ms")))
     sentence = f"{clean(silence.get('by'))} silenced {clean(silence.get('about'))} until {until}"
-    return ": ".join(filter(None, (sentence, clean(silence.get("reason")))))
+    return ": ".join(filter(None, (sentence + _in_mesh(silence), clean(silence.get("reason")))))
+
+
+def _in_mesh(entry: Doc) -> str:
+    mesh = clean(entry.get("in_mesh"))
+    return f" in mesh {mesh}" if mesh else ""
 
 
 class Fleet:

@@ -130,8 +130,8 @@ class Fields:
         )
 
     def mesh(self, priority: int = 6) -> Column[Any]:
-        """Returns the column MESH, which is shown if there are several."""
-        return self("mesh", "", (5, 16), priority, needs="meshes", grows=())
+        """Returns the column MESH, which is shown if there are several, and kept if names alone are ambiguous."""
+        return self("mesh", "", (5, 16), priority, needs="meshes", urgent="namesakes", grows=())
 
     def hidden(self, name: str, key: str = "") -> Column[Any]:
         column = self(name)
@@ -197,7 +197,7 @@ def list_view(
         found = {c.needs for c in columns if c.needs and any(_has_content(c, row) for row in rows)} - {
             "meshes"
         }
-        return frozenset(found | ({"meshes"} if len({row.mesh for row in rows}) > 1 else set()))
+        return frozenset(found | mesh_facts(rows))
 
     view = PolledView(
         name=spec.name,
@@ -216,6 +216,15 @@ def list_view(
     if (detail := more.get("detail")) is not None:
         more["height"] = lambda row: 2 if detail(row, row.received) else 1
     return replace(view, **more)
+
+
+def mesh_facts(rows: Sequence[Any]) -> set[str]:
+    """Returns `meshes` for rows of several meshes, and `namesakes` if only the mesh tells two of them apart."""
+    if len({row.mesh for row in rows}) < 2:
+        return set()
+    places = {(row.mesh, row.node, getattr(row, "name", "")) for row in rows}
+    has_namesakes = len({place[1:] for place in places}) < len(places)
+    return {"meshes", "namesakes"} if has_namesakes else {"meshes"}
 
 
 def _has_content(column: Column[Any], row: ReportedRow) -> bool:

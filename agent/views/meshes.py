@@ -206,7 +206,11 @@ class MeshRow:
         if self.has_no_publisher:
             sentence = "no node publishes it: other meshes don't see it; start a gateway or console"
             found.append(MeshMark("no publisher", "hot", sentence))
-        if self.counts_only and not self.expired:
+        if self.text("access") == "refused":
+            found.append(
+                MeshMark("no access", "text", "refuses your key: an admin of it can grant you a role")
+            )
+        elif self.counts_only and not self.expired:
             sentence = "counts only: it must list this mesh's key in its config/authorized_meshes"
             found.append(MeshMark("counts only", "text", sentence))
         if mine:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -178,7 +179,7 @@ def _nodes(
             Case(row.id, row.name, row.name, row.mesh, why or row.reason, _began(row, now, seen_ms))
             for row in of
         )
-        found.append(TroubleLine(rank, role, tuple(row.name for row in of), what, noun, why, "fleet", cases))
+        found.append(TroubleLine(rank, role, _distinct_titles(cases), what, noun, why, "fleet", cases))
     return found
 
 
@@ -280,7 +281,7 @@ def all_is_well(troubles: Iterable[TroubleLine], words: str = "all is well") -> 
 def _line(name: str, troubles: Sequence[Trouble], cases: tuple[Case, ...]) -> TroubleLine:
     first, noun = troubles[0], WATCHED[name].noun or name
     if len({(case.subject, case.reason) for case in cases}) > 1 or (len(cases) > 1 and not cases[0].node):
-        names = tuple(case.title for case in cases)
+        names = _distinct_titles(cases)
         return TroubleLine(*_RANKS[first.rank], names, first.plural or first.words, noun, "", name, cases)
     nodes = (
         ", ".join(sorted(case.node for case in cases)) if len(cases) <= LINES_MAX else f"{len(cases)} nodes"
@@ -289,6 +290,14 @@ def _line(name: str, troubles: Sequence[Trouble], cases: tuple[Case, ...]) -> Tr
     if first.retry_ms is not None and len(cases) == 1:
         wait = f"retry in {formatting.countdown(first.retry_ms)}" if first.retry_ms > 0 else "retry now"
     return TroubleLine(*_RANKS[first.rank], (title,), first.words, noun, cases[0].reason, name, cases, wait)
+
+
+def _distinct_titles(cases: Sequence[Case]) -> tuple[str, ...]:
+    """Returns the title of each case, with its mesh if another mesh has the same."""
+    meshes = Counter(title for title, _ in {(case.title, case.mesh) for case in cases})
+    return tuple(
+        f"{case.title} (mesh {case.mesh})" if meshes[case.title] > 1 else case.title for case in cases
+    )
 
 
 def _case(row: ReportedRow, subject: str, now: float) -> Case:

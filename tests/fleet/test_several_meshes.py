@@ -143,6 +143,23 @@ def test_console_names_the_mesh_of_a_host_with_an_equal_name(laptop):
         console.shows("db@shop")
 
 
+def test_equal_checks_are_told_apart_in_status_and_suggestions(laptop):
+    spec = laptop.home / "site.toml"
+    spec.write_text(f'[[check]]\nname = "site"\nurl = "tcp://127.0.0.1:{closed_port()}"\nevery = "2s"\n')
+    for mesh in ("lab", "shop"):
+        assert laptop.qd("apply", str(spec), "--mesh", mesh).returncode == 0
+    wait_for(lambda: [row["state"] for row in laptop.qd_json("checks")] == ["down"] * 2, "both are down")
+    lines = [line for line in laptop.qd("status").stdout.splitlines() if "site" in line]
+    assert all(any(f"(mesh {mesh})" in line for line in lines) for mesh in ("lab", "shop")), lines
+    gatus = laptop.home / "gatus.yaml"
+    gatus.write_text(
+        'endpoints: [{name: till, url: "tcp://127.0.0.1:9", conditions: ["[CONNECTED] == true"]}]'
+    )
+    assert "qd apply --mesh shop --show" in laptop.qd("import", str(gatus), "--mesh", "shop").stdout
+    with terminal(laptop, "nodes") as screen:
+        screen.shows("MESH", "shop-1")
+
+
 def test_ids_of_jobs_and_changes_find_their_mesh(laptop):
     assert laptop.qd("run", "--rolling", "--settle", "0", "shop-1", "--", "true").returncode == 0
     job = laptop.qd_json("jobs")[0]

@@ -158,7 +158,8 @@ def _meant(text: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     if not found:
         raise Refused("unknown", f"{text}: no such alert; `qd alerts` lists them")
     if len(found) > 1:
-        raise Refused("ambiguous", f"{text}: {', '.join(str(row['id']) for row in found[:8])}")
+        matches = ", ".join(f"{row['id']} (mesh {row['mesh']})" for row in found[:8])
+        raise Refused("ambiguous", f"{text}: matches the alerts {matches}; give one id")
     return dict(found[0])
 
 

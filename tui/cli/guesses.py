@@ -76,6 +76,8 @@ def hint_for_phrase(words: Sequence[str]) -> str | None:
     for (commands, verbs), hint in _PHRASES.items():
         if command in commands.split() and word in verbs.split():
             return hint
+    if len(words) == 2 and word.startswith("@"):
+        return f"`qd {command} --mesh {word[1:]}` selects a mesh"
     if command in ("status", "nodes") and len(words) == 2 and not word.startswith("-"):
         return f"`qd node {word}` shows one host"
     return None

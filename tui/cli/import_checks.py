@@ -47,11 +47,11 @@ def import_(scope: Scope, file: str, store_secrets: bool) -> int:
     Example:
       qd import kuma.db --store-secrets
     """
+    from tui.model.check_entries import for_mesh
     from tui.model.importing.conversion import convert
 
     source = _read(file)
-    if store_secrets:
-        scope = choose_mesh(scope)
+    scope = choose_mesh(scope)
     try:
         conversion = convert(source, run(_checks_in_force(scope)))
     except LocalError as why:
@@ -59,7 +59,7 @@ def import_(scope: Scope, file: str, store_secrets: bool) -> int:
     if store_secrets and (status := run(_store(scope, conversion.secrets))):
         return status
     stdout = json_out()  # a spec is UTF-8, too
-    stdout.write(conversion.text)
+    stdout.write(for_mesh(conversion.text, scope.mesh))
     stdout.flush()
     for remark in conversion.remarks:
         say(remark)

@@ -8,11 +8,11 @@ from agent.core.lists.suggestions import SUGGESTIONS
 from discovery.wording import counted, some_names
 from tui.cli.common import out, run, scoped
 from tui.cli.lists import read_list, say_missing, some_nodes
-from tui.cli.mesh_choice import choose_mesh
+from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.targets import is_term
 from tui.exit_codes import USAGE, Fail
-from tui.model.check_entries import spec_text
+from tui.model.check_entries import for_mesh, spec_text
 from tui.model.suggested_checks import suggested_entries
 from tui.ops.scope import Scope, say
 
@@ -48,7 +48,8 @@ async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
         raise Fail(USAGE, f"suggest: {why}; name the nodes of one")
     if rows:
         entries = suggested_entries(rows, await _names_in_force(scope, meshes[0]))
-        out(spec_text(entries).rstrip("\n"))
+        mesh = meshes[0] if mesh_choices(scope) else scope.mesh
+        out(for_mesh(spec_text(entries), mesh).rstrip("\n"))
         off = sum(bool(entry.off) for entry in entries)
         say(
             counted(len(entries) - off, "check")

@@ -124,6 +124,8 @@ def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
             | up
         )
     found["STATE"] = [state_words(row.role, row.label) for row in rows]
+    if len({row.mesh for row in rows}) > 1:
+        found = {"NODE": found["NODE"], "MESH": [row.mesh for row in rows], **found}
     hosts = [row for row in rows if row.is_host]
     says = {
         "KIND": any(row.kind != "compute" for row in hosts),

@@ -237,8 +237,8 @@ class ConsoleOps:
     def _with_meshes(
         self, look: Callable[[], Forecast], targets: Sequence[NodeRow]
     ) -> Callable[[], Forecast]:
-        """Adds the meshes of the targets to a forecast's title, where names alone could mean another site."""
-        if not targets or not self._app.fleet.has_equal_names():
+        """Adds the meshes of the targets to a forecast's title: another site may use the same names."""
+        if not targets or len(self._app.fleet.meshes()) < 2:
             return look
         meshes = some_names(sorted({row.mesh for row in targets}))
 

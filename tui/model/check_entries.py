@@ -60,6 +60,13 @@ def spec_text(entries: Iterable[Entry]) -> str:
     return "\n".join([HEADER, *map(entry_text, entries)])
 
 
+def for_mesh(text: str, mesh: str | None) -> str:
+    """Returns the result of `spec_text` with `--mesh` in the commands of its header, if a mesh is given."""
+    if mesh is None:
+        return text
+    return text.replace(HEADER, HEADER.replace("#   qd apply ", f"#   qd apply --mesh {mesh} "), 1)
+
+
 def entry_text(entry: Entry) -> str:
     """Returns the comments of an entry, and its table. Each key takes one line."""
     lines = [f"# {clean(note)}" for note in entry.notes]

@@ -179,12 +179,21 @@ def _summary(streams: dict[str, _Stream]) -> Row:
     unheard = [summary["unheard_ms"] for summary in summaries if summary.get("unheard_ms") is not None]
     return {
         "alerts": sum(summary.get("alerts") or 0 for summary in summaries),
-        "acked": [alert for summary in summaries for alert in summary.get("acked") or ()],
-        "silences": [silence for summary in summaries for silence in summary.get("silences") or ()],
+        "acked": _labelled(streams, "acked"),
+        "silences": _labelled(streams, "silences"),
         GAPS: {mesh: stream.summary.get(GAP) for mesh, stream in streams.items()},
         "counters": dict(counters),
         "unheard_ms": min(unheard) if len(unheard) == len(summaries) else None,
     }
+
+
+def _labelled(streams: dict[str, _Stream], key: str) -> list[Row]:
+    """Returns the entries under a key from all meshes, each with its mesh if there are several."""
+    entries = []
+    for mesh, stream in streams.items():
+        label = {"in_mesh": mesh} if len(streams) > 1 else {}
+        entries += [{**entry, **label} for entry in stream.summary.get(key) or ()]
+    return entries
 
 
 def _take_events(streams: dict[str, _Stream]) -> list[Row]:
