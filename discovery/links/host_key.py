@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
 import os
 from typing import Any
 
@@ -23,7 +24,10 @@ PREFERRED = [
 async def host_key_at(addr: Addr, timeout_s: float) -> str:
     """Returns the server's key in OpenSSH form, `ssh-ed25519 AAAA…`, without a login. Raises Unreachable if no SSH
     server answers."""
-    os.environ.setdefault("LOGNAME", "nobody")  # asyncssh needs the user's name, which a container may lack
+    try:
+        getpass.getuser()
+    except (KeyError, OSError):
+        os.environ["LOGNAME"] = "nobody"  # asyncssh needs the user's name, which a container may lack
     about: dict[str, Any] = {"config": None, "server_host_key_algs": PREFERRED}
     try:
         async with asyncio.timeout(timeout_s):
