@@ -196,7 +196,7 @@ class MeshRow:
         if self.expired:
             age = self.age_ms(now)
             heard = "" if age is None else f" for {formatting.age(age)}"
-            sentence = f"no reports{heard}: if it is gone for good, run `qd meshes forget {self.name}`"
+            sentence = f"unreachable{heard}: if it is gone for good, run `qd meshes forget {self.name}`"
             found.append(MeshMark("EXPIRED", "dead", sentence))
         if self.backbone_problem:
             sentence = (

@@ -157,7 +157,11 @@ class MeshRows:
         subscription = self._federation.directory_client.subscriptions.get(entry.name)
         source_row = source_rows[1] if source_rows else {}
         listed = subscription.listed if subscription else source_row.get("listed")
-        hosts = _last_known_hosts(entry)
+        nodes = hosts = _last_known_hosts(entry)
+        listing = self._federation.directory.meshes.get(entry.name)
+        if listing is not None and len(listing.members) > nodes["total"]:
+            # The rows include consoles, and may be newer than the last summary.
+            nodes = {**hosts, "total": len(listing.members)}
         return {
             "mesh": entry.name,
             "publisher": _publisher(summary),
@@ -165,7 +169,7 @@ class MeshRows:
             "version": summary.version,
             "expires_in_ms": 0,
             "expired": True,
-            "nodes": hosts,
+            "nodes": nodes,
             "hosts": hosts,
             "cpu": None,
             "mem": None,

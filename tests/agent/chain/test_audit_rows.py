@@ -374,6 +374,8 @@ class Answering:
 
     audit, fetch, _known, _check_mesh = Client.audit, Client.fetch, Client._known, Client._check_mesh
 
+    mesh_names = Client.mesh_names
+
     async def challenge(self, target: str) -> dict[str, Any]:
         return {"nonce": NONCE, "wall_ms": NOW_MS, "mesh": MESH, "name": self.name, "route": "local"}
 
@@ -410,6 +412,7 @@ def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFi
         return Signer()
 
     monkeypatch.setattr(Scope, "attach", attach)
+    monkeypatch.setattr("tui.cli.lists.connect_to_mesh", lambda scope, mesh: attach(scope))
     monkeypatch.setattr("tui.keys.signers.find_signer", find_signer)
 
     def run(*words: str) -> tuple[int, str, str]:

@@ -143,7 +143,8 @@ def test_expired_mesh_shows_no_live_nodes() -> None:
         ({"backbone": "pool (nats away)"}, ["nats away"]),
         ({"listed": False}, ["counts only"]),
         ({"publisher": {}, "expired": False}, ["no publisher"]),
-        ({"impostors": [EVIL], "expired": True, "listed": False}, ["IMPOSTOR", "EXPIRED", "counts only"]),
+        ({"impostors": [EVIL], "expired": True, "listed": False}, ["IMPOSTOR", "EXPIRED"]),
+        ({"listed": False, "access": "refused"}, ["no access"]),
         ({"impostors": ["x", None]}, []),
     ],
 )

@@ -151,7 +151,7 @@ def test_interrupted_get_resumes_from_partial_file(
         (("put", "file", "--name", "admin"), 1, "admin is a chain; give the file another --name"),
         (("chains", "--mesh", "beta"), 2, "mesh beta: not known"),
         (("put", "file", "--mesh", "beta"), 2, "mesh beta: "),
-        (("get", "notes", "--mesh", "beta"), 2, "stores nothing of it"),
+        (("get", "notes", "--mesh", "beta"), 2, "mesh beta: not known here"),
         (
             ("get", "notes", "-o", "nowhere/x"),
             2,
