@@ -141,6 +141,9 @@ def test_console_names_the_mesh_of_a_host_with_an_equal_name(laptop):
         console.shows_not("Kill 1 node")
         console.keys("l")
         console.shows("db@shop")
+        assert not (laptop.home / "state/lab").exists() and not (laptop.home / "state/shop").exists(), (
+            "it has no node"
+        )
 
 
 def test_equal_checks_are_told_apart_in_status_and_suggestions(laptop):
@@ -194,10 +197,10 @@ def test_forget_names_unreached_meshes_and_a_mesh_that_answers_is_watched_again(
     assert KnownHosts(Home.open(laptop.home)).forgotten_meshes() == []
 
 
-@pytest.mark.parametrize("selector", ["db", "kind:compute"])
-def test_outage_of_the_first_mesh_moves_no_change_to_another(laptop, selector):
+@pytest.mark.parametrize("command", ["cordon db", "cordon kind:compute", "apply --show"])
+def test_outage_of_the_first_mesh_moves_no_change_to_another(laptop, command):
     add_dark_site(laptop, "db")
-    done = laptop.qd("cordon", selector)
+    done = laptop.qd(*command.split())
     assert done.returncode == 3 and "--mesh" in done.stderr
     assert not any(row["cordoned"] for row in laptop.qd_json("nodes"))
 

@@ -12,7 +12,7 @@ from discovery.wording import counted
 from tui.cli.common import document, out, read_text, run, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
 from tui.cli.mesh_choice import choose_mesh, say_omitted
-from tui.cli.mesh_client import connect_to_mesh, tell_split
+from tui.cli.mesh_client import connect_to_mesh, default_mesh, tell_split
 from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
 from tui.cli.specs import print_spec
 from tui.client.reconnect import retry_on_lost_link
@@ -159,7 +159,7 @@ def _refuse_unconfirmed(scope: Scope, goal: SpecTarget, now: CurrentSpec, change
 
 async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
     client = await resolver.first()
-    return await find_target(client, await resolver.rows(client), mesh or client.mesh)
+    return await find_target(client, await resolver.rows(client), mesh or await default_mesh(client, "apply"))
 
 
 @retry_on_lost_link

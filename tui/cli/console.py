@@ -43,8 +43,8 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
     The console shows all meshes that it can reach. With --mesh it starts with one of them; Esc then shows the others.
 
-    It logs in to each mesh with your key, and joins one as a node of kind console, which runs no daemons. With --attach or
-    --via it joins none, and starts from that agent.
+    It logs in to each mesh with your key. If you have one mesh, it also joins that as a node of kind console, which runs no
+    daemons. With --attach or --via it joins none, and starts from that agent.
 
     \b
     Example:

@@ -49,6 +49,17 @@ async def connect_to_mesh(scope: Scope, mesh: str | None = None) -> Client:
     return client
 
 
+async def default_mesh(client: Client, command: str) -> str:
+    """Returns the first mesh that accepts the operator. Its outage must not move a command to another site."""
+    errors = client.mesh_errors()
+    for mesh in await client.mesh_names():
+        if mesh == client.mesh:
+            break
+        if isinstance(errors.get(mesh), Unreachable):
+            raise Unreachable(f"{command}: the default mesh {mesh} doesn't answer; name a mesh with --mesh")
+    return client.mesh
+
+
 async def attach_to_meshes(scope: Scope) -> Client:
     """Returns a client of `--mesh`, or of all meshes: for a command that finds its mesh by an id."""
     return await (scope.attach() if scope.mesh is None else attach_in_mesh(scope))

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from discovery.errors import QuarterdeckError, Unreachable
+from discovery.errors import QuarterdeckError
 from discovery.wording import counted, some_names
+from tui.cli.mesh_client import default_mesh
 from tui.cli.send_op import Missed, asks, require_yes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
@@ -19,7 +20,6 @@ from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator
-    from tui.client.client import Client
     from tui.ops.sender import Target, TargetResolver
 
 MARKS = ":><="
@@ -100,7 +100,7 @@ async def select_targets(
         elif in_all_meshes or not acts:
             meshes = await client.mesh_names()
         else:
-            meshes = [await _default_mesh(client, verb)]
+            meshes = [await default_mesh(client, verb)]
         rows = [
             row for row in await client.nodes(named_mesh) if row.get("mesh") in meshes and row.get("state")
         ]
@@ -124,17 +124,6 @@ async def select_targets(
         )
         raise Fail(USAGE, f"{verb} {' '.join(words)}: no node is selected; {hint}")
     return Selection(kept, missed, elsewhere)
-
-
-async def _default_mesh(client: Client, verb: str) -> str:
-    """Returns the mesh in which a filter changes nodes. An outage of that mesh must not move the change to another site."""
-    default = (await client.mesh_names())[0]
-    if isinstance(client.mesh_errors().get(default), Unreachable):
-        raise Fail(
-            UNREACHABLE,
-            f"{verb}: a filter selects in mesh {default}, which doesn't answer; name the mesh with --mesh",
-        )
-    return client.mesh
 
 
 async def near_targets(resolver: TargetResolver, selection: Selection) -> list[Target]:

@@ -1,7 +1,7 @@
 """Connects the console to its meshes, and runs the console's own nodes.
 
-Where this machine knows hosts, the console logs in at them exactly as a command does. Its own node then only shows other
-operators that a console is open. In a mesh without known hosts, that node also supplies the data.
+Where this machine knows hosts, the console logs in at them exactly as a command does. With a single mesh it also joins as a
+node, which shows other operators that a console is open. In a mesh without known hosts, its own node supplies the data.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class ConsoleSource:
-    """`own` are the meshes in which the console needs a node. `known` are those with known hosts; it joins one of them."""
+    """`own` are the meshes in which the console needs a node. `known` are those with known hosts."""
 
     def __init__(
         self, home: Home, operator_key: Path | None, own: Sequence[str], known: Sequence[str]
@@ -49,22 +49,21 @@ class ConsoleSource:
 
         dialer = MeshDialer(self._home, self._operator_key)
         client = await attach_configured(dialer, dialer.read_config(), self._own if self._may_join else ())
-        await self._join(client.mesh_clients())
+        await self._join(client)
         return client
 
-    async def _join(self, connected: Sequence[Client]) -> None:
-        """Keeps one node in a deployed mesh whose agents' port is in reach."""
-        indirect = {client.mesh for client in connected if client.through}
-        if self._member is not None and self._member.mesh in indirect:
-            log.debug("mesh %s: its port is out of reach now; stopping the console's node", self._member.mesh)
+    async def _join(self, client: Client) -> None:
+        """Runs a node in the only mesh of this machine while the agents' port is in reach."""
+        # A node trusts every mesh whose key its home has. As publisher it would list its mesh's hosts to all of them.
+        is_only_mesh = self._home.meshes() == [client.mesh] and client.mesh in self._known
+        should_join = self._may_join and is_only_mesh and not client.through
+        log.debug("mesh %s: the console joins as a node: %s", client.mesh, should_join)
+        if should_join and self._member is None:
+            self._member = ConsoleNode(self._home, client.mesh)
+            self._member.start()
+        elif not should_join and self._member is not None:
             await self._member.stop()
             self._member = None
-        direct = {client.mesh for client in connected} - indirect
-        joinable = [mesh for mesh in self._known if mesh in direct and mesh in self._home.meshes()]
-        if self._may_join and self._member is None and joinable:
-            log.debug("mesh %s: starting the console's node", joinable[0])
-            self._member = ConsoleNode(self._home, joinable[0])
-            self._member.start()
 
     async def stop(self) -> None:
         await stop_console_nodes([node for node in (*self._nodes, self._member) if node is not None])
