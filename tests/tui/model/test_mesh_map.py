@@ -131,7 +131,7 @@ def test_expired_mesh_shows_no_live_nodes() -> None:
     item = mesh_row(expired=True, expires_in_ms=-1)
     assert item.counts == {"unseen": 4} and item.path_text() == ""
     assert item.age_ms(142.0) == 42_900
-    assert "no reports for 42s" in item.detail(141.2)
+    assert "unreachable for 42s" in item.detail(141.2)
 
 
 @pytest.mark.parametrize(
