@@ -25,6 +25,8 @@ from tui.demo.demo_fleet import Fleet, Plan
 from tui.demo.sites import Sites, add_known_hosts, running_sites
 
 KINDS = [("gateway", 1), ("compute", 2)]
+TERMINAL_LINES = 90
+"""Room for all hosts, even if each is busy and has a second line that says so."""
 MAX_STATUS_FACTOR = 2.0
 NOISE_FACTOR = 1.25
 """A start with a frozen mesh may be this much slower before it counts as delayed."""
@@ -119,8 +121,8 @@ def _console_figures(sites: Sites, runs: int) -> list[Figure]:
 
 def _time_to_rows_ms(home: Home, fleets: list[Fleet]) -> float:
     started_at = time.monotonic()
-    with on_terminal(Path(str(home.root)), [], 160, 45) as (process, terminal):
-        console = Seen(process, terminal)
+    with on_terminal(Path(str(home.root)), [], 160, TERMINAL_LINES) as (process, terminal):
+        console = Seen(process, terminal, TERMINAL_LINES)
         for fleet in fleets:
             console.until(fleet.nodes[-1].name)
         return 1000 * (time.monotonic() - started_at)

@@ -70,9 +70,9 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
 class Seen:
     """A console and the content of its terminal."""
 
-    def __init__(self, process: subprocess.Popen[bytes], main: int) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], main: int, lines: int = 45) -> None:
         self.terminal, self._process = main, psutil.Process(process.pid)
-        self.screen = Screen(160, 45)
+        self.screen = Screen(160, lines)
 
     def until(self, text: str, within_s: float = 60.0) -> None:
         """Reads until the text is on the screen."""
