@@ -109,9 +109,12 @@ def _children_cpu_s() -> float:
 def _console_figures(sites: Sites, runs: int) -> list[Figure]:
     """Freezes the first mesh: it is the default one, so the console is most likely to wait for it."""
     first, *others = sites.fleets.values()
-    healthy = [_time_to_rows_ms(sites.operator, others) for _ in range(runs)]
-    with _frozen(first):
-        frozen = [_time_to_rows_ms(sites.operator, others) for _ in range(runs)]
+    healthy = []
+    frozen = []
+    for _ in range(runs):
+        healthy.append(_time_to_rows_ms(sites.operator, others))
+        with _frozen(first):
+            frozen.append(_time_to_rows_ms(sites.operator, others))
     what = f"`qd` → the rows of {len(others)} meshes"
     return [
         Figure(f"{what}, another one answers too", "ms", healthy),
