@@ -60,11 +60,6 @@ async def _read_log_in_console(client: Client, host: FleetNode) -> None:
 
 
 async def _read_log_beside_console(home: Home, host: FleetNode) -> None:
-    async def has_console_node() -> bool:
-        return bool(home.running())
-
-    # The console's node has no rights in the second mesh, so a command must not choose it.
-    await wait_until(has_console_node, TIMEOUT_S, "the console's node to start")
     done = await run_qd(home, "logs", f"{host.name}/{DAEMON}")
     if LOG_LINE not in done.stdout:
         raise Broken(f"qd logs beside the console: exit {done.status}: {done.stderr}")
