@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from functools import lru_cache
 
 from agent.core import formatting
@@ -203,7 +204,7 @@ FLEET: tuple[Column[NodeRow], ...] = (
         ideal=lambda r, s: width(r.name), grows=(0, 3),
     ),
     _plain("kind", "KIND", "word", (8,), 7, "gateway, broker, compute, registry, console, …", "kinds"),
-    _plain("mesh", "MESH", "word", (5, 16), 6, "the mesh it is in", "meshes", True, "namesakes"),
+    replace(_plain("mesh", "MESH", "word", (5, 16), 6, "the mesh it is in", "meshes", True, "namesakes"), grows=(6,)),
     Column(
         "host", "HOST", "text", (8, 24), 7, _host, lambda r, now: r.host or None, "the hostname",
         needs="hosts", ideal=lambda r, s: width(r.host),

@@ -131,7 +131,7 @@ class Fields:
 
     def mesh(self, priority: int = 6) -> Column[Any]:
         """Returns the column MESH, which is shown if there are several, and kept if names alone are ambiguous."""
-        return self("mesh", "", (5, 16), priority, needs="meshes", urgent="namesakes", grows=())
+        return self("mesh", "", (5, 16), priority, needs="meshes", urgent="namesakes")
 
     def hidden(self, name: str, key: str = "") -> Column[Any]:
         column = self(name)

@@ -126,6 +126,7 @@ def test_reading_filter_covers_all_meshes_and_a_changing_one_the_first(laptop):
 
 def test_name_selects_its_mesh_and_an_equal_one_the_first(laptop):
     assert laptop.qd_json("silence", "shop-1", "--for", "1s")[0]["mesh"] == "shop"
+    assert "use --mesh shop" in laptop.qd("uncordon", "shop-1", "--mesh", "lab").stderr
     done = laptop.qd("uncordon", "db", "--json")
     assert json.loads(done.stdout)[0]["mesh"] == "lab"
     assert "for shop add --mesh" in done.stderr
@@ -215,6 +216,18 @@ def test_key_of_one_mesh_works_there_and_the_other_is_named(laptop, tmp_path):
     assert "mesh lab refuses your key" in laptop.qd("status", *as_clerk).stdout
     assert laptop.qd_json("uncordon", "db", *as_clerk)[0]["mesh"] == "shop"
     assert laptop.qd("uncordon", "lab-1", *as_clerk).returncode == 4
+
+
+def test_revoking_a_key_names_the_meshes_that_still_accept_it(laptop, tmp_path):
+    key = tmp_path / "leaver"
+    make_identity(key, "leaver")
+    for mesh in ("lab", "shop"):
+        assert (
+            laptop.qd("operators", "grant", f"{key}.pub", "--role", "operate", "--mesh", mesh).returncode == 0
+        )
+    assert "still has the role operate in mesh shop" in laptop.qd("operators", "revoke", "leaver").stderr
+    done = laptop.qd("operators", "revoke", "leaver", "--mesh", "shop")
+    assert done.returncode == 0 and "still has" not in done.stderr
 
 
 def test_mesh_out_of_direct_reach_is_reached_through_the_other(sites, laptop):

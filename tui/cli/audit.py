@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +18,7 @@ from agent.core.lists.operators import OPERATORS
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.specs import SPECS
 from discovery import levels
-from discovery.errors import LocalError, Refused, RemoteError
+from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
 from discovery.wording import counted
 from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing
@@ -184,7 +185,7 @@ def grant(scope: Scope, key: str, role: str) -> None:
 @click.option("--from-now", is_flag=True, help="Keep everything valid that KEY signed until now.")
 @scoped("yes", "timeout")
 def revoke(scope: Scope, who: str, from_now: bool) -> None:
-    """Take all rights from KEY. It can't be granted again.
+    """Take all rights in one mesh from KEY. It can't be granted again.
 
     KEY: its fingerprint, or its name as `qd operators` shows it. Commands signed with it that the answering node
     doesn't know yet are void on all nodes, also if they arrive later. If the spec in force is one of them, the spec
@@ -213,7 +214,27 @@ async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
     if not from_now and last is None:
         last = [0, 0, "0" * 16, 0]
     args = {"fingerprint": found[0].get("fingerprint"), "last": None if from_now else last}
-    return await _change(scope, "revoke_operator", args, f"take all rights from {who} in", made)
+    status = await _change(scope, "revoke_operator", args, f"take all rights from {who} in", made)
+    await _say_remaining_roles(scope, found[0])
+    return status
+
+
+async def _say_remaining_roles(scope: Scope, revoked: Row) -> None:
+    """Names the other meshes of this machine in which a revoked key still has a role."""
+    everywhere = replace(scope, mesh=None, via=None)
+    if not mesh_choices(everywhere):
+        return
+    try:
+        async with await everywhere.attach() as client:
+            rows = (await client.fetch(OPERATORS)).rows
+    except QuarterdeckError as error:
+        say(f"the key may still have a role in other meshes: {error}")
+        return
+    for row in rows:
+        is_same_key = row["fingerprint"] == revoked["fingerprint"]
+        if is_same_key and not row["revoked"] and row["mesh"] != revoked["mesh"]:
+            command = f"qd operators revoke {row['fingerprint']} --mesh {row['mesh']}"
+            say(f"the key still has the role {row['role']} in mesh {row['mesh']}; run `{command}`")
 
 
 async def _made_by(client: Client, who: str, operators: Sequence[Row]) -> dict[str, list[str]]:

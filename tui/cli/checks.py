@@ -11,8 +11,9 @@ from agent.core.lists.checks import CHECKS
 from discovery.errors import Refused
 from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes
+from tui.cli.mesh_choice import mesh_choices
 from tui.exit_codes import USAGE, Fail, nearest
-from tui.ops.scope import Scope
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator
@@ -109,6 +110,8 @@ def check(scope: Scope, name: str) -> int:
     if scope.json:
         document(found.rows[0])
     else:
+        if mesh_choices(scope):
+            say(f"check {name} of mesh {found.rows[0]['mesh']}:")
         out(
             "\n".join(
                 line_text(line).removeprefix(" ").rstrip()

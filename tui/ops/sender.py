@@ -281,11 +281,24 @@ class TargetResolver:
         try:
             return await self._ask(client, text)
         except Refused as why:
-            if why.code != "unknown" or self._via is not None or self._mesh is not None:
+            if why.code != "unknown" or self._via is not None:
                 raise
+            if self._mesh is not None:
+                raise self._in_other_mesh(text) or why from None
             if found := await self._elsewhere(text):
                 return found
             raise
+
+    def _in_other_mesh(self, name: str) -> Refused | None:
+        """Returns the error for a known host that isn't in the mesh of `--mesh`."""
+        if attach_module.given_client is not None:
+            return None
+        for host in KnownHosts(self.home).all():
+            if host.name == name and host.mesh != self._mesh:
+                return Refused(
+                    "unknown", f"{name}: no such node in mesh {self._mesh}; use --mesh {host.mesh}"
+                )
+        return None
 
     async def updated(self, target: Target) -> Target:
         """Returns the target as it is after its update, if one is under way."""
