@@ -150,9 +150,10 @@ def receiver_programs() -> Path:
 
 def dependency_wheels() -> Path:
     """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the versions of requirements.txt:
-    for the operator's Python and for the agent's."""
+    for the operator's Python and for the agent's. It includes the extra `nats`, for tests that install it."""
     pins = "\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", (ROOT / "requirements.txt").read_text(), re.MULTILINE))
-    wanted = loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    project = loads((ROOT / "pyproject.toml").read_text())["project"]
+    wanted = project["dependencies"] + project["optional-dependencies"]["nats"]
 
     def make(folder: Path) -> None:
         folder.mkdir()

@@ -21,7 +21,7 @@ NAMES = ("ntfy.sh", "smtp.example.org")
 MAIL_LOGIN = "ops:pa/ss@7f3k"
 NTFY = (
     "ntfy serve --listen-http :8090 --listen-https :443 --cert-file /srv/cert.pem --key-file /srv/key.pem "
-    "--visitor-request-limit-exempt-hosts 10.98.0.1"
+    "--visitor-request-limit-exempt-hosts 10.98.0.1,198.51.100.1"
 )
 """The tests ask for messages more often than ntfy allows a visitor to."""
 MAIL = (
