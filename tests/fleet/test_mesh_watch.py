@@ -154,6 +154,14 @@ def test_planned_shutdown_and_console_only_mesh_never_expire(sites: Sites) -> No
     assert not gate.of("mesh.expired", mesh="desk")
 
 
+def test_suggested_command_of_a_notification_names_its_mesh(sites: Sites) -> None:
+    gate = sites.start("lab", "gate", "gateway")
+    sites.start("shop", "shop-1", "gateway")
+    sites.wait_up(gate, "shop", hosts=1)
+    phone = sites.phone('[[alert]]\nname = "there"\nwhen = "fleet"\nfor = 0\nto = ["{url}"]\n')
+    phone.wait("More: qd node gate --mesh lab")
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("lost", ["gateway", "nats"])
 def test_loss_of_the_own_way_to_the_backbone_is_no_outage(sites: Sites, lost: str) -> None:
