@@ -95,6 +95,9 @@ def test_clocks_an_hour_apart_change_nothing_between_meshes(tmp_path: Path, kind
         assert answer["result"] in ("done", "accepted"), answer
         assert -3_610_000 < answer["skew_ms"] < -3_590_000
         b.signal(signal.SIGTERM)
+        if kind == "pool":  # c has no backbone setting, but remembers the address of the mesh that it watches
+            wait_for(lambda: mesh_row(one, a, "beta")["publisher"]["name"] == "c", "c publishes beta")
+            c.signal(signal.SIGKILL)
         wait_for(lambda: mesh_row(one, a, "beta")["expired"], "beta, which nobody publishes now, expires")
 
 

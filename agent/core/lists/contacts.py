@@ -73,5 +73,6 @@ class AlertGap(msgspec.Struct, frozen=True):
 _SENTENCES = {
     "no_contact": "nobody would be notified of trouble; add a contact: `qd contacts add NAME URL`",
     "no_sender": "nobody would be notified of trouble: no host can send alerts; `qd doctor` and `qd contacts test` say why",
-    "one_sender": "only one host can send alerts, and not of its own failure; add a host, or `qd contacts add --ping`",
+    "one_sender": "only one host can send alerts, and not of its own failure; "
+    "add a host, or `qd contacts add NAME URL --ping 1m`",
 }
