@@ -127,6 +127,8 @@ def test_dark_site_alerts_despite_its_console_and_restarts_until_it_is_forgotten
     row = sites.row(sender, "shop")
     assert row.keys() == keys
     assert row["expired"] and row["hosts"]["total"] == 1 and row["age_ms"] >= 8_000
+    status = sites.homes["lab"].qd("status", "--mesh", "shop")
+    assert status.returncode == 1 and "qd meshes forget shop" in status.stdout, status.stderr
 
     sites.forget(gate, "shop")
     sites.forget(gate, "never-seen")

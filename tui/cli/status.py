@@ -158,14 +158,16 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
         client = await attached.in_mesh(mesh)
         if mesh not in fleet.alert_gaps:
             fleet.alert_gaps[mesh] = AlertGap.read((await first_frame(client)).get(GAP))
-    except QuarterdeckError as why:
+    except QuarterdeckError as error:
         specs = [spec for spec in specs if spec.other_meshes == "observe"]
-        found.unknown.append(notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {why}", mesh))
+        found.unknown.append(notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {error}", mesh))
     await asyncio.gather(*(read(spec, client) for spec in specs))
     found.unknown.extend(_older_view(client, fleet))
     if scope.mesh is not None and ALERTS.name in found.lists:
+        from agent.spec.builtin_alerts import MESH_DOWN
+
         alerts = found.lists[ALERTS.name]  # `mesh down` is about another mesh
-        alerts.rows = [row for row in alerts.rows if not (row["builtin"] and row["name"] == "mesh down")]
+        alerts.rows = [row for row in alerts.rows if not (row["builtin"] and row["name"] == MESH_DOWN.name)]
     return found
 
 

@@ -572,9 +572,9 @@ class Federation:
 
     def mesh_names(self, required: Any = None) -> list[str]:
         """Returns the names of the meshes in view, this node's own first. Raises Refused `unknown_mesh` when `required`
-        is given and is none of them."""
+        is given and is none of them, nor a watched mesh that has left the directory."""
         known = [self._context.mesh, *sorted(self.directory.meshes)]
-        if required is not None and required not in known:
+        if required is not None and required not in (*known, *self.watch.table.entries):
             sees = ", ".join(known)
             raise Refused(
                 "unknown_mesh", f"mesh {required}: not known to {self._context.name}; it sees {sees}"
