@@ -225,7 +225,9 @@ def test_deploy_keeps_a_new_host_that_the_answering_one_has_not_met_yet(site: Si
 
 
 def test_spec_does_not_go_to_another_mesh_because_the_first_is_off(site: Site, laptop: Fleet) -> None:
-    remember(laptop, site.host("a", addr=("127.0.0.1", free_port())), site.host("s"))
+    # With the id of a running host, beta could relay to it.
+    off = site.host("a", id="a" * 16, addr=("127.0.0.1", free_port()))
+    remember(laptop, off, site.host("s"))
     (spec := laptop.home / "fleet.toml").write_text("daemon = []\n")
     done = laptop.qd("apply", str(spec))
     assert done.returncode == 3 and "using mesh alpha" in done.stderr and "--mesh" in done.stderr

@@ -104,7 +104,10 @@ def test_first_deploy_brings_agents_on_a_python_of_their_own(user: User, operato
 def test_console_shows_all_hosts(user: User, operator: Operator) -> None:
     with user.opens("qd") as console:
         console.shows(*HOSTS)
-        assert "console" in {row["kind"] for row in operator.ask("nodes", "--via", "web-1")}
+        wait_for(
+            lambda: "console" in {row["kind"] for row in operator.ask("nodes", "--via", "web-1")},
+            "the console has joined as a node",
+        )
         console.keys("q")
         console.shows("LEFT 0")
 

@@ -28,6 +28,12 @@ GOOD = {
 }
 
 
+@pytest.fixture(autouse=True)
+def current_start_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The start time of a process moves if the clock was set since this module was imported."""
+    monkeypatch.setitem(GOOD, "start", psutil.Process().create_time())
+
+
 @pytest.fixture
 def home(tmp_path: Path) -> Home:
     home = Home.open(tmp_path)
