@@ -223,7 +223,7 @@ def validity(check: ListedCheck) -> str:
 
 def check_problems(check: ListedCheck) -> Iterator[Problem]:
     """Yields one `Problem` for a check's state, and another for its certificate if it has one. Either may be healthy."""
-    base = _base_problem(check)
+    base = _base_problem(check)._replace(hosts=tuple(host.node_id for host in check.hosts))
     if check.kind == LINE:
         yield base._replace(
             title=f"{check.name} is down", text=check.reason or "", more="qd checks", state=LINE_STATE
@@ -232,6 +232,7 @@ def check_problems(check: ListedCheck) -> Iterator[Problem]:
     lag_periods = max(LAG_PERIODS, (check.failures or 0) + 1)
     base = base._replace(
         title=check.name,
+        check=check.name,
         more=f"qd check {check.name}",
         is_current=check.state not in (PENDING, UNKNOWN) and not check.in_doubt,
         lag_ms=lag_periods * (check.every_ms or 0),

@@ -82,6 +82,12 @@ class Problem(NamedTuple):
     not_to: str = ""
     """Name of a contact that must not be notified about the problem."""
 
+    # --- routing
+    check: str = ""
+    """Name of the check that the problem is about, if any."""
+    hosts: tuple[str, ...] = ()
+    """Ids of the hosts that the problem belongs to, in addition to `node_id`."""
+
     # --- grouping and deduplication
     group: str = ""
     """Rows with the same group become one alert, such as all hosts' rows for one network share."""

@@ -85,6 +85,7 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         is_ignored=row.state == IGNORED or (row.state == UNSEEN and not row.lost),
         is_urgent=row.kind == TWINS,
         may_fire=not row.explained,
+        check=row.subject if row.kind == CHECK else "",
         not_to=row.subject if row.kind == CONTACT else "",
     )
     if row.kind == SOURCE:
