@@ -40,6 +40,8 @@ REPORTS = 5
 NEWER_CONDITIONS = 5
 """A node reads `10GB` and `sunday`, the views, columns and states that alerts have got since 0.4.0, and the keys that
 checks have."""
+SPEC_0_6 = 6
+"""A node reads `[[host]]`, `[[route]]`, `[[silence]]`, `severity`, and command checks and disabled checks."""
 MESH_WATCH = 6
 """A node remembers other meshes, and knows the alert `mesh down` and the op `forget_mesh`."""
 COMPOSE_PROJECTS = 6

@@ -27,6 +27,7 @@ from discovery.levels import (
     REPORTS,
     ROLE_APPEND,
     SECRETS,
+    SPEC_0_6,
     UNDOING,
     supports,
     too_old,
@@ -68,6 +69,10 @@ class BuildSupport:
             records = (member.record for member in self._fanout.live_members())
             own = [record.name for record in records if record.name in old and not record.is_host]
             raise Refused("old_build", f"{why}, but a workstation with `qd update {own[0]}`" if own else why)
+        new_key = compat.key_since_0_6(content.decode(errors="replace"))
+        if new_key is not None:
+            # The level also reveals an old host that was too slow to respond.
+            _require(self._live_hosts(), SPEC_0_6, f"read {new_key}")
 
     async def unable_to_read(self, content: bytes) -> list[str]:
         """Returns the names of the live nodes that can't read a spec which this node reads."""

@@ -1,4 +1,4 @@
-"""Spec keys that version 0.1.0 reads: nodes of that version stay in a mesh for days, and can't be asked. Pure."""
+"""Finds the spec keys that older versions can't read. Nodes of version 0.1.0 can't be asked. Pure."""
 
 from __future__ import annotations
 
@@ -42,6 +42,9 @@ INNER: Mapping[str, frozenset[str]] = {
     "resources": frozenset({"cpu", "memory"}),
 }
 
+TABLES_SINCE_0_6 = ("host", "route", "silence")
+KEYS_SINCE_0_6 = {"alert": ("severity",), "check": ("command", "user", "enabled", "severity")}
+
 OLD_AGE = re.compile(r"[0-9]{1,15}(ms|s|m|h|d)")
 
 
@@ -54,7 +57,28 @@ def unsupported_keys(text: str) -> str | None:
     return next(_unsupported(tables), None)
 
 
+def key_since_0_6(text: str) -> str | None:
+    """Returns the first table or key of a spec that needs version 0.6.0, even if it has its default value."""
+    try:
+        tables = tomllib.loads(text)
+    except tomllib.TOMLDecodeError:
+        return None  # validating the spec reports this
+    return next(_keys_since_0_6(tables), None)
+
+
+def _keys_since_0_6(tables: Mapping[str, Any]) -> Iterator[str]:
+    for written_name, entries in tables.items():
+        table = written_name.lower()
+        if table in TABLES_SINCE_0_6:
+            yield f"[[{table}]]"
+        for entry in entries:
+            for key in map(str.lower, entry):
+                if key in KEYS_SINCE_0_6.get(table, ()):
+                    yield f"`{key}` in [[{table}]]"
+
+
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
+    yield from _keys_since_0_6(tables)
     yield from (f"[[{table}]]" for table in ("patch", "check") if table in tables)
     for alert in tables.get("alert", ()):  # early, because 0.3.0 reads other alerts
         keys = {key.lower() for key in alert}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -19,20 +20,33 @@ from agent.spec.spec_file import (
     CheckSpec,
     DaemonSpec,
     FleetSpec,
+    HostSpec,
     PatchSpec,
     Resources,
+    RouteSpec,
+    SilenceSpec,
 )
 from discovery.wording import counted, some_names
 
 if TYPE_CHECKING:
     from agent.spec.patch_entries import Preview
 
-TABLES = ("daemon", "chain", "artifact", "alert", "check", "patch")
+TABLES = ("daemon", "chain", "artifact", "alert", "check", "patch", "host", "route", "silence")
 VALUE_CHARS = 80
 CONTEXT_CHARS = 20
 """Equal characters that are shown on each side of a change within a long value."""
 
-Entry = DaemonSpec | ChainSpec | ArtifactSpec | AlertSpec | CheckSpec | PatchSpec
+Entry = (
+    DaemonSpec
+    | ChainSpec
+    | ArtifactSpec
+    | AlertSpec
+    | CheckSpec
+    | PatchSpec
+    | HostSpec
+    | RouteSpec
+    | SilenceSpec
+)
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -138,7 +152,7 @@ class SpecDiff(msgspec.Struct, frozen=True):
                 if entry.what == "added" and entry.name in self.needs:
                     where += f", needs {needs_text(self.needs[entry.name])}"
             lines.append(f"{mark} {entry.table} {entry.name}{where}")
-            lines += [f"    {c.key}: {_change_text(c)}" for c in entry.changes]
+            lines += _key_lines(entry)
         same = sum(entry.what == "unchanged" for entry in self.entries)
         if same:
             lines.append(f"= {same} unchanged")
@@ -218,18 +232,65 @@ def changes_text(old: FleetSpec, new: FleetSpec) -> str:
     return "; ".join(phrases) or "only comments or layout"
 
 
+def named_entries(spec: FleetSpec, table: str) -> dict[str, Entry]:
+    """Returns the entries of a table by name, in file order. An entry without `name` is named after its hosts or contacts,
+    with a number from the second such entry on: `tag.role=db`, `to dba`, `to dba (2)`."""
+    counts: Counter[str] = Counter()
+    named = {}
+    for entry in getattr(spec, table):
+        name = _entry_name(entry)
+        counts[name] += 1
+        if counts[name] > 1:
+            name = f"{name} ({counts[name]})"
+        named[name] = entry
+    return named
+
+
+def _entry_name(entry: Entry) -> str:
+    if isinstance(entry, RouteSpec):
+        return f"to {', '.join(entry.to)}"
+    if isinstance(entry, HostSpec | SilenceSpec):
+        return entry.on.strip() or "(all)"
+    return entry.name
+
+
 def _entries(table: str, old: FleetSpec, new: FleetSpec) -> Iterable[EntryChange]:
-    before: dict[str, Entry] = {entry.name: entry for entry in getattr(old, table)}
-    after: dict[str, Entry] = {entry.name: entry for entry in getattr(new, table)}
+    before = named_entries(old, table)
+    after = named_entries(new, table)
+    moves = _moves(list(before), list(after)) if table == "host" else {}
     for name in sorted(before.keys() | after.keys()):
         if name not in before:
-            yield EntryChange(table, name, "added")
+            keys = tuple(Change(key, None, value) for key, value in _identifying_keys(after[name]))
+            yield EntryChange(table, name, "added", keys)
         elif name not in after:
-            yield EntryChange(table, name, "removed")
+            keys = tuple(Change(key, value, None) for key, value in _identifying_keys(before[name]))
+            yield EntryChange(table, name, "removed", keys)
+        elif name in moves:
+            yield EntryChange(table, name, "changed", (*_changes(before[name], after[name]), moves[name]))
         elif before[name] == after[name]:
             yield EntryChange(table, name, "unchanged")
         else:
             yield EntryChange(table, name, "changed", tuple(_changes(before[name], after[name])))
+
+
+def _moves(before: list[str], after: list[str]) -> dict[str, Change]:
+    """Returns the entries whose relative order has changed. Order matters for `[[host]]`, where the last entry wins."""
+    kept = set(before) & set(after)
+    old_order = [name for name in before if name in kept]
+    new_order = [name for name in after if name in kept]
+    return {
+        name: Change("position", before.index(name) + 1, after.index(name) + 1)
+        for name, other in zip(old_order, new_order, strict=True)
+        if name != other
+    }
+
+
+def _identifying_keys(entry: Entry) -> list[tuple[str, object]]:
+    """Returns the keys and values by which a reader recognises an entry that has no `name`."""
+    if not isinstance(entry, HostSpec | RouteSpec | SilenceSpec):
+        return []
+    key_in_name = "to" if isinstance(entry, RouteSpec) else "on"
+    return [(key, value) for key, value in _flat(entry).items() if value and key != key_in_name]
 
 
 def _changes(old: Entry, new: Entry) -> Iterable[Change]:
@@ -306,6 +367,15 @@ def _listed(names: Iterable[str], most: int = 6) -> str:
     return some_names(names, most) or "no node"
 
 
+def _key_lines(entry: EntryChange) -> Iterable[str]:
+    for change in entry.changes:
+        if entry.what == "changed":
+            text = _change_text(change)
+        else:
+            text = _shown(change.key, change.new if entry.what == "added" else change.old)
+        yield f"    {change.key}: {text}"
+
+
 def _change_text(change: Change) -> str:
     """Returns `old → new`. Long values are cut around the part that differs, which stays whole."""
     old, new = _shown(change.key, change.old), _shown(change.key, change.new)
@@ -334,4 +404,6 @@ def _shown(key: str, value: Any) -> str:
         return "none"
     if key == "resources.memory":
         return size_text(value)
+    if key == "disk_full":
+        return f"{value:g}"
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import signal
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
@@ -30,9 +31,12 @@ from agent.spec.spec_file import (
     DaemonSpec,
     FleetSpec,
     HealthCheck,
+    HostSpec,
     PatchSpec,
     Pause,
     Resources,
+    RouteSpec,
+    SilenceSpec,
 )
 from agent.spec.spec_lines import line_of
 from agent.spec.unit_names import is_protected, unit_name
@@ -43,6 +47,8 @@ from discovery.wording import with_advice
 SPEC_MAX_BYTES = 256 * 1024
 ENTRIES_MAX = 1_000
 """Maximum of daemons, and of entries in each other table."""
+LOWER_ENTRY_LIMITS = {"route": 100, "silence": 100}
+"""Limits of the tables whose entries are all evaluated for each alert."""
 ENV_MAX = 256
 RESERVED = ("admin",)
 """Names of chains that the mesh itself uses."""
@@ -54,6 +60,9 @@ TABLES: Mapping[str, type[msgspec.Struct]] = {
     "alert": AlertSpec,
     "patch": PatchSpec,
     "check": CheckSpec,
+    "host": HostSpec,
+    "route": RouteSpec,
+    "silence": SilenceSpec,
 }
 _INNER: Mapping[type[msgspec.Struct], Mapping[str, type[msgspec.Struct]]] = {
     DaemonSpec: {"health": HealthCheck, "control": ControlHooks, "resources": Resources},
@@ -143,7 +152,15 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
     _check_tokens(checks, text)
     patches = _entries("patch", PatchSpec, tables, check=_check_patch)
     spec = FleetSpec(
-        daemon=daemons, chain=chains, artifact=artifacts, alert=alerts, check=checks, patch=patches
+        daemon=daemons,
+        chain=chains,
+        artifact=artifacts,
+        alert=alerts,
+        check=checks,
+        patch=patches,
+        host=_entries("host", HostSpec, tables, text, _check_host),
+        route=_entries("route", RouteSpec, tables, text, partial(_check_route, alerts)),
+        silence=_entries("silence", SilenceSpec, tables, text, _check_silence),
     )
     if not in_force:
         if not tables:
@@ -184,9 +201,10 @@ def _tables(text: str) -> dict[str, Any]:
             )
         if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
             raise LocalError(f"{name}: not a list of tables; write [[{name}]] above each one")
-        if len(entries) > ENTRIES_MAX:
+        limit = LOWER_ENTRY_LIMITS.get(name, ENTRIES_MAX)
+        if len(entries) > limit:
             line = f"line {line_of(text, name, ENTRIES_MAX + 1)}: " if name == "check" else ""
-            raise LocalError(f"{line}{name}: {len(entries)} of them; {ENTRIES_MAX} at most")
+            raise LocalError(f"{line}{name}: {len(entries)} of them; {limit} at most")
     return tables
 
 
@@ -195,15 +213,16 @@ def _entries(
     form: type[_T],
     tables: Mapping[str, Any],
     text: str | None = None,
-    check: Callable[[_T], None] | None = None,
+    check: Callable[[_T, str], None] | None = None,
 ) -> list[_T]:
     """Parses the entries of one table, and checks that their names are unique. With the `text` of the spec, an error names
     its line."""
-    found: dict[str, _T] = {}
+    found: dict[str | int, _T] = {}
+    is_named = "name" in form.__struct_fields__
     for number, written in enumerate(tables.get(table, ()), 1):
         try:
             entry = _lower_keys(written, form.__struct_encode_fields__, f"{table} number {number}")
-            name = entry.get("name")
+            name = entry.get("name") if is_named else number
             what = (
                 f"{table} {printable(name)}" if isinstance(name, str) and name else f"{table} number {number}"
             )
@@ -213,7 +232,7 @@ def _entries(
             if found.setdefault(name, parsed) is not parsed:
                 raise _WrongKey(f"{what}: `name` appears twice; rename one of them", "name")
             if check is not None:
-                check(parsed)
+                check(parsed, what)
         except LocalError as error:
             if text is None:
                 raise
@@ -409,18 +428,39 @@ def _check_chain(chain: ChainSpec) -> None:
         _checked(what, "keep_for", lambda: parse_keep_ms(age))
 
 
-def _check_patch(entry: PatchSpec) -> None:
+def _check_patch(entry: PatchSpec, what: str) -> None:
     from agent.spec.patch_entries import key_checks  # late: few specs have one
 
     for key, check in key_checks(entry):
-        _checked(f"patch {entry.name}", key, check)
+        _checked(what, key, check)
 
 
-def _check_check(check: CheckSpec) -> None:
+def _check_check(check: CheckSpec, what: str) -> None:
     from agent.spec.check_rules import check_rules  # late: most specs have no check
 
     for key, rule in check_rules(check):
-        _checked(f"check {check.name}", key, rule)
+        _checked(what, key, rule)
+
+
+def _check_host(entry: HostSpec, what: str) -> None:
+    from agent.spec.host_rules import key_checks  # late: few specs have one
+
+    for key, check in key_checks(entry):
+        _checked(what, key, check)
+
+
+def _check_route(alerts: list[AlertSpec], route: RouteSpec, what: str) -> None:
+    from agent.spec.route_rules import key_checks  # late: few specs have one
+
+    for key, check in key_checks(route, alerts):
+        _checked(what, key, check)
+
+
+def _check_silence(entry: SilenceSpec, what: str) -> None:
+    from agent.spec.silence_rules import key_checks  # late: few specs have one
+
+    for key, check in key_checks(entry):
+        _checked(what, key, check)
 
 
 def _check_tokens(checks: Iterable[CheckSpec], text: str) -> None:

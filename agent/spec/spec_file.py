@@ -19,6 +19,9 @@ Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
 Argument = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")]
 Text = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*\Z")]
 Replicas = Annotated[int, Meta(ge=1, le=64)]
+Severity = Literal["critical", "warning"]
+Patterns = Annotated[list[Annotated[str, Meta(min_length=1, max_length=4096)]], Meta(max_length=256)]
+Names = Annotated[list[Annotated[str, Meta(min_length=1, max_length=64)]], Meta(min_length=1, max_length=64)]
 
 
 class HealthCheck(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -219,6 +222,8 @@ class AlertSpec(
     """Time after which a lasting alert is sent again: `"4h"`, or seconds. Default: never."""
     enabled: bool = True
     """`false` turns the alert off."""
+    severity: Severity | None = None
+    """Selects the routes that match. Default: that of the built-in alert of this name, otherwise `"critical"`."""
 
 
 class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -258,8 +263,8 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One `[[check]]`: an address that several hosts probe, or a job that has to report. Give one of `url` and
-    `heartbeat`. See [Checks](checks.md)."""
+    """One `[[check]]`: an address that several hosts probe, a job that has to report, or a command that hosts run. Give
+    one of `url`, `heartbeat` and `command`. See [Checks](checks.md)."""
 
     name: Name
     """The name in `qd checks` and in messages."""
@@ -314,6 +319,72 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     pause: Pause | None = None
     """Times in which no alert begins, and which don't count for uptime:
     `{ schedule = "0 4 * * *", for = "30m", timezone = "Europe/Berlin" }`."""
+    command: Annotated[list[Argument], Meta(min_length=1, max_length=256)] | None = None
+    """A program and its arguments, such as a Nagios plug-in. Every host that `on` selects runs it, without a shell."""
+    user: Annotated[str, Meta(min_length=1, max_length=256)] | None = None
+    """The user that runs `command`. Default: `nobody` if the agent is root, otherwise the agent's user."""
+    enabled: bool = True
+    """`false` disables the check: no probes, uptime or alerts."""
+    severity: Severity | None = None
+    """The severity of this check's alerts, for routes. Default: that of the alert."""
+
+
+class HostSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One `[[host]]`: settings for the hosts that it selects. Lists are merged with those of other entries and the host's
+    own. For single values the host's own setting wins, then the last matching entry."""
+
+    on: str = ""
+    """The hosts, as a selector: `tag.role=db`. Empty: all hosts."""
+    ignore_services: Patterns = []
+    """Units and containers that never raise `service failed`: `["openipmi", "backup-*"]`."""
+    ignore_disks: Patterns = []
+    """File systems that are neither watched nor listed, by mount point or device: `["/media/*"]`."""
+    ignore_hardware: Patterns = []
+    """Drives, arrays, pools and sensors that are neither watched nor listed, by name or serial number."""
+    ignore_unwatched: Patterns = []
+    """Subjects of `qd unwatched` that need no monitoring: `["docker"]`."""
+    never_restart: Patterns = []
+    """Units that patching never restarts: `["vault"]`."""
+    back_within: str | int | float | None = None
+    """Time for which a host may be gone after a shutdown before it counts as dead, from `"5s"`, or `"never"`."""
+    disk_full: Annotated[float, Meta(ge=1, le=100)] | None = None
+    """Percent of space at which a file system is `full`. Replaces the built-in space rule."""
+
+
+class RouteSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One `[[route]]`: the alerts that some contacts get, and when. All of its matchers must hold."""
+
+    to: Names
+    """The contacts to notify, by name."""
+    on: str = ""
+    """Only alerts about these hosts, as a selector: `tag.role=db`."""
+    alerts: Names | None = None
+    """Only the alerts with these names. Default: all built-in alerts that have no `to` of their own."""
+    checks: Names | None = None
+    """Only alerts about these checks: `["shop-*"]`."""
+    severity: Severity | None = None
+    """Only alerts of this severity."""
+    hours: Annotated[str, Meta(max_length=64)] | None = None
+    """The time of day in which notifications are sent: `"08:00-22:00"`. May cross midnight. Needs `timezone`."""
+    timezone: Annotated[str, Meta(max_length=64)] | None = None
+    """The time zone of `hours`: `"Europe/Berlin"`."""
+    after: str | int | float | None = None
+    """Escalation: notify only if the alert has fired this long without an ack or silence: `"15m"`."""
+
+
+class SilenceSpec(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"for_": "for"}
+):
+    """One `[[silence]]`: a recurring maintenance window. It delays notifications about some hosts, and stops nothing."""
+
+    on: str
+    """The hosts, as a selector: `node=backup`, or `node=*` for all."""
+    schedule: Annotated[str, Meta(max_length=256)]
+    """When the window begins, as in a crontab: `"0 23 * * *"`."""
+    for_: str | int | float
+    """The length of the window: `"8h"`; at most a week."""
+    timezone: Annotated[str, Meta(max_length=64)]
+    """The time zone of the schedule: `"Europe/Berlin"`."""
 
 
 class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -325,3 +396,6 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     alert: list[AlertSpec] = []
     patch: list[PatchSpec] = []
     check: list[CheckSpec] = []
+    host: list[HostSpec] = []
+    route: list[RouteSpec] = []
+    silence: list[SilenceSpec] = []
