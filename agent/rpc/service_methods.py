@@ -22,6 +22,7 @@ from agent.core.formatting import number
 from agent.core.ops.message import Service
 from agent.host.log_query import LogQuery, messages, select_lines
 from agent.host.services.container_ends import ENDS, WatchedEnds
+from agent.host.services.expectations import EXPECTED, Expectations, Stored
 from agent.host.services.host_services import HostServices
 from agent.host.services.journalctl import read_host_journal
 from agent.mesh.federation.fanout import checked_rows
@@ -156,4 +157,5 @@ def make_host_services(
         stopped_by=lambda name: wanted.stopped_daemons().get(name, {}).get(me.id),
         ignored=("*",) if me.settings.workstation else me.settings.ignore_services,
         ends=WatchedEnds(me.journal.get(ENDS, [], list[str]), partial(me.journal.set, ENDS)),
+        expectations=Expectations(me.journal.get(EXPECTED, {}, Stored), partial(me.journal.set, EXPECTED)),
     )

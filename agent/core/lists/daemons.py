@@ -129,6 +129,7 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
     start_order: int | None = None
     container: str | None = None
     """Name of the container that this daemon adopts."""
+    note: str | None = None
 
     @property
     def is_waiting(self) -> bool:
@@ -171,6 +172,8 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
     words, verb = _words(row, is_unhealthy)
     why = (row.is_waiting and row.held_back) or row.reason or last_error
     why = ": ".join(filter(None, (why, row.log_line))) or None
+    if row.note and _rank(row, is_unhealthy) == Rank.NOTE:
+        why = row.note
     found = Problem(
         row.name,
         row.node,
@@ -192,7 +195,7 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
         missing=(row.node_id or "",) if is_lost else tuple(row.absent_nodes or ()),
         is_current=not is_lost and row.state not in ("starting", "restarting"),  # it may fail again
         wait_s=_wait_s(row),
-        is_ignored=not is_lost and _rank(row, False) == Rank.NOTE,
+        is_ignored=not is_lost and _is_ignored(row),
         moves=row.kind == "daemon",
         serves=tuple(port_of(row.node_id, port) for port in row.ports or ()),
     )
@@ -220,10 +223,17 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
 def _rank(row: AnyService, is_ailing: bool) -> Rank:
     if row.is_failing:
         return Rank.FAILING
-    if row.state == "failed" or row.health == "unhealthy":
+    if _is_ignored(row):
         return Rank.NOTE
     is_ailing |= row.wanted is not None or row.state == "restarting" or row.is_waiting
-    return Rank.WARNING if is_ailing else Rank.HEALTHY
+    if is_ailing:
+        return Rank.WARNING
+    return Rank.NOTE if row.note else Rank.HEALTHY
+
+
+def _is_ignored(row: AnyService) -> bool:
+    """Returns True for a failed or unhealthy service for which its host raises no alert."""
+    return not row.is_failing and (row.state == "failed" or row.health == "unhealthy")
 
 
 def _words(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:

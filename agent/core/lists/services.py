@@ -65,6 +65,7 @@ class ListedService(Listed, frozen=True, kw_only=True):
     start_order: Annotated[
         int | None, Doc("a container's turn when its project starts, from 0; null for one of `compose run`")
     ] = None
+    note: Annotated[str | None, Doc("a remark that raises no alert, such as a failed reload")] = None
 
 
 SERVICES = ListSpec(

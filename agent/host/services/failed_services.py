@@ -18,7 +18,7 @@ from agent.core.lists.listing import Report, Unread
 from agent.core.reading import stuck
 from agent.host.services.engine_sockets import FOLDERS, find_engines
 from agent.host.services.host_services import HostServices
-from agent.host.services.service import FoundService, Service
+from agent.host.services.service import FoundService, Service, is_only_noted
 from agent.host.services.systemd_dbus import runtime_folder
 from agent.host.services.systemd_services import NO_SYSTEMD
 from agent.host.services.unit_crashes import units_changed_ns
@@ -88,7 +88,8 @@ class FailedServices:
     async def run(self) -> None:
         """Polls for failed services as long as the node runs."""
         while True:
-            await self.check(asked=any(not row.one_off for row in self._containers))
+            has_failed_container = any(not row.one_off and not is_only_noted(row) for row in self._containers)
+            await self.check(asked=has_failed_container)
             await self._host_services.note_ports((self._units_changed_ns, self._containers_changed_ns))
             await tick(CHECK_EVERY_S)
 
@@ -168,7 +169,7 @@ class FailedServices:
     async def _poll_units(self, changed_ns: int | None, now: float, asked: bool) -> None:
         """Rereads the failed units if they may have changed. `changed_ns`: when a unit last started or stopped."""
         is_unchanged = changed_ns is not None and changed_ns == self._units_changed_ns
-        has_problem = bool(self._units) or any(
+        has_problem = not all(map(is_only_noted, self._units)) or any(
             not each.is_absent for each in self._host_services.unread(None)
         )
         is_due = asked or now - self._units_at >= UNITS_EVERY_S
@@ -183,6 +184,8 @@ class FailedServices:
         self._services = services
         self._failed = {}
         for service in services:
+            if is_only_noted(service):
+                continue
             key = (service.kind, service.name)
             # Rounded to seconds, so that alerts recognise the same failure after an agent restart.
             began_ms = round(now_ms - (service.since_ms or 0) - (service.ago_ms or 0), -3)

@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable
 import msgspec
 
 from agent.core.noisy_units import NOISY_UNITS, matches_any
-from agent.host.services.service import CRASH_SHOWN_MS, KINDS, Service
+from agent.host.services.service import CRASH_SHOWN_MS, KINDS, Service, is_only_noted
 
 logger = logging.getLogger(__name__)
 
@@ -82,8 +82,9 @@ class FailingServices:
 
     def _is_failing(self, row: Service, now_s: float) -> bool:
         is_down = row.state == "failed" or (row.state == "restarting" and (row.bad or row.kind == "daemon"))
-        has_problem = self._track_crash_loop(row, now_s) or is_down or row.health == "unhealthy"
-        if not has_problem:
+        is_looping = self._track_crash_loop(row, now_s) or row.is_looping
+        has_problem = is_looping or is_down or row.health == "unhealthy"
+        if not has_problem or is_only_noted(row):
             return False
         return _is_in_spec(row) or not self._is_ignored(row)
 

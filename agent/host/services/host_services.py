@@ -26,6 +26,7 @@ from agent.host.services.container_ends import WatchedEnds
 from agent.host.services.container_inspection import Container
 from agent.host.services.containers import Containers, LookUp
 from agent.host.services.engine_sockets import of_other_users
+from agent.host.services.expectations import Expectations
 from agent.host.services.failing import FailingServices
 from agent.host.services.listening_ports import PortOwners
 from agent.host.services.own_container import own_cgroup
@@ -87,7 +88,9 @@ class HostServices:
         stopped_by: Callable[[str], str | None],
         ignored: Iterable[str] = (),
         ends: WatchedEnds | None = None,
+        expectations: Expectations | None = None,
     ) -> None:
+        self._expectations = expectations or Expectations()
         hostname = who["node"] if machine().is_simulated else host_name()
         host = {"host": hostname, "boot": boot_id()[:8], "root": os.geteuid() == 0}
         self._node_fields = {**who, **host}

@@ -93,9 +93,13 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     engine: str | None = None
     start_order: int | None = None
     """Depth of a container in the dependency graph of its Compose project."""
+    note: str | None = None
+    """Remark for `qd status` and reports, such as a failed reload. A noted service alerts only if it is also `bad`."""
+    is_looping: bool = False
+    """True if the service keeps exiting right after its start, although with status 0."""
 
 
-INTERNAL_FIELDS = ("bad", "one_off", "may_exit", "health_check")
+INTERNAL_FIELDS = ("bad", "one_off", "may_exit", "health_check", "is_looping")
 """Fields of `Service` that are not sent to other nodes or clients."""
 CRASHED = "restarted after a crash: "
 UNREAD_CRASH = "its exit status could not be read"
@@ -109,6 +113,11 @@ def with_crash(row: Service, reason: str | None) -> Service:
     return msgspec.structs.replace(row, reason=CRASHED + reason, health="degraded", bad=True)
 
 
+def is_only_noted(row: Service) -> bool:
+    """Returns True for a service that has a note, but doesn't count as a failure."""
+    return bool(row.note) and not row.bad
+
+
 def aged(row: Service, ago_ms: int | None) -> Service:
     return row if ago_ms is None else msgspec.structs.replace(row, ago_ms=ago_ms)
 
@@ -120,6 +129,7 @@ def short_list(rows: Iterable[Service]) -> list[Service]:
         for row in rows
         if row.kind == "daemon"
         or row.bad
+        or row.note
         or row.wanted_as is not None
         or row.state in ("failed", "restarting")
     ]

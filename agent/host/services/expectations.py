@@ -1,0 +1,166 @@
+"""Remembers which services are expected to run, across agent restarts and reboots. Does no I/O of its own.
+
+Each source (a systemd instance or a container engine) reports observations, and gets verdicts back. Only durations and
+boot ids are compared, so setting the clock changes nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from agent.host.services.service import Service
+
+logger = logging.getLogger(__name__)
+
+EXPECTED = "expected services"
+"""Key under which the agent's journal stores the expectations."""
+EXPECTED_AFTER_MS = 600_000
+BOOT_GRACE_MS = 300_000
+NOT_BACK = "not running since the boot"
+
+Status = Literal["running", "pending", "ended", "released", "noted", "unknown"]
+"""
+- `running`: has processes.
+- `pending`: is starting, stopping or restarting, or hasn't been started since the boot.
+- `ended`: should run, and ended without a stop request.
+- `released`: stopped on request, removed, or not configured to run all the time.
+- `noted`: is down for a reason that deserves a note, but no alert.
+- `unknown`: couldn't be read, or its manager is shutting down. The previous verdict stands.
+"""
+
+
+class Observation(NamedTuple):
+    status: Status
+    run_ms: int = 0
+    """Duration of the current run; for `ended`, of the last run."""
+    reason: str = ""
+
+
+class Boot(NamedTuple):
+    """The start of a host or service manager, after which its services should come back."""
+
+    id: str
+    age_ms: int
+
+
+class Verdict(NamedTuple):
+    is_missing: bool
+    """True if the service should alert, False for a note."""
+    reason: str
+
+
+class Remembered(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Stored state of a service that was seen running."""
+
+    boot: str
+    """Id of the boot in which the service last ran."""
+    is_expected: bool = False
+    missing: str = ""
+    note: str = ""
+
+
+Stored = dict[str, dict[str, Remembered]]
+"""Services by source and name."""
+
+
+class Expectations:
+    """Expected services of one host. `store` persists them, and the next agent process gets them back as `stored`."""
+
+    def __init__(self, stored: Stored | None = None, store: Callable[[Stored], object] = dict) -> None:
+        self._sources: Stored = dict(stored or {})
+        self._store = store
+
+    def sources(self) -> list[str]:
+        return list(self._sources)
+
+    def remembered(self, source: str) -> Mapping[str, Remembered]:
+        """Returns the services that the source has to report on, even if they no longer run."""
+        return self._sources.get(source, {})
+
+    def update(self, source: str, boot: Boot, observations: Mapping[str, Observation]) -> dict[str, Verdict]:
+        """Applies a complete reading of a source, and returns its verdicts. An omitted service counts as removed."""
+        before = self.remembered(source)
+        after = {}
+        for name, observation in observations.items():
+            state = _next_state(before.get(name), observation, boot)
+            if state != before.get(name):
+                logger.debug("%s of %s is now %s", name, source, observation.status)
+            if state is not None:
+                after[name] = state
+        self._replace(source, after)
+        return self.verdicts(source)
+
+    def verdicts(self, source: str) -> dict[str, Verdict]:
+        """Returns the missing and the noted services of a source, by name."""
+        return {
+            name: Verdict(bool(state.missing), state.missing or state.note)
+            for name, state in self.remembered(source).items()
+            if state.missing or state.note
+        }
+
+    def release(self, source: str, name: str) -> None:
+        """Ends an expectation. Stopping a service that is already down leaves no trace that a source could observe."""
+        self._replace(source, {key: state for key, state in self.remembered(source).items() if key != name})
+
+    def forget(self, source: str) -> None:
+        """Ends all expectations of a source that was removed."""
+        self._replace(source, {})
+
+    def _replace(self, source: str, services: dict[str, Remembered]) -> None:
+        if services == self.remembered(source):
+            return
+        before = self._lasting()
+        if services:
+            self._sources[source] = services
+        else:
+            del self._sources[source]
+        after = self._lasting()
+        if after != before:
+            self._store(after)
+
+    def _lasting(self) -> Stored:
+        """Returns the state to store. Young services are left out, so that short tasks cause no disk writes."""
+        lasting: Stored = {}
+        for source, services in self._sources.items():
+            for name, state in services.items():
+                if state.is_expected or state.note:
+                    lasting.setdefault(source, {})[name] = state
+        return lasting
+
+
+def _next_state(state: Remembered | None, seen: Observation, boot: Boot) -> Remembered | None:
+    """Returns what to remember about a service after an observation; None to forget the service."""
+    was_expected = state is not None and state.is_expected
+    is_expected = was_expected or seen.run_ms >= EXPECTED_AFTER_MS
+    if seen.status == "running":
+        return Remembered(boot.id, is_expected)
+    if state is None or seen.status == "released":
+        return None
+    if seen.status == "ended":
+        if not is_expected:
+            return None
+        return Remembered(state.boot, True, missing=seen.reason or "ended without a stop request")
+    # Neither a reboot nor the loss of evidence is a recovery.
+    if seen.status == "unknown" or state.missing:
+        return state
+    if seen.status == "noted":
+        return Remembered(state.boot, note=seen.reason)
+    is_overdue = state.boot != boot.id and boot.age_ms >= BOOT_GRACE_MS
+    if not is_overdue:
+        return state
+    if not is_expected:
+        return None
+    return Remembered(state.boot, True, missing=f"{NOT_BACK}: {seen.reason}" if seen.reason else NOT_BACK)
+
+
+def with_verdict(row: Service, verdict: Verdict | None) -> Service:
+    """Marks a row as failed or adds a note. Services that have failed anyway, or that the spec adopts, are unchanged."""
+    if verdict is None or row.wanted_as is not None or (row.bad and row.state in ("failed", "restarting")):
+        return row
+    if verdict.is_missing:
+        return msgspec.structs.replace(row, state="failed", reason=verdict.reason, bad=True, one_off=False)
+    return msgspec.structs.replace(row, note=verdict.reason, reason=row.reason or verdict.reason)
