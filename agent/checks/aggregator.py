@@ -174,7 +174,9 @@ class Aggregator:
         if held is not None and not first_hand:
             last = max(held, runs, key=lambda each: each.ended_at_ms or 0)
             starts = filter(None, (held.started_at_ms, runs.started_at_ms))
-            runs = replace(last, started_at_ms=max(starts, default=None))
+            failures = filter(None, (held.failure, runs.failure))
+            failure = max(failures, key=lambda each: each.ended_at_ms, default=None)
+            runs = replace(last, started_at_ms=max(starts, default=None), failure=failure)
         if held == runs:
             return False
         self.runs[name][host] = runs
@@ -399,7 +401,7 @@ class Aggregator:
             if status.verdict.state in CONCLUSIVE_STATES:
                 return status.verdict
             return Verdict(UNKNOWN, WAITING)
-        return self._with_hint(verdict, check, runs)
+        return self._with_hint(verdict, check)
 
     def _required_hosts(self, status: CheckStatus, now: Now) -> dict[str, int]:
         """Returns the ids of the hosts that must report a heartbeat, each with the Unix time since which it must.
@@ -414,14 +416,13 @@ class Aggregator:
             self._note_change(check.name)
         return {host.key: known.setdefault(host.key, now.ms) for host in matching}
 
-    def _with_hint(self, verdict: Verdict, check: CheckSpec, runs: Mapping[str, Runs]) -> Verdict:
+    def _with_hint(self, verdict: Verdict, check: CheckSpec) -> Verdict:
         """Adds the likely cause of missing reports to a heartbeat's reason: an offline host, or an unmatched selector."""
         hosts = self.roster.hosts
-        if check.token and verdict.state == DOWN:
-            for key, last in runs.items():
-                if last.ok and key in hosts and not hosts[key].present:
-                    hint = f"{hosts[key].name}, which took its last report, is away"
-                    return verdict._replace(reason=f"{verdict.reason}; {hint}")
+        ping_host = hosts.get(verdict.ping_host)
+        if ping_host is not None and not ping_host.present:
+            hint = f"{ping_host.name}, which receives its pings, is offline"
+            return verdict._replace(reason=f"{verdict.reason}; {hint}")
         if check.on.strip() and not self.roster.matching(check.on):
             return verdict._replace(reason=f"{verdict.reason}; no host matches {check.on.strip()}")
         return verdict

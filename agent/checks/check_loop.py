@@ -354,6 +354,7 @@ def _host(record: Record, spec_level: int, *, present: bool) -> Host:
         is_old=not supports(record, CHECKS),
         lacks_spec=not supports(record, spec_level),
         planned=is_planned(record, record.state if present else State.DEAD),
+        may_stay_off=record.back_within_s == 0,
         has_wrong_clock=record.has_wrong_clock,
         incarnation=record.incarnation,
         addresses=tuple(host for host, _ in record.addrs),

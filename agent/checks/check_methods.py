@@ -89,7 +89,8 @@ class CheckMethods:
                 for each in aggregator.statuses.values()
             ],
             [name for name, each in certificates.items() if each and now_ms >= each.expiring_at_ms],
-            self.loop.node.excused_checks(now().s),
+            [runs.failure for by_host in aggregator.runs.values() for runs in by_host.values()],
+            self.loop.node.excused_checks(now()),
             line_down(aggregator) is None,
         )
 

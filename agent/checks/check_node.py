@@ -14,6 +14,7 @@ import msgspec
 
 from agent.checks.aggregator import SETTLE_S, SWEEP_S, Aggregator, CheckStatus, Now, TimedResult
 from agent.checks.check_rows import check_rows
+from agent.checks.heartbeat_verdict import next_ping_deadline_ms
 from agent.checks.history import History
 from agent.checks.outbox import VIEW, Item, Outbox, Update
 from agent.checks.own_probes import OwnProbes
@@ -42,6 +43,8 @@ CONFIRM_S = 60.0
 """Time that gossip may need to declare an unresponsive host dead."""
 STARTUP_GRACE_S = 30.0
 """Time that a returning host gets to start its services, before their failing checks alert separately."""
+PING_GRACE_MAX_S = 900.0
+"""Longest wait for a late heartbeat's next ping, after the host that receives the pings has returned."""
 
 
 class Stored(msgspec.Struct, omit_defaults=True):
@@ -366,35 +369,40 @@ class CheckNode:
             key
             for status in self.aggregator.statuses.values()
             if status.verdict.state == DOWN
-            for key in status.verdict.hosts
+            for key in _needed_hosts(status)
             if key in hosts and hosts[key].present and self._is_unconfirmed(key, status)
         }
 
     def _is_unconfirmed(self, host: str, status: CheckStatus) -> bool:
         return host != self._me and self._responded_s.get(host, -inf) < status.since_s
 
-    def _is_absent(self, host: str, status: CheckStatus, now_s: float) -> bool:
+    def _is_absent(self, host: str, status: CheckStatus, now: Now) -> bool:
         """Returns True if a host's own outage may explain a failing check: the host is unresponsive or has only just
         returned."""
         wait_s = SETTLE_S if status.target is None else STARTUP_GRACE_S + status.target.every_s
         back_s = self._back_s.get(host, self._restarted_s)
-        is_awaited = self._is_unconfirmed(host, status) and now_s < status.since_s + CONFIRM_S
-        return is_awaited or now_s < back_s + wait_s
+        was_offline = host in self._back_s or host == self._me
+        if host == status.verdict.ping_host and was_offline and now.s < back_s + PING_GRACE_MAX_S:
+            # Pings to an offline host are lost, so only the next one can show that the job works.
+            back_ms = round(now.ms - (now.s - back_s) * 1000)
+            wait_s = (next_ping_deadline_ms(status.check, back_ms) - back_ms) / 1000
+        is_awaited = self._is_unconfirmed(host, status) and now.s < status.since_s + CONFIRM_S
+        return is_awaited or now.s < back_s + wait_s
 
-    def excused_checks(self, now_s: float) -> list[str]:
+    def excused_checks(self, now: Now) -> list[str]:
         """Returns the names of the down checks whose hosts are all unresponsive or have only just returned."""
         return [
             name
             for name, status in self.aggregator.statuses.items()
             if status.verdict.state == DOWN
-            and status.verdict.hosts
-            and all(self._is_absent(host, status, now_s) for host in status.verdict.hosts)
+            and _needed_hosts(status)
+            and all(self._is_absent(host, status, now) for host in _needed_hosts(status))
         ]
 
     def rows(self, query: Query, now: Now) -> list[ListedCheck]:
         """Returns the up-to-date rows of `qd checks`. Valid only on an aggregator."""
         self.aggregator.evaluate_due(now)
-        return check_rows(self.aggregator, query, partial(self._is_absent, now_s=now.s), now)
+        return check_rows(self.aggregator, query, partial(self._is_absent, now=now), now)
 
     # --- files
 
@@ -417,3 +425,9 @@ class CheckNode:
             aggregator.count_time(aggregator.statuses[name], now)
         histories = {name: aggregator.statuses[name].history for name in names}
         return Stored(histories, aggregator.runs, self.views if whole else {})
+
+
+def _needed_hosts(status: CheckStatus) -> tuple[str, ...]:
+    """Returns the ids of the hosts whose outage would explain why a check is down."""
+    verdict = status.verdict
+    return (verdict.ping_host,) if verdict.ping_host else verdict.hosts

@@ -9,6 +9,7 @@ from functools import cache, partial
 from msgspec.structs import replace
 
 from agent.checks.aggregator import WAITING, Aggregator, CheckStatus, Now
+from agent.checks.heartbeat_rows import recent_failure, with_failure, with_ping_host
 from agent.checks.probers import Host
 from agent.core.lists.checks import (
     CONNECT,
@@ -46,7 +47,8 @@ def check_rows(
     for name, status in aggregator.statuses.items():
         if query.name not in (None, name):
             continue
-        if query.brief and _is_steadily_healthy(status, now):
+        failure = recent_failure(aggregator, status.check, now)
+        if query.brief and failure is None and _is_steadily_healthy(status, now):
             continue
         results = _results(aggregator, status, now)
         away = _away_probers(aggregator, status)
@@ -58,6 +60,10 @@ def check_rows(
             row = _with_outage(row, status, _fault(status, names_at), now)
         if row.group:
             row = replace(row, group_size=group_sizes()[row.group])
+        if failure is not None:
+            row = with_failure(row, status.check, *failure)
+        if status.check.token:
+            row = with_ping_host(row, aggregator, status, is_absent)
         if not query.brief:
             aggregator.count_time(status, now)
             row = replace(row, uptime=status.history.uptime(now.ms), recent=status.history.recent(now.ms))

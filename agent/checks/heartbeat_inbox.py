@@ -165,9 +165,7 @@ class HeartbeatInbox:
                 await loop.sock_sendall(client, msgspec.json.encode(response))
 
     async def _take(self, sent: Report | None) -> Refused | None:
-        """Stores all spooled reports and the report `sent` over the socket. Returns the error if `sent` was refused.
-
-        They are stored in one step, so that an old failure followed by a success fires no alert."""
+        """Stores all spooled reports and the report `sent` over the socket. Returns the error if `sent` was refused."""
         async with self._taking:
             with self.spool.attempt():
                 self.spool.succeed(

@@ -7,7 +7,7 @@ from collections.abc import Container
 
 from msgspec.structs import replace
 
-from agent.checks.reports import Runs
+from agent.checks.reports import FailedRun, Runs
 from agent.host.services.service import signal_text
 from agent.process.event_log import plain
 from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
@@ -28,12 +28,18 @@ def _sanitize_line(line: str) -> str:
 
 
 def with_report(
-    runs: Runs, report: Report, now_ms: int, *, with_lines: bool = True, good: Container[int] = (0,)
+    runs: Runs,
+    report: Report,
+    now_ms: int,
+    *,
+    with_lines: bool = True,
+    good: Container[int] = (0,),
+    outcome: str = "",
 ) -> Runs:
     """Returns `runs` updated with a job's report. Reports may arrive late, twice or reordered: the run that ended last
     wins.
 
-    `good` has the exit statuses that count as success."""
+    `good` has the exit statuses that count as success. `outcome` describes a run that has no real exit status."""
 
     def newest(stored_ms: int | None, reported_ms: int) -> int:
         # A stored time in the future means that the clock was set back, so any report replaces that time.
@@ -48,15 +54,20 @@ def with_report(
     if is_good:
         runs = replace(runs, good_at_ms=newest(runs.good_at_ms, report.ended_at_ms))
     ended_at_ms = min(report.ended_at_ms, now_ms)
-    if newest(runs.ended_at_ms, ended_at_ms) > ended_at_ms:
-        return runs  # a later run is already recorded
     lines = tuple(filter(None, map(_sanitize_line, report.lines)))[-LINES_MAX:] if with_lines else ()
-    if report.status >= 0:
+    if outcome:
+        detail = outcome
+    elif report.status >= 0:
         detail = f"exit status {report.status}"
     else:
         detail = f"killed by {signal_text(-report.status)}"
     if not is_good and lines:
         detail += f": {lines[-1].strip()}"
+    failed_at_ms = runs.failure.ended_at_ms if runs.failure else None
+    if not is_good and newest(failed_at_ms, ended_at_ms) == ended_at_ms:
+        runs = replace(runs, failure=FailedRun(ended_at_ms, detail, lines))
+    if newest(runs.ended_at_ms, ended_at_ms) > ended_at_ms:
+        return runs  # a later run is already recorded
     return replace(
         runs,
         ended_at_ms=ended_at_ms,

@@ -18,6 +18,9 @@ ZONE_OFFSETS_MS = range(-12 * 3_600_000, 14 * 3_600_000 + 1, 1_800_000)
 """The UTC offsets of the world's time zones, in steps of half an hour."""
 NEVER_MS = 2**53
 REASONS_MAX = 3
+EARLY_MIN_MS = 5_000
+EARLY_MAX_MS = 60_000
+"""Bounds of the time by which a run may precede its schedule, because the job's clock is ahead."""
 WORST_FIRST = (DOWN, UNKNOWN, PENDING, UP)
 NEVER_REPORTED = "no run was ever reported"
 GROUP_HINT = f"if the job doesn't run as root, its user has to be in the group {GROUP}"
@@ -74,7 +77,8 @@ def evaluate_heartbeat(
     if check.token:
         # A heartbeat with a token is reported over HTTP. The receiving host doesn't run the job, so no host is named.
         # A token excludes the `on` selector, so `required` is empty and `latest_host` has the only verdict.
-        return Verdict(state, worst[latest_host], (), until_ms)
+        is_late = state == DOWN and runs.get(latest_host, Runs()).ok
+        return Verdict(state, worst[latest_host], (), until_ms, ping_host=latest_host if is_late else "")
     reason = _reason(worst, names)
     if NEVER_REPORTED in worst.values():
         # The hint names the Unix group that a non-root user needs in order to report.
@@ -106,14 +110,15 @@ def _evaluate_host(
     if runs.ended_at_ms is not None and not runs.ok:
         return _HostVerdict(DOWN, runs.detail or "the last run has failed")
     # The deadline counts from the last success, or from when the check was added or edited.
-    from_ms = max(past.moved_ms, past.known_ms if runs.good_at_ms is None else runs.good_at_ms)
+    good_ms = _last_success_ms(check, runs, zone)
+    from_ms = max(past.moved_ms, past.known_ms if good_ms is None else good_ms)
     due_ms = _due_ms(check, zone, from_ms)
     late_ms = due_ms + grace_ms(check)
     if now_ms >= late_ms:
         return _HostVerdict(DOWN, _overdue_reason(runs, zone))
 
-    if runs.good_at_ms is not None:
-        if past.was_down and now_ms >= _due_ms(check, zone, runs.good_at_ms) + grace_ms(check):
+    if good_ms is not None:
+        if past.was_down and now_ms >= _due_ms(check, zone, good_ms) + grace_ms(check):
             # Only an edit of the check has moved the deadline, which is no recovery.
             return _HostVerdict(PENDING, "no run since the check was changed", late_ms)
         return _HostVerdict(UP, _not_ended(runs.unended_ms, zone), late_ms)
@@ -125,6 +130,23 @@ def _evaluate_host(
     if now_ms < period_ends_ms:
         return _HostVerdict(PENDING, "no report yet", period_ends_ms)
     return _HostVerdict(UNKNOWN, "no report yet, and its grace time runs", late_ms)
+
+
+def _last_success_ms(check: CheckSpec, runs: Runs, zone: str) -> int | None:
+    """Returns the end of the last successful run, or its scheduled time if the whole run came just before that."""
+    if runs.good_at_ms is None or period_ms(check) is not None:
+        return runs.good_at_ms
+    due_ms = _due_ms(check, zone, runs.good_at_ms)
+    gap_ms = _period_after(check, zone, due_ms)
+    # A second per minute of the schedule's period, and never so much that a slow run counts as the next one.
+    tolerance_ms = min(max(gap_ms // 60, EARLY_MIN_MS), EARLY_MAX_MS, gap_ms // 3)
+    started_ms = runs.good_at_ms - (runs.took_ms or 0)
+    return due_ms if due_ms - started_ms <= tolerance_ms else runs.good_at_ms
+
+
+def next_ping_deadline_ms(check: CheckSpec, after_ms: int) -> int:
+    """Returns the Unix time by which a working job has sent its first ping after `after_ms`."""
+    return _due_ms(check, _schedule_zone(check, ""), after_ms) + grace_ms(check)
 
 
 def _is_running(runs: Runs) -> bool:

@@ -11,8 +11,6 @@ from collections.abc import Iterable
 from math import inf
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from agent.checks.check_loop import CheckLoop
 from agent.checks.heartbeat_runs import with_report
 from agent.checks.reports import Runs
@@ -157,8 +155,7 @@ class PingInbox:
         )
         if isinstance(event, int):
             return with_report(own, report, now_ms, good=good_statuses(check))
-        runs = with_report(own, report, now_ms)
-        return replace(runs, detail=runs.detail.replace(f"exit status {report.status}", OUTCOMES[event], 1))
+        return with_report(own, report, now_ms, outcome=OUTCOMES[event])
 
     async def _save(self) -> bool:
         async with self._saving:

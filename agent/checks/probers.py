@@ -46,6 +46,8 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     still runs earlier checks."""
     planned: bool = False
     """True if the host is in planned maintenance."""
+    may_stay_off: bool = False
+    """True if the host's absence raises no `host down`."""
     has_wrong_clock: bool = False
     incarnation: int = 0
     addresses: tuple[str, ...] = ()

@@ -13,6 +13,14 @@ UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
 NodeId = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 
 
+class FailedRun(msgspec.Struct, frozen=True):
+    """A failed run of a heartbeat's job. The fields mean the same as in `Runs`."""
+
+    ended_at_ms: int
+    detail: str
+    lines: tuple[str, ...] = ()
+
+
 class Runs(msgspec.Struct, frozen=True, omit_defaults=True):
     """The latest runs of a heartbeat's job, as reported to one host."""
 
@@ -31,6 +39,8 @@ class Runs(msgspec.Struct, frozen=True, omit_defaults=True):
     timezone: str = ""
     unended_ms: UnixMs | None = None
     """Start of an earlier, overlapping run that was still running when the latest run ended."""
+    failure: FailedRun | None = None
+    """The latest failed run. A success doesn't clear it, so that the failure is still notified."""
 
 
 class Certificate(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -97,3 +107,5 @@ class Verdict(NamedTuple):
     """Ids of the hosts on which the target or job runs. For a heartbeat that is down, only the failed or late hosts."""
     until_ms: int | None = None
     """Unix time at which a heartbeat's state changes if no further report arrives."""
+    ping_host: str = ""
+    """Id of the host that received the last ping of a heartbeat that is now late."""

@@ -22,7 +22,13 @@ from agent.core.api.nodes import (
     StateCause,
 )
 from agent.core.host_figures import figure_keys, figures_of, shown_disk
-from agent.mesh.inventory.inventory_entry import Entry, away_member, departure_text, evidence_text
+from agent.mesh.inventory.inventory_entry import (
+    Entry,
+    away_member,
+    departure_text,
+    evidence_text,
+    may_be_suspended,
+)
 from agent.process.event_log import wall_ms
 from discovery.directory import RemoteNode
 from discovery.host_facts import HostFacts
@@ -90,7 +96,8 @@ class MemberRows(msgspec.Struct):
         record = member.record
         gone = member.state is State.DEAD or member.state is State.LEAVING
         workstation = record.workstation
-        state = State.LEAVING if gone and workstation else member.state
+        may_be_off = workstation or may_be_suspended(record, member.evidence)
+        state = State.LEAVING if gone and may_be_off else member.state
         period_s = VITALS_PERIOD_S if mine else max(PROBE_PERIOD_MIN_S, float(others))
         vitals = member.vitals
         vitals_age_s = None

@@ -225,3 +225,16 @@ def test_forgotten_node_is_not_counted_for_daemons_that_run_everywhere(fleet: Fl
     wait_until(lambda: any("c is dead" in reason for reason in lacking()), "it is missed at c")
     run_op(fleet, "forget", "c", "--via", "a")
     wait_until(lambda: not lacking(), "nothing is missed")
+
+
+@pytest.mark.slow
+def test_suspended_host_that_may_stay_off_is_not_dead(fleet: Fleet) -> None:
+    a, b = fleet.boot("a", "b")
+    nas = fleet.agent("nas", "--back-within", "never").start()
+    fleet.converged([a, b, nas])
+    nas.signal(signal.SIGSTOP)
+    try:
+        a.wait("node.changed", node="nas", to="dead")
+        assert fleet.qd_json("view", "fleet state:dead", "--via", "a") == []
+    finally:
+        nas.signal(signal.SIGCONT)

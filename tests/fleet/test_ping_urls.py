@@ -20,6 +20,7 @@ import pytest
 
 from agent.checks.ping_inbox import LONG_WAIT_MS
 from agent.core.lists.checks import CHECKS
+from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import BIN, Agent, Fleet
 from tests.free_port import free_port
 from tests.needs import needs
@@ -210,3 +211,15 @@ def test_replaced_token_is_refused_and_an_unusable_one_is_named(site: Site, valu
     wait_until(lambda: reason in site.fleet.qd("unwatched", "--json").stdout, "the reason is listed")
     for token in (SYNC, value):
         site.wait_for_status("a", f"/ping/{token}", 404)
+
+
+def test_failure_followed_at_once_by_a_success_is_notified(site: Site) -> None:
+    site.request("a", f"/ping/{NAS}")
+    site.wait("nas", "up")
+    with AlertReceiver() as receiver:
+        assert site.fleet.qd("contacts", "add", "phone", receiver.url).returncode == 0
+        site.request("a", f"/ping/{NAS}/fail", b"no repository")
+        site.request("a", f"/ping/{NAS}")
+        receiver.wait("no repository")
+        receiver.wait("nas", "over")
+        assert site.fleet.qd("contacts", "remove", "phone").returncode == 0

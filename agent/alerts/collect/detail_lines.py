@@ -174,12 +174,16 @@ def sharing_lines(disks: Sequence[Row], alert: Alert) -> list[str]:
 
 
 def owned_lines(rows: list[Row], node_id: str) -> list[str]:
-    """Returns the line about the checks that belong to a dead host."""
+    """Returns lines about the checks that belong to a dead host, and the heartbeats that ping it."""
     found = sorted((CheckRow(row, 0.0) for row in rows), key=lambda row: (row.state != DOWN, row.name))
     names = [
         f"{row.name} (down)" if row.state == DOWN else row.name for row in found if row.belongs_to(node_id)
     ]
-    return [f"Its checks: {some_names(names)}"] if names else []
+    lines = [f"Its checks: {some_names(names)}"] if names else []
+    pinging = [row.name for row in found if row.fields.ping_host and row.fields.ping_host.node_id == node_id]
+    if pinging:
+        lines.append(f"Can't receive pings for: {some_names(pinging)}")
+    return lines
 
 
 def unchecked_lines(rows: list[Row]) -> list[str]:

@@ -127,7 +127,8 @@ class Inhibitor:
         rule, _ = key
         if self._may_be_own_uplink(match, now) and self._can_join_cut_off(key):
             return self._cut_off_key(rule), self._cut_off_match()
-        if match.group:
+        # Moving a row out of its own firing alert would announce a false recovery.
+        if match.group and not self._known.firing_for(key):
             return (rule, match.group), match
         if match.cause == PAUSED:
             return key, self._with_dead_hosts_as_causes(match)

@@ -31,6 +31,7 @@ from agent.alerts.records.alert_record import (
 from agent.alerts.records.holds import Hold
 from agent.alerts.records.moment import NEVER, Now
 from agent.alerts.silence.muting import Muting, RowsBehind
+from agent.alerts.track.missed_failures import MissedFailures
 from agent.alerts.track.resolver import Resolver
 from agent.alerts.track.timers import FIRING_MAX, FLAPS, AlertTimers, PendingMatch, Rule, described_by
 from agent.alerts.track.worsening import Worsening
@@ -104,6 +105,7 @@ class AlertTracker:
         self._muted_causes: dict[str, tuple[str, str | None]] = {}
         """Cause and node of each alert that an operator has acked or silenced, by its id."""
         self._absent_since: dict[str, float] = {}
+        self._missed_failures = MissedFailures(known_alerts, self._groups)
         self._worsening = Worsening(known_alerts)
         self._metrics_read_s = 0.0
         self._resolve_from_s = 0.0
@@ -242,6 +244,7 @@ class AlertTracker:
         unfiltered list for the alerts in `Resolver.unlisted`.
         """
         view.put_all(rows, self._groups, now)
+        self._missed_failures.replay(view, self.rules, now)
         self._first_read_ms.setdefault(view.view, now.ms)
         self.resolver.clear_gone(view, silent, whole or WholeList(rows), now)
 

@@ -45,6 +45,8 @@ LINE = "(line)"
 """Kind and id of the synthetic row that represents an uplink outage. No real check can have this name."""
 LINE_STATE = "line down"
 """The `Problem.state` of an uplink outage."""
+PINGS_LOST = "pings lost"
+"""The `Problem.state` of heartbeats that are late because the host that receives their pings is off as planned."""
 EXPIRING = "expiring"
 """The `Problem.state` of a certificate that expires soon."""
 LAG_PERIODS = 3
@@ -74,6 +76,22 @@ class CheckHost(msgspec.Struct, frozen=True):
     node_id: str
     absent: bool = False
     """True if the host is unresponsive, or has only just come back online."""
+
+
+class PingHost(CheckHost, frozen=True):
+    """The host that received a heartbeat's last ping."""
+
+    planned: bool = False
+    """True if the host is offline as planned, so that no `host down` reports the cause."""
+
+
+class LastFailure(msgspec.Struct, frozen=True):
+    """A heartbeat's latest failed run, and the host to which it was reported."""
+
+    at_ms: int
+    reason: str
+    node: str
+    node_id: str
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -204,6 +222,17 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     in_doubt: Annotated[
         bool, Doc("true if it is no longer down only because hosts that failed are away; its alert continues")
     ] = False
+    last_failure: Annotated[
+        LastFailure | None,
+        Doc("a heartbeat's latest failed run in the last 12 hours: `at_ms`, `reason`, `node`, `node_id`"),
+    ] = None
+    failure_lines: Annotated[list[str] | None, Doc("the last output of that run", "operate")] = None
+    ping_host: Annotated[
+        PingHost | None,
+        Doc(
+            "the host that received its last ping: `node`, `node_id`, `absent`, and `planned` for a planned absence"
+        ),
+    ] = None
 
 
 def expiry_text(check: ListedCheck) -> str:
@@ -237,7 +266,7 @@ def check_problems(check: ListedCheck) -> Iterator[Problem]:
         is_current=check.state not in (PENDING, UNKNOWN) and not check.in_doubt,
         lag_ms=lag_periods * (check.every_ms or 0),
     )
-    yield _state_problem(check, base)
+    yield _with_ping_host(check, _state_problem(check, base))
     if check.cert_left_ms is not None:
         yield _certificate_problem(check, base)
 
@@ -278,6 +307,27 @@ def _state_problem(check: ListedCheck, base: Problem) -> Problem:
         batch_key=check.group or "",
         batch_size=check.group_size or 1,
     )
+
+
+def _with_ping_host(check: ListedCheck, problem: Problem) -> Problem:
+    """Attributes a late heartbeat to the host that receives its pings, if that host is or just was offline."""
+    host = check.ping_host
+    is_late = check.state == DOWN and all(result.ok for result in check.results)
+    if host is None or not is_late:
+        return problem
+    shared_key = f"pings to {host.node_id}"
+    if host.planned:
+        return problem._replace(
+            title=f"heartbeats via {host.node}",
+            text=f"{host.node} is offline and can't receive pings",
+            details=(
+                f"{check.name} is late. Other heartbeats that ping {host.node} won't notify separately.",
+            ),
+            more="qd checks",
+            state=PINGS_LOST,
+            group=shared_key,
+        )
+    return problem._replace(missing=(host.node_id,) if host.absent else (), batch_key=shared_key)
 
 
 def _certificate_problem(check: ListedCheck, base: Problem) -> Problem:
@@ -413,8 +463,11 @@ CHECKS = ListSpec(
             BuiltinAlert("check failed", "checks state:down"),
             BuiltinAlert("certificate expires", "checks expiring:yes"),
         ),
-        ends={LINE_STATE: "the {subject} is back {after}"},
+        ends={
+            LINE_STATE: "the {subject} is back {after}",
+            PINGS_LOST: "{title}: pings can be received again {after}",
+        },
         more_rows=_uplink_rows,
-        ends_unlisted=lambda state: state == LINE_STATE,
+        ends_unlisted=lambda state: state in (LINE_STATE, PINGS_LOST),
     ),
 )

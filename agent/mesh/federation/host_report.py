@@ -34,6 +34,8 @@ def running_host_grace_s(
 
     `may_be_stopping`: the publisher is shutting down. If nobody takes over, this host was shut down with it.
     """
+    if record.back_within_s == 0:
+        return None  # The host may be suspended at any time.
     grace_s = 0
     if may_be_stopping:
         if not record.back_within_s:

@@ -187,6 +187,11 @@ def away_entries(entries: Iterable[Entry], there: Container[int], ended: Mapping
     return sorted(found, key=lambda entry: (-last_seen_ms(entry), entry.id))
 
 
+def may_be_suspended(record: Record, evidence: Evidence | None) -> bool:
+    """Returns True if a host with `back_within = "never"` has gone silent. A host that suspends says no goodbye."""
+    return record.is_host and record.back_within_s == 0 and evidence is Evidence.SILENT
+
+
 def dead_from_ms(entry: Entry, start_ms: int | None) -> int | None:
     """Returns the time from which a node that is away counts as dead, or None if it is not missed.
 
@@ -195,7 +200,7 @@ def dead_from_ms(entry: Entry, start_ms: int | None) -> int | None:
     whose start is no sign that the hosts are booting.
     """
     gone, within_s = entry.known.gone, entry.record.back_within_s
-    if gone is None or entry.record.workstation:
+    if gone is None or entry.record.workstation or may_be_suspended(entry.record, gone.evidence):
         return None
     if gone.evidence is Evidence.LEFT:
         return gone.at_ms + within_s * 1000 if within_s else None

@@ -46,7 +46,7 @@ def test_late_heartbeat_names_the_away_host_that_took_its_reports() -> None:
     aggregator.roster = Roster([STAYS, replace(GOES, present=False)])
     aggregator.evaluate_due(NOW)
     verdict = aggregator.statuses["nas"].verdict
-    assert verdict.state == "down" and verdict.reason.endswith("; goes, which took its last report, is away")
+    assert verdict.state == "down" and verdict.reason.endswith("; goes, which receives its pings, is offline")
 
 
 def test_job_that_has_never_reported_is_a_note() -> None:

@@ -130,7 +130,9 @@ def test_good_statuses_count_as_success() -> None:
 def test_heartbeat_with_token_belongs_to_no_host_and_is_read_in_utc() -> None:
     runs = {"a": ran("11 03:20", zone="America/New_York")}
     assert judged("11 03:30", runs, token="t") == Verdict("up", "", (), at("12 04:00"))
-    assert judged("12 04:00", runs, token="t") == Verdict("down", "no run since Wed 2026-03-11 03:20 UTC")
+    assert judged("12 04:00", runs, token="t") == Verdict(
+        "down", "no run since Wed 2026-03-11 03:20 UTC", ping_host="a"
+    )
     assert judged("11 04:00", {}, token="t") == Verdict("down", "no run was ever reported")
 
 
@@ -167,3 +169,21 @@ def test_reports_in_any_order_and_twice_give_the_same_runs(ends: dict[int, int |
             runs = with_report(runs, report, 100)
         folded.append(runs)
     assert folded[0] == folded[1]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "ended", "took_ms", "late"),
+    [
+        (NIGHTLY, "11 02:59:57", None, "12 04:00"),
+        (NIGHTLY, "11 02:59:00", None, "12 04:00"),
+        (NIGHTLY, "11 02:58:59", None, "11 04:00"),
+        ("* * * * *", "11 02:59:57", None, "11 04:01"),
+        ("* * * * *", "11 02:59:50", None, "11 04:00"),
+        ("* * * * *", "11 02:59:57", 57_000, "11 04:00"),
+    ],
+)
+def test_run_just_before_its_schedule_counts_for_it(
+    schedule: str, ended: str, took_ms: int | None, late: str
+) -> None:
+    runs = Runs(ended_at_ms=at(ended), good_at_ms=at(ended), ok=True, took_ms=took_ms, timezone="UTC")
+    assert judged("11 03:30", {"a": runs}, heartbeat=schedule).until_ms == at(late)

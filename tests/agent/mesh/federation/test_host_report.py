@@ -26,8 +26,8 @@ OVERDUE = Planned("ann", 0, until_ms=NOW_MS - 1)
     [
         ({"back_within_s": 180}, {}, False, 0),
         ({"back_within_s": 180}, {}, True, 180),
-        ({"back_within_s": 0}, {}, False, 0),
         ({"back_within_s": 0}, {}, True, None),
+        ({"back_within_s": 0}, {}, False, None),
         ({"state": State.UPDATING}, {"cordon": OPEN_ENDED}, False, 0),
         ({"state": State.DRAINING}, {"drain": OPEN_ENDED}, False, None),
         ({"maintenance": "maintenance"}, {"maintenance": FOR_AN_HOUR}, False, 3_600),

@@ -139,6 +139,7 @@ def test_word_that_its_node_did_not_sign_is_refused() -> None:
         (DepartedNode(Evidence.SILENT, NOW_MS, ["db"]), {"back_within_s": 180, "workstation": True}, None),
         (DepartedNode(Evidence.SILENT, NOW_MS), {"back_within_s": 180}, 60 + 180),
         (DepartedNode(Evidence.SILENT, NOW_MS), {"back_within_s": 0}, None),
+        (DepartedNode(Evidence.SILENT, NOW_MS, ["db"]), {"back_within_s": 0}, None),
         (DepartedNode(Evidence.SILENT, NOW_MS), {}, 0),
     ],
     ids=[
@@ -151,6 +152,7 @@ def test_word_that_its_node_did_not_sign_is_refused() -> None:
         "workstation asleep",
         "went while all others were off",
         "never missed and went while all others were off",
+        "suspended",
         "0.2.0 went while all others were off",
     ],
 )
