@@ -16,6 +16,18 @@ NOISY_UNITS = (
         "user@*",
         "run-*",
     ),
+    # These refresh a cache or a notice, and fail whenever a mirror is unreachable.
+    *(
+        "dnf-makecache",
+        "dnf5-makecache",
+        "update-notifier-download",
+        "update-notifier-motd",
+        "apt-news",
+        "esm-cache",
+    ),
+    # These fail on hosts without the hardware. `hardware failing` watches the drives.
+    *("openipmi", "ipmievd", "smartmontools", "smartd", "mcelog", "systemd-backlight@*"),
+    "zfs-import@*",  # fails if the pool is imported already; a missing pool has its own alert
     "[0-9a-f]" * 64 + "*",  # a health check of Podman, whose container is reported itself
 )
 """Units that fail on hosts that are well, as patterns for `matches_any`."""

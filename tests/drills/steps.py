@@ -158,6 +158,17 @@ OPEN_CONSOLE = (
 APP = "while test -e /srv/app/db; do sleep 1; done; sleep 3; echo panic: no database >&2; exit 2"
 """A program that runs while it has its database."""
 LOSE_DATABASE, RESTORE_DATABASE = "rm /srv/app/db", "mkdir -p /srv/app; touch /srv/app/db"
+
+
+def app_unit(settings: str) -> Action:
+    """Starts an enabled service that exits with 0 without its database, and with 143 when it is stopped."""
+    script = (
+        'trap "exit 143" TERM; while test -e /srv/app/db; do sleep 1; done; echo ERROR no database; sleep 0.2'
+    )
+    unit = f"[Service]\nExecStart=sh -c '{script}'\n{settings}\n[Install]\nWantedBy=multi-user.target\n"
+    return (RESTORE_DATABASE, write("/etc/systemd/system/app.service", unit), "systemctl enable --now app")
+
+
 LOOPING_UNIT = (
     RESTORE_DATABASE,
     write(

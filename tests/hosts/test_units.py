@@ -20,7 +20,7 @@ UNITS = {
     "echo.socket": "[Socket]\nListenStream=127.0.0.1:9009\n",
     "long.service": '[Service]\nType=oneshot\nExecStart=python3 -c "print(5000 * str(7))"\n',
     "flap.service": '[Service]\nRestart=always\nExecStart=sh -c "sleep 3; echo ERROR no database; exit 3"\n',
-    "worker.service": "[Service]\nRestart=always\nExecStart=sleep 3\n",
+    "worker.service": "[Service]\nRestart=always\nExecStart=sleep 12\n",
     "typo.service": '[Service]\nRestart=always\nExecStart=sh -c "sleep 0.4; echo ERROR bad setting; exit 2"\n',
     "save.service": '[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=oneshot\nExecStart=sh -c "test ! -e /full"\n',
     "save.timer": "[Timer]\nOnCalendar=*:*:0/2\nAccuracySec=1ms\n[Install]\nWantedBy=timers.target\n",

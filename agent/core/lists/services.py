@@ -48,7 +48,8 @@ class ListedService(Listed, frozen=True, kw_only=True):
     wanted_as: Annotated[str | None, Doc("the daemon of the spec that adopts this unit or container")] = None
     aliases: Annotated[list[str] | None, Doc("with `--all`: other names of a unit")] = None
     failing: Annotated[
-        bool | None, Doc("true if it has failed, is unhealthy or crashes again and again, and isn't ignored")
+        bool | None,
+        Doc("true if it has failed, is missing, unhealthy or in a restart loop, and isn't ignored"),
     ] = None
     by_hand: Annotated[bool, Doc("true if it runs, and nothing starts it again after a reboot")] = False
     ago_ms: Ago = None

@@ -172,7 +172,7 @@ class FailedServices:
         has_problem = not all(map(is_only_noted, self._units)) or any(
             not each.is_absent for each in self._host_services.unread(None)
         )
-        is_due = asked or now - self._units_at >= UNITS_EVERY_S
+        is_due = asked or now - self._units_at >= UNITS_EVERY_S or self._host_services.are_units_due
         if is_due or has_problem or not is_unchanged:
             self._units = await self._host_services.failed_units(is_unchanged=is_unchanged and not asked)
             self._units_changed_ns = changed_ns

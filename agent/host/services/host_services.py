@@ -98,7 +98,7 @@ class HostServices:
         self._daemons = daemons
         self._stopped_by = stopped_by
         self._adopted = adopted
-        self._units = SystemdServices(lambda: self._adopted_names("unit"))
+        self._units = SystemdServices(lambda: self._adopted_names("unit"), self._expectations)
         self._containers = Containers(
             lambda: self._adopted_names("container"), lambda name: stopped_by(f"container:{name}"), ends
         )
@@ -271,6 +271,10 @@ class HostServices:
     def needs_polling(self) -> bool:
         """True if container states can change without any change in Podman's runtime directories, so polling is needed."""
         return self._containers.needs_polling
+
+    @property
+    def are_units_due(self) -> bool:
+        return self._units.is_due
 
     @property
     def is_unsettled(self) -> bool:

@@ -196,6 +196,12 @@ class SystemdConnection:
         (listed,) = await self._send(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager", "ListInhibitors")
         return [(what, who, why, mode) for what, who, why, mode, *_ in listed]
 
+    async def activatable_names(self) -> list[str]:
+        """Lists the bus names whose services D-Bus starts on demand."""
+        bus = "org.freedesktop.DBus"
+        (names,) = await self._send(bus, "/org/freedesktop/DBus", bus, "ListActivatableNames")
+        return list(names)
+
     async def ping(self) -> None:
         """Raises Unreachable if systemd or its bus doesn't respond."""
         with contextlib.suppress(Refused):

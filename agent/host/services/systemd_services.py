@@ -7,6 +7,7 @@ import contextlib
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -14,6 +15,7 @@ from agent.core.api.logs import SentLine
 from agent.core.lists.listing import Report, Unread
 from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.host.log_query import LogQuery
+from agent.host.services.expectations import Expectations
 from agent.host.services.journalctl import FailureMessages, may_read_journal, no_permission, read_journal
 from agent.host.services.process_table import user_of
 from agent.host.services.service import CRASHED, Outcome, Service, aged, unit_state, with_crash
@@ -32,6 +34,9 @@ from agent.process.machine import machine
 from agent.spec.unit_names import OTHER_SUFFIXES, SUFFIX
 from discovery.errors import Refused, Unreachable
 
+if TYPE_CHECKING:
+    from agent.host.services.unit_watch import UnitWatch
+
 LIST_TIMEOUT_S = 4.5
 """Timeout for listing units. After a timeout, the host's other services are still shown."""
 SETTLED_MS = 60_000
@@ -46,13 +51,17 @@ ListUnits = Callable[[SystemdConnection], Awaitable[list[Service]]]
 class SystemdServices:
     """systemd services of this host. A non-root agent lists system and user services, but controls only the user's."""
 
-    def __init__(self, wanted_as: Callable[[], dict[str, str]]) -> None:
+    def __init__(
+        self, wanted_as: Callable[[], dict[str, str]], expectations: Expectations | None = None
+    ) -> None:
         self._wanted_as = wanted_as
         """Returns a map from unit name to the daemon in the spec that manages the unit."""
         failure_messages = FailureMessages()
         self._describer = UnitDescriber(failure_messages)
         self._control = UnitControl(failure_messages)
         self._crashes = UnitCrashes()
+        self._expectations = expectations or Expectations()
+        self._watches: dict[bool, UnitWatch] = {}
         self._readings: dict[str, dict[bool, Reading[list[Service]]]] = {}
         """Last result of each kind of request, for the user's systemd (key True) and the system's (key False)."""
 
@@ -84,7 +93,25 @@ class SystemdServices:
                     continue
                 unit = UnitRow(name, load, active, sub, path)
                 rows.append(await self._describer.describe(manager, unit, self._wanted_as().get(name)))
-        return rows
+        wanted = {row.name for row in rows}
+        return [row for row in await self._watch(manager, rows) if row.name in wanted] if rows else []
+
+    async def _watch(
+        self, manager: SystemdConnection, rows: list[Service], *, with_notes: bool = False
+    ) -> list[Service]:
+        """Returns `rows` with the missing, looping and noted units marked or added."""
+        from agent.host.services.unit_watch import UnitWatch  # a host without systemd doesn't need it
+
+        own = manager.bus.own
+        if own not in self._watches:
+            self._watches[own] = UnitWatch(_source(own=own), self._expectations, self._describer)
+        started = self._crashes.started(manager.bus)
+        return await self._watches[own].apply(manager, rows, started, with_notes=with_notes)
+
+    @property
+    def is_due(self) -> bool:
+        """True if the units should be polled although none has started or stopped."""
+        return any(watch.is_due for watch in self._watches.values())
 
     async def states(self) -> Report[Service]:
         """Lists only the names and states of loaded services, which takes one D-Bus call per systemd instance."""
@@ -127,7 +154,7 @@ class SystemdServices:
         readings = self._readings.setdefault(request, {})
         # A non-root agent reads the user's instance first, so a user unit hides a system unit of the same name.
         for own in (True, False) if os.geteuid() else (False,):
-            reading = readings.setdefault(own, Reading("systemd --user" if own else "systemd", []))
+            reading = readings.setdefault(own, Reading(_source(own=own), []))
             await reading.refresh(
                 partial(_query_manager, reading, list_units, own=own), wait_s or LIST_TIMEOUT_S
             )
@@ -156,6 +183,7 @@ class SystemdServices:
             cached = _old_failures(last)  # again, so that the ages include the time of the calls above
             rows += [cached[unit.name] for unit in units if unit.name in cached]
         rows = [with_crash(row, crashes.get(row.name)) for row in rows]
+        rows = await self._watch(manager, rows)
         return [row for row in rows if row.bad]
 
     async def _rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
@@ -175,13 +203,20 @@ class SystemdServices:
         # Mounts, sockets and timers are listed only when they have failed.
         others = await manager.services("failed", suffixes=OTHER_SUFFIXES)
         rows += await asyncio.gather(*(describe(unit, None) for unit in others))
-        if not every:
-            return rows
-        return await with_installed_services(manager, rows, loaded)
+        if every:
+            rows = await with_installed_services(manager, rows, loaded)
+        return await self._watch(manager, rows, with_notes=True)
 
     async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:
         """Starts, stops or restarts a unit. Raises Refused if the command is not allowed or fails."""
-        return await self._control.control(verb, name, own_unit, node)
+        source = _source(own=os.geteuid() != 0)
+        verdict = self._expectations.verdicts(source).get(name)
+        if verb == "start" and verdict is not None and verdict.is_missing and await _has_no_processes(name):
+            verb = "restart"  # systemd ignores the start of an init script that it still considers active
+        outcome = await self._control.control(verb, name, own_unit, node)
+        if verb == "stop":
+            self._expectations.release(source, name)
+        return outcome
 
     async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the lines of a unit's journal that match `query`, oldest first."""
@@ -204,6 +239,19 @@ class SystemdServices:
             async for line in lines:
                 row: SentLine = {"at_ms": line.at_ms, "line": line.line}
                 yield row if query.from_line is None else {**row, "number": line.number}
+
+
+def _source(*, own: bool) -> str:
+    return "systemd --user" if own else "systemd"
+
+
+async def _has_no_processes(name: str) -> bool:
+    """Returns True if a service is active although all of its processes have exited."""
+    found = await find_unit(name)
+    if found is None:
+        return False
+    async with open_systemd(found[0]) as manager:
+        return any(unit.name == name for unit in await manager.services("exited"))
 
 
 async def _query_manager(reading: Reading[list[Service]], list_units: ListUnits, *, own: bool) -> None:

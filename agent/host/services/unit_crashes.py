@@ -62,6 +62,10 @@ class UnitCrashes:
         self._reasons[manager.bus] = found
         return {name: reason for (name, _), reason in found.items() if reason is not None}
 
+    def started(self, bus: Bus) -> list[str]:
+        """Returns the services that had started within a minute of the last call of `recent`, with or without a crash."""
+        return [name for name, _ in self._reasons.get(bus, {})]
+
 
 def _units_folder(*, own: bool) -> Path:
     """Returns the directory in which systemd keeps a symlink per running unit. Does blocking I/O."""

@@ -147,6 +147,12 @@ async def unmet_condition(manager: SystemdConnection, path: str) -> str:
     return ""
 
 
+async def has_unmet_condition(manager: SystemdConnection, path: str) -> bool:
+    """Returns True if a `Condition…=` prevented the last start of a unit. An unmet `Assert…=` is an error instead."""
+    tried_at, held = await manager.get_all(path, "Unit.ConditionTimestampMonotonic", "Unit.ConditionResult")
+    return bool(tried_at) and not held
+
+
 def condition_text(conditions: list[Any]) -> str:
     """Formats the failed entries of a unit's `Conditions` or `Asserts` property in unit file syntax.
 

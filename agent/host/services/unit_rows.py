@@ -14,6 +14,7 @@ from agent.host.services.journalctl import FailureMessages, with_message
 from agent.host.services.service import EXITED, Service, State, unit_reason, unit_state
 from agent.host.services.systemd_dbus import SystemdConnection, UnitRow
 from agent.host.services.unit_details import BY_OTHERS, read_job, starts_with_host, unmet_condition
+from agent.host.services.unit_ends import UnitEnds
 from agent.host.services.unit_lifetime import is_lost_at_reboot
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
@@ -40,7 +41,8 @@ class UnitDescriber:
     """Converts loaded systemd units to service rows, with the journal's explanation for each failure."""
 
     def __init__(self, failure_messages: FailureMessages) -> None:
-        self._failure_messages = failure_messages
+        self.failure_messages = failure_messages
+        self.ends = UnitEnds()
 
     async def describe(self, manager: SystemdConnection, unit: UnitRow, wanted_as: str | None) -> Service:
         """Returns the row of a loaded unit. If the unit disappears meanwhile, the row has only its name and state."""
@@ -67,12 +69,18 @@ class UnitDescriber:
             failure = unit_reason(*await manager.get_all(unit.path, *RESULT_PROPERTIES))
         if row.state == "restarting" and pid:  # systemd restarted the service after it was listed
             row = msgspec.structs.replace(row, state="running")
-        has_failed = row.state == "failed" or failure is not None
+        may_be_stopped = row.state == "failed" and row.wanted_as is None
+        was_stopped = may_be_stopped and await self.ends.failed_on_request(manager, unit.name, unit.path)
+        if was_stopped:
+            row = msgspec.structs.replace(row, state="stopped", bad=False)
+        has_failed = not was_stopped and (row.state == "failed" or failure is not None)
         with contextlib.suppress(Refused):
             reason = None
             if has_failed:
-                message = await self._failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
+                message = await self.failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
                 reason = with_message(failure, message)
+            elif was_stopped:
+                reason = f"stopped on request ({failure})"
             elif unit.sub == "exited" or row.state == "restarting":
                 reason = EXITED
             reason = await _with_inactive_reason(manager, unit.path, row.state, reason)
@@ -101,7 +109,7 @@ class UnitDescriber:
         changed_us, result = await manager.get_all(
             unit.path, "Unit.StateChangeTimestampMonotonic", f"{kind}.Result"
         )
-        message = await self._failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
+        message = await self.failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
         reason = message or unit_reason(result, 1, 1)
         return msgspec.structs.replace(row, reason=reason, since_ms=_age_ms(changed_us))
 

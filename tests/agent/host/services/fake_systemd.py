@@ -49,10 +49,12 @@ class FakeSystemd:
         """Names of services that go on stopping until the test ends them."""
         self.bus: MessageBus | None = None
         self.bus_pid = 0
+        self.manager: dict[str, Any] = {"SystemState": "running", "UserspaceTimestampMonotonic": 1}
 
     def add(self, name: str, active: str = "active", **more: Any) -> None:
+        sub = {"inactive": "dead", "failed": "failed"}.get(active, "running")
         self.units[name] = {
-            "Id": name, "Names": [name], "LoadState": "loaded", "ActiveState": active, "SubState": "running",
+            "Id": name, "Names": [name], "LoadState": "loaded", "ActiveState": active, "SubState": sub,
             "FragmentPath": f"/lib/systemd/system/{name}", "UnitFileState": "enabled", "Result": "success",
             "StateChangeTimestampMonotonic": 1, "MainPID": 4242 if active == "active" else 0, "NRestarts": 0,
             "ExecMainStatus": 0, "ExecMainCode": 0, "TriggeredBy": [], "ExecCondition": [], "ExecStart": [],
@@ -62,6 +64,10 @@ class FakeSystemd:
             **{f"{kind}{key}": value for kind in ("Condition", "Assert")
                for key, value in {"TimestampMonotonic": 1, "Result": True, "s": []}.items()},
             "StopWhenUnneeded": False, "InactiveEnterTimestamp": 0, "Accept": False,
+            "ReloadResult": "success", "RemainAfterExit": False, "RestartUSec": 100_000,
+            "Requires": [], "Requisite": [], "BindsTo": [], "PartOf": [],
+            **{f"{event}TimestampMonotonic": 0
+               for event in ("InactiveExit", "ActiveEnter", "ActiveExit", "InactiveEnter", "ExecMainExit")},
             **more,
         }  # fmt: skip
 
@@ -118,7 +124,8 @@ class FakeSystemd:
                 self.add(body[0], "inactive", LoadState="not-found")
             return "o", [f"{ROOT}/unit/{escape_unit_name(body[0])}"]
         if member == "Get":
-            unit = next(u for n, u in self.units.items() if path.endswith(f"/{escape_unit_name(n)}"))
+            units = (u for n, u in self.units.items() if path.endswith(f"/{escape_unit_name(n)}"))
+            unit = self.manager if path == ROOT else next(units)
             value = unit[body[1]]
             time = "t" if "Timestamp" in body[1] or "USec" in body[1] else None
             return "v", [Variant(time or SIGNATURES.get(body[1]) or TYPES[type(value)], value)]

@@ -25,25 +25,32 @@ def unit(name: str = "web.service", **fields: Any) -> Service:
         (unit("systemd-networkd-wait-online@eth0.service"), False),
         *(
             (unit(f"{name}.service"), False)
-            for name in ("fwupd-refresh", "motd-news", "apt-daily-upgrade", "man-db")
+            for name in (
+                "fwupd-refresh",
+                "motd-news",
+                "apt-daily-upgrade",
+                "man-db",
+                "smartmontools",
+                "zfs-import@tank",
+            )
         ),
         (unit("user@1000.service"), False),
         (unit("run-r12ab.service"), False),
         (unit("runner.service"), True),
         (unit("man-db.service", wanted_as="man"), True),
-        (unit("openipmi.service"), False),
-        (unit("openipmi.service", wanted_as="ipmi"), True),
+        (unit("fancontrol.service"), False),
+        (unit("fancontrol.service", wanted_as="ipmi"), True),
         (unit("test-7", kind="container"), False),
         (unit("run-db", kind="container"), True),
         (unit("db", kind="container", one_off=True), False),
         (unit("db", kind="container", one_off=True, wanted_as="db"), True),
         (unit("db", kind="container", one_off=True, state="running", health="unhealthy"), True),
         (unit("db", kind="container", state="running", health="degraded", bad=False), False),
-        (unit("openipmi", kind="daemon"), True),
+        (unit("fancontrol", kind="daemon"), True),
     ],
 )
 def test_failed_service_is_failing_unless_it_is_ignored(service: Service, failing: bool) -> None:
-    assert FailingServices(["openipmi", "test-*"]).evaluate([service], 0.0)[0].failing is failing
+    assert FailingServices(["fancontrol", "test-*"]).evaluate([service], 0.0)[0].failing is failing
 
 
 def failing_at(crashes_s: list[int], until_s: int) -> list[int]:

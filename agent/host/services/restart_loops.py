@@ -1,0 +1,73 @@
+"""Detects services that keep exiting right after their start, whatever their exit status. Does no I/O.
+
+A worker that exits after a batch of jobs is restarted too, so only consecutive short runs count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+LOOP_REASON = "exits within seconds of each start"
+LOOP_RESTARTS = 3
+LOOP_MS = 30_000
+"""Time for which short runs must continue before they count as a loop."""
+SHORT_RUN_MS = 10_000
+RECOVERED_RUN_MS = 30_000
+"""Run that ends a loop. Longer than SHORT_RUN_MS, so that runs near that limit don't make the alert flap."""
+
+
+class Run(NamedTuple):
+    """The latest run of a service that is running, or waiting for an automatic restart."""
+
+    restarts: int
+    started_ms: int
+    duration_ms: int
+    delay_ms: int = 0
+    """Configured pause before each restart."""
+
+
+class _Series(NamedTuple):
+    """Consecutive short runs."""
+
+    first: Run
+    last: Run
+
+    @property
+    def is_loop(self) -> bool:
+        has_lasted = self.last.started_ms - self.first.started_ms >= LOOP_MS
+        return has_lasted and self.last.restarts - self.first.restarts >= LOOP_RESTARTS
+
+
+class RestartLoops:
+    """Restart history of the services of one manager."""
+
+    def __init__(self) -> None:
+        self._series: dict[str, _Series] = {}
+
+    def suspects(self) -> set[str]:
+        """Returns the services whose last run was short. The next update has to include those that still run."""
+        return set(self._series)
+
+    def update(self, runs: Mapping[str, Run]) -> set[str]:
+        """Takes the latest runs by service name, and returns the services that are in a loop."""
+        extended = {name: _extend(self._series.get(name), run) for name, run in runs.items()}
+        self._series = {name: series for name, series in extended.items() if series is not None}
+        return {name for name, series in self._series.items() if series.is_loop}
+
+
+def _extend(series: _Series | None, run: Run) -> _Series | None:
+    limit_ms = RECOVERED_RUN_MS if series is not None and series.is_loop else SHORT_RUN_MS
+    if run.duration_ms >= limit_ms:
+        return None
+    # A manual start resets the restart counter.
+    if series is None or run.restarts < series.last.restarts:
+        return _Series(run, run)
+    restarts = run.restarts - series.last.restarts
+    elapsed_ms = run.started_ms - series.last.started_ms
+    if not restarts or not elapsed_ms:
+        return series
+    average_run_ms = elapsed_ms / restarts - run.delay_ms
+    if average_run_ms >= limit_ms:
+        return _Series(run, run)
+    return _Series(series.first, run)

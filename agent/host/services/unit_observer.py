@@ -1,0 +1,156 @@
+"""Classifies a systemd service that was seen running and no longer does, for the model in `expectations`."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from os import CLD_EXITED
+
+from agent.host.services.expectations import EXPECTED_AFTER_MS, Boot, Observation, Remembered
+from agent.host.services.journalctl import with_message
+from agent.host.services.service import signal_text, unit_reason, unit_state
+from agent.host.services.systemd_dbus import SystemdConnection
+from agent.host.services.unit_details import active_triggers, has_unmet_condition, starts_with_host
+from agent.host.services.unit_ends import (
+    LONG_RESTART_DELAY_US,
+    UnitSnapshot,
+    cause_from_timestamps,
+    inactive_dependency,
+    read_snapshot,
+    stopped_dependency,
+)
+from agent.host.services.unit_lifetime import read_lifetime
+from agent.host.services.unit_rows import UnitDescriber
+from agent.process.system.cause_line import names_a_fault
+from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
+
+REQUIRES = "it requires {}, which is not active"
+UNKNOWN_INTENT = "the agent can't tell from the journal whether the stop was requested"
+
+
+class UnitObserver:
+    """Observes the services of one systemd instance during one poll."""
+
+    def __init__(self, manager: SystemdConnection, describer: UnitDescriber, boot: Boot) -> None:
+        self._manager = manager
+        self._describer = describer
+        self._boot = boot
+
+    async def observe(self, name: str, known: Remembered) -> Observation:
+        try:
+            path = await self._manager.load_unit(name)
+            unit = await read_snapshot(self._manager, path)
+            observation = await self._classify(name, path, unit, known)
+            (changed_us,) = await self._manager.get_all(path, "Unit.StateChangeTimestampMonotonic")
+        except Refused as error:
+            logger.debug("can't observe %s: %s", name, error)
+            return Observation("unknown")
+        # If the unit changed meanwhile, the readings may mix two states, such as both halves of a restart.
+        return observation if changed_us == unit.changed_us else Observation("unknown")
+
+    async def _classify(self, name: str, path: str, unit: UnitSnapshot, known: Remembered) -> Observation:
+        state = unit_state(unit.active, unit.sub)
+        if state == "running" and unit.sub != "exited":
+            return Observation("running")
+        if not await self._is_meant_to_run(name, path):
+            return Observation("released")
+        if state == "restarting":
+            (delay_us,) = await self._manager.get_all(path, "Service.RestartUSec")
+            if delay_us >= LONG_RESTART_DELAY_US:
+                return await self._ended(name, unit, known)
+        if state in ("starting", "stopping", "restarting"):
+            return Observation("pending", reason=f"still {state}")
+        if unit.has_job:
+            return Observation("pending", reason="waiting for other units; see `systemctl list-jobs`")
+        if unit.sub == "exited":  # systemd keeps an init script active after its daemon has died
+            return await self._ended(name, unit, known)
+        return await self._classify_inactive(name, path, unit, known)
+
+    async def _classify_inactive(
+        self, name: str, path: str, unit: UnitSnapshot, known: Remembered
+    ) -> Observation:
+        if unit.result == "exec-condition" or await has_unmet_condition(self._manager, path):
+            return Observation("released")
+        if known.note and known.boot == self._boot.id:
+            return Observation("noted", reason=known.note)
+        cause = await self._describer.ends.cause(self._manager.bus, name, unit)
+        if cause == "requested":
+            dependency = await stopped_dependency(self._manager, path, unit)
+            if dependency is None:
+                return Observation("released")
+            return Observation("noted", reason=f"systemd stopped it along with {dependency}")
+        if not unit.started_us and known.boot != self._boot.id:
+            return await self._not_started(path)
+        if cause == "itself" and cause_from_timestamps(unit) != "itself":
+            # A restart may have stopped the service, and then been unable to start it.
+            dependency = await inactive_dependency(self._manager, path)
+            if dependency is not None:
+                return Observation("ended", reason=REQUIRES.format(dependency))
+        if cause == "itself" or unit.active == "failed":
+            return await self._ended(name, unit, known)
+        if cause is None:
+            return Observation("unknown")
+        return Observation("noted", reason=UNKNOWN_INTENT) if known.is_expected else Observation("released")
+
+    async def _is_meant_to_run(self, name: str, path: str) -> bool:
+        """Returns True if a service is configured to start at boot, and is neither a task nor activated on demand."""
+        manager = self._manager
+        own_name, load, bus_name = await manager.get_all(path, "Unit.Id", "Unit.LoadState", "Service.BusName")
+        # An upgrade can rename a unit, and keep the old name as an alias.
+        if own_name != name or load in ("not-found", "masked"):
+            return False
+        if not await starts_with_host(manager, path):
+            return False
+        if await read_lifetime(manager, name, path) != "long_running":
+            return False
+        # CUPS and libvirtd start at boot, but exit when idle.
+        if await active_triggers(manager, name):
+            return False
+        return not (bus_name and bus_name in await manager.activatable_names())
+
+    async def _not_started(self, path: str) -> Observation:
+        """Classifies a service that systemd hasn't started since the boot, and isn't about to start."""
+        if not await self._is_wanted_in_this_boot(path):
+            return Observation("released")
+        (load,) = await self._manager.get_all(path, "Unit.LoadState")
+        if load != "loaded":
+            return Observation("pending", reason="its unit file is invalid")
+        dependency = await inactive_dependency(self._manager, path)
+        if dependency is not None:
+            return Observation("pending", reason=REQUIRES.format(dependency))
+        return Observation("pending", reason="systemd did not start it")
+
+    async def _is_wanted_in_this_boot(self, path: str) -> bool:
+        """Returns False for a service that is enabled only for an unused target, such as a graphical session."""
+        dependents = await self._manager.get_all(path, "Unit.WantedBy", "Unit.RequiredBy", "Unit.BoundBy")
+        for name in itertools.chain(*dependents):
+            other = await self._manager.load_unit(name)
+            active, (job_id, _) = await self._manager.get_all(other, "Unit.ActiveState", "Unit.Job")
+            if active != "inactive" or job_id or await starts_with_host(self._manager, other):
+                return True
+        return False
+
+    async def _ended(self, name: str, unit: UnitSnapshot, known: Remembered) -> Observation:
+        run_end_us = unit.changed_us if unit.sub == "exited" else unit.stopping_us
+        run_ms = max(0, run_end_us - unit.ready_us) // 1000
+        message = ""
+        if known.is_expected or run_ms >= EXPECTED_AFTER_MS:
+            messages = self._describer.failure_messages
+            message = await messages.message_of(name, unit.changed_us, own=self._manager.bus.own)
+        # The last line that a killed or vanished process logged is rarely the cause.
+        has_exited = unit.code == CLD_EXITED
+        is_relevant = has_exited or names_a_fault(message)
+        return Observation("ended", run_ms, with_message(_end_text(unit), message if is_relevant else ""))
+
+
+def _end_text(unit: UnitSnapshot) -> str:
+    failure = unit_reason(unit.result, unit.status, unit.code)
+    if failure is not None:
+        return failure
+    if unit.code == CLD_EXITED:
+        return f"exited unexpectedly with status {unit.status}"
+    if unit.code:
+        return f"killed by {signal_text(unit.status)}"
+    return "its processes have ended unexpectedly"
