@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from pathlib import Path
 
 import pytest
@@ -48,7 +49,8 @@ def test_missing_service_is_a_problem_across_a_killed_agent_and_a_stopped_timer_
         }
         wait_for_status(fleet, 1, "mailer")
         wait_until(is_stored, "the expectation is on disk")
-        agent.kill()
+        agent.signal(signal.SIGKILL)
+        agent.wait_exit()
         fleet.boot("n1")
         wait_for_status(fleet, 1, "processes have ended")
         assert fleet.qd("stop", "n1/mailer", "--yes").returncode == 0
