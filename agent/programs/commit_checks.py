@@ -15,6 +15,7 @@ from agent.programs.build_support import BuildSupport
 from agent.programs.spec_trial import SpecTrial
 from agent.spec.alert_rules import check_mesh
 from agent.spec.parser import read_spec
+from agent.spec.spec_file import FleetSpec
 from discovery.errors import LocalError, Refused
 from discovery.sshsig import SignerKey
 from discovery.swim import Swim
@@ -109,4 +110,20 @@ class CommitChecks:
                 what = f"alert {alert.name}: `to`: {name} was added with --ping, and gets no messages"
                 raise Refused("bad_spec", f"{what}; name another contact")
         self._build_support.refuse_misread(spec)
+        if spec.route:
+            self._check_route_contacts(spec, held)
         return content
+
+    def _check_route_contacts(self, spec: FleetSpec, held: Spec | None) -> None:
+        """Raises Refused if a route newly names an unknown contact."""
+        from agent.spec.route_rules import unknown_contact  # late: most specs have no routes
+
+        known = {name for name, contact in self._admin.state().contacts.items() if not contact.ping_ms}
+        # A contact that was removed since the last apply must not block `qd confirm` or `qd checks pause`.
+        content = None if held is None else self._admin.spec_bytes(held)
+        if content is not None:
+            active = read_spec(content.decode("utf-8", "replace"), in_force=True)
+            known.update(to for route in active.route for to in route.to)
+        problem = unknown_contact(spec.route, known)
+        if problem:
+            raise Refused("bad_spec", problem)

@@ -7,15 +7,17 @@ apart. Only URLs without a login are allowed in a spec.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
 
 from agent.core.lists import LISTS
+from agent.core.lists.alerts import CRITICAL, WARNING
 from agent.core.ops.secret_args import NAME_PATTERN
 from agent.core.quantities import duration_ms
-from agent.spec.spec_file import AlertSpec
+from agent.spec.spec_file import AlertSpec, RouteSpec
 from discovery.errors import LocalError
 
 SCHEMES = ("json", "xml", "form")
@@ -26,6 +28,7 @@ LATER_VIEWS = frozenset({"contacts", "operators", "orders", "processes", "secret
 CONTACT = re.compile(NAME_PATTERN)
 MAX_FOR_MS = 7 * 24 * 3600 * 1000
 MIN_AGAIN_MS = 1000
+WARNING_BY_DEFAULT = frozenset({"certificate expires", "not watched", "unplanned reboot", "patch report"})
 
 
 class ReceiverNeeds(NamedTuple):
@@ -41,6 +44,16 @@ class ReceiverNeeds(NamedTuple):
         return "\0".join((*self.contacts, "", self.program, str(self.apprise)))
 
 
+class Routing(msgspec.Struct, frozen=True):
+    """Chooses among the contacts in a rule's `to`, for each alert."""
+
+    routes: list[RouteSpec]
+    always: list[str]
+    """Contacts that get every alert of the rule at once."""
+    unrouted: list[str]
+    """The rule's `to` without routes. These contacts get an alert that would otherwise reach nobody."""
+
+
 class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"}):
     """Holds an alert as it is in force: the keys of an `[[alert]]` or of a built-in one, with their defaults."""
 
@@ -54,11 +67,35 @@ class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"
     """True for a built-in alert, also if the spec changes some of its keys."""
     since_ms: int = 0
     """Unix time before which events are no news, because nobody had asked to hear of them."""
+    severity: str | None = None
+    """The severity that the spec sets. Use `severity_of` for the effective value."""
+    check_severities: dict[str, str] = {}
+    """The severity of each check that sets one."""
+    routing: Routing | None = None
+    """Set if routes affect the rule. `to` then has every contact that may get one of the rule's alerts."""
+
+    def as_declared(self) -> AlertRule:
+        """Returns the rule without what routes and checks have added."""
+        to = self.to if self.routing is None else self.routing.unrouted
+        return msgspec.structs.replace(self, to=to, routing=None, check_severities={})
 
     def spec_keys(self) -> dict[str, object]:
         """Returns the keys that an `[[alert]]` with the same meaning has."""
         keys = {"name": self.name, "when": self.when, "for": self.for_}
+        if self.severity is not None:
+            keys["severity"] = self.severity
         return {**keys, "to": self.to, "run": self.run, "again": self.again}
+
+
+def severity_of(rule: AlertRule, checks: Iterable[str] = ()) -> str:
+    """Returns the severity of a rule's alert. Of several `checks` in one alert, the most severe counts."""
+    of_rule = rule.severity or (WARNING if rule.name in WARNING_BY_DEFAULT else None)
+    # A check's severity rates its failure. A certificate with two weeks left is no more urgent on a critical check.
+    if of_rule is not None and rule.name != "check failed":
+        return of_rule
+    default = of_rule or CRITICAL
+    severities = {rule.check_severities.get(check, default) for check in checks} or {default}
+    return CRITICAL if CRITICAL in severities else WARNING
 
 
 def is_url(to: str) -> bool:
@@ -107,7 +144,10 @@ def check_alert(alert: AlertSpec, *, when: bool) -> None:
         if key == "again" and ms < MIN_AGAIN_MS:
             raise LocalError(f"{what}: `again`: less than a second; give a longer one, or leave it out")
     for to in alert.to or ():
-        _check_to(what, to)
+        try:
+            check_receiver(to)
+        except LocalError as error:
+            raise LocalError(f"{what}: `to`: {error}") from error
     if alert.run and (not alert.run[0] or ("/" in alert.run[0] and not alert.run[0].startswith("/"))):
         raise LocalError(
             f"{what}: `run`: {printable(alert.run[0])!r} is relative; write the program from / on, or its name alone"
@@ -116,11 +156,12 @@ def check_alert(alert: AlertSpec, *, when: bool) -> None:
         _check_when(what, alert.when)
 
 
-def _check_to(what: str, to: str) -> None:
+def check_receiver(to: str) -> None:
+    """Raises LocalError unless `to` is a contact's name, or a URL that a spec may contain."""
     if not is_url(to):
         if not CONTACT.fullmatch(to):
             raise LocalError(
-                f"{what}: `to`: {printable(to)!r} is not a contact; name one of `qd contacts`, or write json://HOST/PATH"
+                f"{printable(to)!r} is not a contact; name one of `qd contacts`, or write json://HOST/PATH"
             )
         return
     cure = "store the URL with `qd contacts add NAME URL`, and write NAME here"
@@ -128,17 +169,15 @@ def _check_to(what: str, to: str) -> None:
         parts = urlsplit(to)
         login = "@" in parts.netloc or parts.port == 0
     except ValueError as error:
-        raise LocalError(f"{what}: `to`: not a URL ({error}); write it as json://HOST:PORT/PATH") from error
+        raise LocalError(f"not a URL ({error}); write it as json://HOST:PORT/PATH") from error
     keys = {key.lower() for key, _ in parse_qsl(parts.query, keep_blank_values=True)}
     if login or keys & {"user", "pass", "password", "token"} or any(key[:1] in (" ", "+") for key in keys):
-        raise LocalError(
-            f"{what}: `to`: the URL contains a login, and every member can read the spec; {cure}"
-        )
+        raise LocalError(f"the URL contains a login, and every member can read the spec; {cure}")
     if parts.scheme not in SCHEMES:
         legal = ", ".join(f"{scheme}://" for scheme in SCHEMES)
-        raise LocalError(f"{what}: `to`: only {legal} URLs are allowed in a spec; {cure}")
+        raise LocalError(f"only {legal} URLs are allowed in a spec; {cure}")
     if not parts.hostname or not to.isascii() or not to.isprintable() or " " in to:
-        raise LocalError(f"{what}: `to`: not a whole URL; write it as json://HOST:PORT/PATH")
+        raise LocalError("not a whole URL; write it as json://HOST:PORT/PATH")
 
 
 def _check_when(what: str, when: str) -> None:

@@ -5,15 +5,15 @@ A built-in alert is an ordinary rule. Each list declares its own, in its `Watch`
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
 
 import msgspec
 
 from agent.core.lists import LISTS
 from agent.core.lists.problem import BuiltinAlert
-from agent.spec.alert_rules import AlertRule
-from agent.spec.spec_file import AlertSpec
+from agent.spec.alert_rules import AlertRule, is_url
+from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.errors import LocalError
 from discovery.wording import some_names
 
@@ -53,6 +53,25 @@ def rules_in_force(
     return rules
 
 
+def routed_rules(
+    spec: FleetSpec, builtin_contacts: Mapping[str, int], contacts: Collection[str]
+) -> list[AlertRule]:
+    """Returns `rules_in_force` with the spec's routes and the severities of its checks.
+
+    `contacts` names all stored contacts that take messages.
+    """
+    routes_to_url = any(is_url(to) for route in spec.route for to in route.to)
+    rules = rules_in_force(spec.alert, builtin_contacts, any_contact=bool(contacts) or routes_to_url)
+    severities = {check.name: check.severity for check in spec.check if check.severity}
+    if severities:
+        rules = [msgspec.structs.replace(rule, check_severities=severities) for rule in rules]
+    if not spec.route:
+        return rules
+    from agent.spec.routing import with_routes  # late: most meshes have no routes
+
+    return with_routes(rules, spec, contacts)
+
+
 def as_applied_before_0_6(alert: AlertSpec) -> AlertSpec:
     """Returns an alert of a spec from before `mesh down` was built in. One of that name inherits no keys."""
     if alert.name == MESH_DOWN.name and alert.when is not None and alert.to is None:
@@ -67,7 +86,7 @@ def _stands_alone(alert: AlertSpec) -> bool:
 
 def _rule(alert: AlertSpec, builtin: AlertRule | None) -> AlertRule:
     base = AlertRule(name=alert.name, when="") if builtin is None or _stands_alone(alert) else builtin
-    given = {key: getattr(alert, key) for key in ("when", "for_", "to", "run", "again")}
+    given = {key: getattr(alert, key) for key in ("when", "for_", "to", "run", "again", "severity")}
     return msgspec.structs.replace(base, **{key: value for key, value in given.items() if value is not None})
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from agent.core import formatting
 from agent.core.lists.alerts import ALERTS, ListedAlert
-from agent.core.safe_text import elide, shorten, shorten_reason, width
+from agent.core.safe_text import clean, elide, shorten, shorten_reason, width
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, States, list_view
 from agent.views.spans import Line
@@ -74,11 +74,24 @@ class AlertRow(ReportedRow):
         names = self.to if self.fields.notified is None else ", ".join(self.fields.notified)
         return " ".join(filter(None, (names, (context or CellContext()).time_text(at_ms))))
 
+    def upcoming_text(self) -> str:
+        """Returns who will be notified later because of a route, and when; empty if nobody will."""
+        parts = []
+        for each in self.fields.upcoming:
+            verb = "escalates to" if each.escalation else "will notify"
+            parts.append(f"{verb} {clean(each.to)} at {formatting.minute(each.at_ms)}")
+        return "; ".join(parts)
+
     def detail(self, now: float) -> str:
         """Returns the line below an alert whose message is held back; empty for others. An operator has a column."""
-        why, until = self.fields.not_sent, self.fields.held_until
-        if why:
-            return f"not sent to {why}" + f"; it is tried until {until}" * bool(until)
+        until = self.fields.held_until
+        if self.fields.not_sent:
+            retry = f"it is tried until {until}" if until else ""
+            return "; ".join(
+                filter(None, (f"not sent to {self.fields.not_sent}", retry, self.upcoming_text()))
+            )
+        if self.fields.upcoming:
+            return self.upcoming_text()
         what = "not sent" if self.fields.told_at_ms is None else "further messages wait"
         return f"{what}: {self.note}; until {until}" if until and not self.operator else ""
 
@@ -99,6 +112,7 @@ class AlertRow(ReportedRow):
             else "no notification sent",
             "" if taken and self.note == f"acked by {self.operator}" else self.note,
             f"held back until {until}" if (until := self.fields.held_until) else "",
+            self.upcoming_text(),
             f"alert {self.id}",
         ]
         return "; ".join(part for part in parts if part)
@@ -146,7 +160,7 @@ VIEW: PolledView[AlertRow] = list_view(
         cell=_notified, ideal=lambda a, s: width(a.notified_text(s)), grows=(5,),
     ),
     field("text", "", (14, 56, 400), 0, cut=shorten_reason, grows=(2, 6)),
-    hidden=(field.hidden("to"),),
+    hidden=(field.hidden("to"), field.hidden("severity")),
     model=Alerts,
     detail=AlertRow.detail,
     order=lambda alert: (alert.rank, alert.fields.since_ms or 0.0, alert.id),

@@ -29,6 +29,7 @@ from tui.ops.apply_spec import (
     send_spec,
     spec_warnings,
     why_refused,
+    why_routes_refused,
 )
 from tui.ops.condition import Condition, new_condition
 from tui.ops.scope import Scope, say
@@ -113,6 +114,8 @@ async def _apply(
         if now.unconfirmed is not None and not scope.more["dry_run"]:
             return _refuse_unconfirmed(scope, goal, now, now.unconfirmed)
         if not is_earlier and (why := why_refused(spec, now)):
+            raise Fail(USAGE, f"{path}: {why}")
+        if why := await why_routes_refused(goal, spec):
             raise Fail(USAGE, f"{path}: {why}")
         diff = diff_with_current(now, spec, goal.rows)
         warnings = await spec_warnings(goal, now, spec, text)

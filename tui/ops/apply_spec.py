@@ -238,18 +238,39 @@ async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, tex
     from agent.spec.slips import find_slips
 
     nodes = [node for row in goal.rows if (node := _candidate(row, now))] if spec.check else []
+    routed = {name for route in spec.route for name in route.alerts or ()}
     unheard = (
         f'alert {alert.name}: it notifies nobody; add `to = ["CONTACT"]`, or `to = []` if it is only to be shown'
         for alert in spec.alert
-        if alert.to is None and not alert.run and alert.enabled and alert.name not in BUILTIN
+        if alert.to is None and not alert.run and alert.enabled and alert.name not in (*BUILTIN, *routed)
     )
     slips = (*(slip.text for slip in find_slips(spec)), *_dead_alerts(spec))
     lines = (*slips, *command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)
     lines += tuple(await _security_warnings(goal, now, spec)) + tuple(await _token_warnings(goal, spec))
+    lines += tuple(await _route_warnings(goal, now, spec))
     return [
         *(f"! {line}" for line in lines),
         *await _receiver_warnings(goal, spec, text),
     ]
+
+
+async def why_routes_refused(goal: SpecTarget, spec: FleetSpec) -> str:
+    """Returns an error message if a route names an unknown contact, or else an empty string."""
+    if not spec.route:
+        return ""
+    from tui.ops.route_preview import route_refusal
+
+    return await route_refusal(goal.client, goal.mesh, spec)
+
+
+async def _route_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> list[str]:
+    old = now.spec or msgspec.structs.replace(spec, route=[])
+    if not spec.route and not old.route:
+        return []
+    from tui.ops.route_preview import preview_routes
+
+    nodes = [node for row in goal.rows if (node := _candidate(row, now))]
+    return await preview_routes(goal.client, goal.mesh, old, spec, nodes, now.now_ms())
 
 
 async def _security_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> list[str]:

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from agent.alerts.deliver.queues import Message, PartialRetry, Queue
@@ -23,9 +24,11 @@ from agent.alerts.route.notices import Notice, after_delivery, batch_key, name_o
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.router import Router
 from agent.alerts.route.routing_pass import RoutingPass
+from agent.alerts.route.scopes import scopes_of
 from agent.alerts.track.tracker import AlertTracker
+from agent.core.lists.alerts import Upcoming
 from agent.core.lists.problem import DEAD, MESH_LOST
-from agent.spec.alert_rules import AlertRule, reminder_ms
+from agent.spec.alert_rules import AlertRule, reminder_ms, severity_of
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +77,7 @@ class Delivery:
         self._partial_retries: list[PartialRetry] = []
         self._logged: dict[tuple[str, str, str], str] = {}
         self.holds: dict[str, Hold] = {}
+        self._upcoming: dict[str, list[Upcoming]] = {}
         self.next_s = NEVER
         """Monotonic time at which a retry, a reminder or a held notification may become due."""
 
@@ -90,9 +94,31 @@ class Delivery:
             routing.run(owned_rules)
         self._log_new_decisions(routing)
         self.holds = routing.holds | {notice.alert.id: holds.IN_FLIGHT for notice in routing.notices}
+        self._upcoming = routing.upcoming
         messages = self.schedule(routing.notices, now)
         self.next_s = min(self.next_s, routing.next_s)
         return Plan(self._put(routing.changed), messages + self._due_partial_retries(owned_rules, now))
+
+    def routing_fields(self, alert: Alert) -> dict[str, object]:
+        """Returns the `qd alerts` fields that depend on the alert's hosts and checks: who is notified, and when."""
+        rule = self._tracker.rule(alert.name)
+        if rule is None:
+            return {}
+        checks = (scope.check for scope in scopes_of(self._tracker, alert))
+        fields: dict[str, object] = {"severity": severity_of(rule, checks)}
+        timetable = self._new_router().timetable(alert)
+        if timetable is not None:
+            upcoming = sorted(self._upcoming.get(alert.id, ()), key=lambda each: each.at_ms)
+            fields["to"] = [*timetable.contacts, *rule.run[:1]]
+            fields["upcoming"] = msgspec.to_builtins(upcoming)
+        return fields
+
+    def was_never_due(self, alert: Alert) -> bool:
+        """Returns True if a closed alert reached nobody because no route matched, or none but an escalation."""
+        if alert.told_ms is not None or alert.covered or alert.deferred:
+            return False
+        router = self._new_router()
+        return router.timetable(alert) is not None and not router.without_delay(alert, alert.unmuted_since_ms)
 
     def _log_new_decisions(self, routing: RoutingPass) -> None:
         for key, text in routing.explanations.items():
@@ -126,7 +152,7 @@ class Delivery:
         return messages
 
     def _new_router(self) -> Router:
-        return Router(self._tracker.rule, self._receivers_for)
+        return Router(self._tracker, self._receivers_for)
 
     def _due_partial_retries(self, owned_rules: Container[str], now: Now) -> list[Message]:
         """Returns at most one partly delivered message to retry now, because each attempt starts a process."""
@@ -190,6 +216,9 @@ class Delivery:
         if not due[0].receiver.takes_digests or queue.rejections:
             # After a rejection, alerts go separately, so that one unacceptable text can't block the others.
             batch = due[:1]
+        elif any(notice.is_summary for notice in due):
+            # The summary goes first, so that it can't seem to resolve an alert that is firing again.
+            batch = [notice for notice in due if notice.is_summary]
         elif has_backlog:
             batch, superseded = _split_superseded(due[:DIGEST_MAX])
         else:
@@ -241,7 +270,7 @@ class Delivery:
         alert = self._known.alerts.get(notice.alert.id, notice.alert)
         receivers = self._new_router().for_alert(alert)
         kinds = [notice.kind]
-        if in_digest and notice.kind == FIRING and not notice.alert.is_firing:
+        if (in_digest or notice.is_summary) and notice.kind == FIRING and not notice.alert.is_firing:
             kinds.append(RESOLVED)  # The alert's line in the digest also says that it has resolved.
         aliases = [each for each in receivers if each.target == notice.receiver.target] or [notice.receiver]
         for kind in kinds:
@@ -326,12 +355,18 @@ class Delivery:
         The age includes the time spent on previous notifiers.
         """
         found: dict[str, tuple[int, str]] = {}
+        router = self._new_router()
         for queue in self._queues.values():
             failing_ms = round(max(0.0, now.s - queue.failing_since_s) * 1000)
             for notice in queue.waiting:
                 name = notice.receiver.contact_name
                 if name is not None:
-                    waited_ms = max(failing_ms, now.ms - (self._due_ms(notice) or now.ms))
+                    due_ms = self._due_ms(notice) or now.ms
+                    timetable = router.timetable(notice.alert)
+                    if timetable is not None:
+                        # Waiting for a route's `hours` or `after` is no failure of the contact.
+                        due_ms = max(due_ms, timetable.released_ms(notice.receiver, now.ms))
+                    waited_ms = max(failing_ms, now.ms - due_ms)
                     wait = waited_ms, queue.failure.reason if queue.failure else ""
                     found[name] = max(wait, found.get(name, wait))
         return found
@@ -358,6 +393,7 @@ class Delivery:
         if any(_blocks_failover(queue, now) for queue in queues):
             return set()
         stuck = set()
+        router = self._new_router()
         # HANDOVER_ALL_S applies if all of a rule's receivers fail, and the longer HANDOVER_SOME_S if only some do.
         failing = [queue for queue in queues if now.s - queue.failing_since_s >= HANDOVER_ALL_S]
         failing_targets = {notice.receiver.target for queue in failing for notice in queue.waiting}
@@ -367,11 +403,11 @@ class Delivery:
             if queue.sending is not None or not is_unreachable:
                 continue
             has_failed_long = now.s - queue.failing_since_s >= HANDOVER_SOME_S
-            for name in {notice.alert.name for notice in queue.waiting} & self._tracker.rules.keys():
-                # A rule fails over early only if none of its receivers works.
-                if has_failed_long or _all_among(self._new_router().for_rule(name), failing_targets):
-                    stuck.add(name)
-        return stuck
+            for notice in queue.waiting:
+                # A rule fails over early only if none of an alert's receivers works.
+                if has_failed_long or _all_among(router.without_delay(notice.alert, now.ms), failing_targets):
+                    stuck.add(notice.alert.name)
+        return stuck & self._tracker.rules.keys()
 
 
 def _order(notice: Notice) -> tuple[bool, int, str]:
@@ -401,7 +437,7 @@ def _is_late(alert: Alert, now: Now) -> bool:
 
 
 def _log_outcome(message: Message, outcome: str) -> None:
-    for alert, kind, receiver, _ in message.notices:
+    for alert, kind, receiver, *_ in message.notices:
         logger.debug(
             "alert %s (%s) to %s: %s notification %s", alert.id, alert.name, receiver.log_name, kind, outcome
         )

@@ -156,13 +156,13 @@ def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Not
         return _make_shared([alert for alert, _ in ordered], first_kind, mesh, now_ms)
     suffix = f", and {len(ordered) - 1} more"
     title = _fitted(first.title, TITLE_CHARS - len(suffix)) + suffix
-    text = _digest_text(ordered, mesh, now_ms)
+    text = digest_text(ordered, mesh, now_ms)
     return Notification(
         title, text, first.type, {**first.fields, "title": title, "text": text}, first.is_unrecovered
     )
 
 
-def _digest_text(items: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> str:
+def digest_text(items: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> str:
     """Lists each alert with a short explanation. If that is too long, lists only as many titles as fit."""
     headings = []
     paragraphs = []

@@ -30,6 +30,11 @@ class Message(NamedTuple):
         return self.notices[0].receiver
 
     @property
+    def is_summary(self) -> bool:
+        """True if the message lists only alerts that resolved outside the receiver's hours."""
+        return all(notice.is_summary for notice in self.notices)
+
+    @property
     def missed_meshes(self) -> set[str]:
         """Names of the meshes that the message reports as unreachable.
 

@@ -35,6 +35,7 @@ Longer than the log's own retention.
 CLOSED_MAX = 1_000
 """Number of closed alerts that are kept."""
 DETAILS_MAX = 8
+SCOPES_MAX = 64
 ID_CHARS = 8
 STATE_CHARS = 32
 
@@ -42,6 +43,13 @@ AlertKey = tuple[str, str]
 """Identifies what an alert is about: (rule name, row id)."""
 ShortText = Annotated[str, Meta(max_length=256)]
 UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
+
+
+class Scope(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The check and the host ids of one row of an alert. Routes match on these."""
+
+    check: ShortText = ""
+    hosts: Annotated[tuple[ShortText, ...], Meta(max_length=SCOPES_MAX)] = ()
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -125,6 +133,17 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Checks on the failed service's ports. They are listed in this alert instead of notifying separately."""
     is_untimed: bool = False
     """True if the alert's start or end time came from a wrong clock, so that its duration is unknown."""
+    scopes: Annotated[list[Scope], Meta(max_length=SCOPES_MAX)] = []
+    """Stored only if routes or the severities of checks affect the alert's rule."""
+    deferred: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] = []
+    """Receivers for which a notification has had to wait for a route's `hours`."""
+    unmuted_ms: UnixMs | None = None
+    """Time at which the alert's latest silence or planned work ended. Stored only if routes affect the rule."""
+
+    @property
+    def unmuted_since_ms(self) -> int:
+        """Time since which the alert has fired without a silence."""
+        return self.unmuted_ms or self.owed_ms or self.began_ms
 
     @property
     def key(self) -> AlertKey:
@@ -161,6 +180,10 @@ def merge_records(alert: Alert, other: Alert) -> Alert:
             "removed": other.removed,
             "lapsed": other.lapsed,
         }
+    if other.deferred:
+        fields["deferred"] = sorted({*alert.deferred, *other.deferred})[:RECEIVERS_MAX]
+    fields["scopes"] = alert.scopes or other.scopes
+    fields["unmuted_ms"] = max(alert.unmuted_ms or 0, other.unmuted_ms or 0) or None
     if other.steps is not None:
         fields["steps"] = sorted({*(alert.steps or ()), *other.steps})[:LISTED_MAX]
         fields["worse_ms"] = max(alert.worse_ms or 0, other.worse_ms or 0) or None

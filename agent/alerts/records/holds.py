@@ -42,11 +42,16 @@ OUTAGE_ALERT_DUE = Hold(
 OTHER_SENDER = Hold("another host may have sent its end", "this host has been in contact again for 10 s")
 AGAIN = Hold("its trouble has come again, so its end would be untrue", "that is over, or has been reported")
 FLAPPING = Hold(END_WAITS, "it has been well for a while; 5 minutes at most")
+OUTSIDE_HOURS = Hold("it is outside the `hours` of a route", "they begin")
+NOT_ESCALATED = Hold(
+    "a route escalates it later", "it has fired for the route's `after` without an ack or silence"
+)
 NO_RECEIVER = Hold("its rule has no receiver", "a contact or `to` is added")
 IN_FLIGHT = Hold("it is on its way", "the receiver answers, or the attempt has failed")
 NOT_DELIVERED = Hold("{}", "the receiver takes it; a week after its end at most")
 WAS_MUTED = Hold("it was silenced, or planned work, for as long as it lasted", "")
 WAS_DOUBTFUL = Hold("it may have been only the sender's own network", "")
+WAS_NOT_ROUTED = Hold("no route was due while it lasted", "")
 WAS_REPLACED = Hold("no receiver took it before it came again, or was given up", "")
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from agent.alerts.evaluate.matchers import FAILURES_RANK
 from agent.alerts.group.inhibitor import was_healthy_after
@@ -15,7 +15,7 @@ from agent.alerts.route.deadlines import Deadlines
 from agent.alerts.route.notices import Notice, name_of
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.router import Router
-from agent.alerts.track.tracker import AlertTracker
+from agent.alerts.track.tracker import SOON_S, AlertTracker
 from agent.core.lists.checks import DOWN, EXPIRING
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.problem import CUT_OFF, DEAD, PAUSED, Problem, death
@@ -42,16 +42,19 @@ class Deduplicator:
         self._deadlines = deadlines
         self._now = deadlines.now
         self._in_flight = {notice.alert.id for notice in in_flight}
-        self._claims: dict[tuple[object, str], Alert] = {}
-        """For each (receiver target, cause), the alert that is about to report that cause."""
+        self._claims: dict[tuple[object, str], list[Alert]] = {}
+        """For each (receiver target, cause), the alerts that are about to report that cause."""
+        self._due: set[tuple[object, str]] = set()
+        """(receiver target, alert id) of each firing notification that is about to be sent."""
         for notice in in_flight:
             if notice.kind == FIRING:
                 self.claim_causes(notice.alert, notice.receiver)
 
     def claim_causes(self, alert: Alert, receiver: Receiver) -> None:
         """Records that the alert is about to report its causes to the receiver, so that no other alert repeats them."""
+        self._due.add((receiver.target, alert.id))
         for cause in causes_of(alert):
-            self._claims.setdefault((receiver.target, cause), alert)
+            self._claims.setdefault((receiver.target, cause), []).append(alert)
 
     # --- first notifications
 
@@ -78,7 +81,10 @@ class Deduplicator:
         may_be_symptom = alert.is_event or alert.cause in (DEAD, CUT_OFF, PAUSED)
         if not may_be_symptom:
             return False
-        return self._router.routes_to(self._tracker.pending_better_rules(alert, self._now), receiver)
+        return self._routes_to(self._tracker.pending_better_rules(alert, self._now), receiver, alert)
+
+    def _routes_to(self, rule_names: Iterable[str], receiver: Receiver, about: Alert) -> bool:
+        return self._router.routes_to(rule_names, receiver, about, self._now.ms)
 
     def _is_reported(self, cause: str, alert: Alert, receiver: Receiver) -> bool:
         """Returns True if another alert has reported this occurrence of the cause to the receiver."""
@@ -89,9 +95,13 @@ class Deduplicator:
 
     def _is_claimed_by_other(self, cause: str, alert: Alert, receiver: Receiver) -> bool:
         """Returns True if another alert is about to report the cause, in a message that `alert` can't join."""
-        other = self._claims.get((receiver.target, cause))
-        if other is None or other.id == alert.id:
+        claimants = self._claims.get((receiver.target, cause), [])
+        if not claimants or claimants[0].id == alert.id:
             return False
+        if not alert.is_firing and name_of(receiver) in alert.deferred:
+            # A cause may have occurred several times outside the receiver's hours. One summary lists them all.
+            return any(self._is_same_incident(other, alert) for other in claimants)
+        other = claimants[0]
         is_same_batch = bool(alert.batch_key) and (other.batch_key, other.name) == (
             alert.batch_key,
             alert.name,
@@ -108,9 +118,13 @@ class Deduplicator:
                 continue
             if self._router.was_notified(service, receiver):
                 return holds.COVERED
+            if self._router.timetable(alert) is not None and (receiver.target, service.id) in self._due:
+                return (
+                    holds.OTHER_ALERT_DUE
+                )  # A route has released both, maybe long after the deadline below.
             # The service's alert requires a notification (`owed`), and is neither muted (`quiet`) nor acknowledged.
             is_due = service.owed and not service.quiet and service.id not in self._tracker.state.acks
-            will_notify = is_due and self._router.routes_to([service.name], receiver)
+            will_notify = is_due and self._routes_to([service.name], receiver, service)
             if will_notify and not self._deadlines.has_passed(alert.began_ms + SERVICE_WAIT_MS):
                 return holds.SERVICE_ALERT_DUE
         if check.needs and self._may_service_fire(alert, check, receiver):
@@ -135,13 +149,13 @@ class Deduplicator:
         """Returns True while a service on the checked port may still fire an alert for the same receiver."""
         deadline_ms = alert.began_ms + SERVICE_WAIT_MS
         deadline_s = self._now.s + (deadline_ms - self._now.ms) / 1000
-        if self._router.routes_to(
-            self._tracker.pending_service_rules(check, deadline_s, self._now), receiver
+        if self._routes_to(
+            self._tracker.pending_service_rules(check, deadline_s, self._now), receiver, alert
         ):
             return not self._deadlines.has_passed(deadline_ms)
         # No failed service is known, but the next poll of the services may show a failure.
         services = self._tracker.views.get(DAEMONS.name)
-        if services is None or not self._router.routes_to([rule.name for rule in services.alerts], receiver):
+        if services is None or not self._routes_to([rule.name for rule in services.alerts], receiver, alert):
             return False
         return not self._deadlines.has_passed(alert.began_ms + SERVICE_KNOWN_MS)
 
@@ -197,6 +211,8 @@ class Deduplicator:
         began_much_later = alert.began_ms - sent.began_ms > SAME_TIME_MS + lag_ms
         if lag_ms and alert.state != EXPIRING and began_much_later:
             return False  # They didn't fail together, so `sent` may have another reason by now.
+        if alert.over_ms is not None and sent.began_ms - alert.over_ms > SOON_S * 1000 + lag_ms:
+            return False  # `alert` is an earlier occurrence, whose notification has had to wait.
         if sent.over_ms is None:
             return True
         if self.is_momentary(alert):
@@ -214,6 +230,39 @@ class Deduplicator:
         """Returns True if the alert reports a single occurrence, such as a crash, so that resolving implies no recovery."""
         is_failure = self._tracker.rank(alert.name) == FAILURES_RANK and alert.cause not in (DEAD, CUT_OFF)
         return alert.is_event or (is_failure and alert.state != "failed")
+
+    # --- escalation
+
+    def unhandled_since_ms(self, alert: Alert) -> int | None:
+        """Returns the time from which an alert's escalation counts, or None if the alert doesn't escalate now.
+
+        Operators acknowledge the alert that they were notified of, so an alert that was folded into another follows
+        that other alert.
+        """
+        related = [alert, *self._folded_into(alert)]
+        is_handled = any(
+            each.id in self._tracker.state.acks or self._tracker.is_muted(each, self._now) for each in related
+        )
+        if is_handled or not alert.is_firing:
+            return None
+        # A record that is still `quiet` was unmuted in this very pass.
+        return max(self._now.ms if each.quiet else each.unmuted_since_ms for each in related)
+
+    def _folded_into(self, alert: Alert) -> list[Alert]:
+        """Returns the alerts that were sent instead of this alert. Empty if any receiver got the alert itself."""
+        if not alert.covered or alert.told_ms is not None:
+            return []
+        others = [
+            other
+            for cause in causes_of(alert)
+            for other in self._sent_by_cause.get(cause, ())
+            if self._is_same_incident(other, alert)
+        ]
+        if alert.state == DOWN:
+            check = self._tracker.match_of(alert)
+            services = self._services_by_check.get(alert.subject, ())
+            others += [service for service in services if self._failed_together(service, alert, check)]
+        return others
 
     # --- later notifications
 

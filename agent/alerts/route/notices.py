@@ -22,6 +22,8 @@ class Notice(NamedTuple):
     kind: str
     receiver: Receiver
     is_worse: bool = False
+    is_summary: bool = False
+    """True if the alert resolved outside the receiver's hours. One message reports both its start and its end."""
 
     @property
     def digest_item(self) -> tuple[Alert, str]:
@@ -37,7 +39,7 @@ def name_of(receiver: Receiver) -> str:
 
 def batch_key(notice: Notice) -> object:
     """Returns a key that is equal for notices that may share a message, or None if the notice is sent alone."""
-    alert, kind, receiver, is_worse = notice
+    alert, kind, receiver, is_worse, _ = notice
     if not alert.batch_key or not receiver.takes_digests or is_worse:
         return None
     is_first = kind == FIRING and alert.is_firing and name_of(receiver) not in (alert.notified or ())
@@ -59,7 +61,8 @@ def after_delivery(alert: Alert, notice: Notice, others: Iterable[Receiver], by:
     delivery_times = dict(alert.notified or {})
     if is_first_delivery and not worsened_in_flight:
         # Store the text and causes that were actually sent, which may have changed since the alert fired.
-        alert = _copy_resolution(source=alert, target=notice.alert)
+        sent = replace(notice.alert, deferred=alert.deferred)
+        alert = _copy_resolution(source=alert, target=sent)
     delivery_times[receiver_name] = _delivery_time_ms(alert, now_ms, worsened_in_flight)
     # `covered` lists the receivers that learn of the same cause from another alert.
     covered = [each for each in alert.covered if each != receiver_name]

@@ -20,9 +20,11 @@ from agent.alerts.records.notice_kinds import FIRING, RESOLVED, WORSE
 from agent.alerts.route.deadlines import Deadlines
 from agent.alerts.route.deduplicator import SAME_TIME_MS, Deduplicator
 from agent.alerts.route.notices import Notice, batch_key, name_of
-from agent.alerts.route.receivers import Receiver
+from agent.alerts.route.receivers import PROGRAM, Receiver
 from agent.alerts.route.router import ReceiversFor, Router
+from agent.alerts.route.scopes import with_scopes
 from agent.alerts.track.tracker import AlertTracker
+from agent.core.lists.alerts import Upcoming
 from agent.core.lists.problem import DEAD, MESH_LOST, PAUSED
 from agent.spec.alert_rules import reminder_ms
 
@@ -39,6 +41,8 @@ GROUP_WAIT_MS = 15_000
 """Time that a notification waits for related alerts to share its message: ten seconds plus one poll."""
 REMOVED_RULE_MS = 600_000
 """Time allowed for sending the resolved notifications of a rule that was removed from the spec."""
+REMOVED_RULE_DEFERRED_MS = 25 * 3600 * 1000
+"""Replaces REMOVED_RULE_MS if a notification waits for a route's hours."""
 
 
 class Skip(NamedTuple):
@@ -61,12 +65,14 @@ class RoutingPass:
         self._known = tracker.known_alerts
         self._now = now
         self._in_flight = {notice.alert.id for notice in in_flight}
-        self._router = Router(tracker.rule, receivers_for, RECEIVERS_MAX)
+        self._router = Router(tracker, receivers_for, RECEIVERS_MAX)
         self._deadlines = Deadlines(now)
         self._deduplicator = Deduplicator(tracker, self._router, self._deadlines, in_flight)
         self.notices: list[Notice] = []
         self.holds: dict[str, Hold] = {}
         """The reason why a notification is held back, by alert id."""
+        self.upcoming: dict[str, list[Upcoming]] = {}
+        """The notifications that wait for a route's `hours` or `after`, by alert id."""
         self.changed: list[Alert] = []
         """Alerts whose record must be written again."""
         self.explanations: dict[tuple[str, str, str], str] = {}
@@ -107,7 +113,10 @@ class RoutingPass:
         # A delivery time (`told_ms`) without times per receiver identifies a record of version 0.3.0.
         if alert.notified is None and alert.told_ms is not None:
             alert = self._router.upgrade_record(alert)
-        alert = self._update_muting(alert)
+        was_muted = alert.quiet
+        alert = self._update_muting(with_scopes(self._tracker, alert))
+        if was_muted and not alert.quiet and self._router.timetable(alert) is not None:
+            alert = replace(alert, unmuted_ms=self._now.ms)  # Escalation starts again.
         if self._tracker.timers.is_resolution_delayed(alert.key, self._now):
             self.holds[alert.id] = holds.FLAPPING
         is_waiting = False
@@ -135,7 +144,8 @@ class RoutingPass:
             logger.debug("alert %s (%s): resolved, because the rule was removed", alert.id, alert.name)
             alert = replace(alert, over_ms=self._now.ms, removed=True)
             alert = replace(alert, end=removal_text(alert, "its alert was removed from the spec"))
-        if alert.told_ms is None or self._deadlines.has_passed((alert.over_ms or 0) + REMOVED_RULE_MS):
+        wait_ms = REMOVED_RULE_DEFERRED_MS if alert.deferred else REMOVED_RULE_MS
+        if alert.told_ms is None or self._deadlines.has_passed((alert.over_ms or 0) + wait_ms, wait_ms):
             # No receiver knew of the alert, or the time to report its resolution is up: close the alert.
             return replace(alert, told_over_ms=self._now.ms)
         # Only the rule's last notifier still knows the receivers.
@@ -166,6 +176,8 @@ class RoutingPass:
             if isinstance(decision, Skip):
                 self._explain(alert, f"nothing to send: {decision.why}", receiver)
                 continue
+            if decision == holds.OUTSIDE_HOURS and name_of(receiver) not in alert.deferred:
+                alert = replace(alert, deferred=sorted([*alert.deferred, name_of(receiver)])[:RECEIVERS_MAX])
             if decision != holds.COVERED:
                 is_waiting = True
             elif len(covered) < LISTED_MAX:
@@ -187,7 +199,8 @@ class RoutingPass:
         if kind == RESOLVED:
             self.notices.append(Notice(alert, RESOLVED, receiver))
         else:
-            self.notices.append(Notice(alert, FIRING, receiver, is_worse=kind == WORSE))
+            is_summary = _resolved_while_deferred(alert, receiver) and receiver.takes_digests
+            self.notices.append(Notice(alert, FIRING, receiver, kind == WORSE, is_summary))
             self._deduplicator.claim_causes(alert, receiver)
 
     def _explain(self, alert: Alert, text: str, receiver: Receiver | None = None) -> None:
@@ -198,10 +211,37 @@ class RoutingPass:
     def _decide(self, alert: Alert, receiver: Receiver) -> Decision:
         notified_ms = (alert.notified or {}).get(name_of(receiver))
         if alert.is_firing:
-            return self._decide_firing(alert, receiver, notified_ms)
-        if notified_ms is None:
-            return self._decide_missed(alert, receiver)
-        return self._decide_resolved(alert, receiver, notified_ms)
+            decision = self._decide_firing(alert, receiver, notified_ms)
+        elif notified_ms is None:
+            decision = self._decide_missed(alert, receiver)
+        else:
+            decision = self._decide_resolved(alert, receiver, notified_ms)
+        if not isinstance(decision, str):
+            return decision
+        return self._check_routes(alert, receiver, is_first=notified_ms is None) or decision
+
+    def _check_routes(self, alert: Alert, receiver: Receiver, *, is_first: bool) -> Hold | Skip | None:
+        """Returns why the spec's routes don't allow an otherwise due notification now, or None if they do."""
+        timetable = self._router.timetable(alert)
+        if timetable is None:
+            return None
+        if alert.is_firing and not timetable.includes(receiver):
+            return Skip("no route matches any more")
+        if is_first:
+            slot = timetable.first_slot(receiver, self._now.ms, self._deduplicator.unhandled_since_ms(alert))
+        else:
+            slot = timetable.follow_up_slot(receiver, self._now.ms)
+        if slot is None:
+            return Skip("an acknowledged, muted or resolved alert doesn't escalate")
+        if slot.at_ms <= self._now.ms:
+            return None
+        self._deadlines.wake_at(slot.at_ms)
+        if not alert.quiet:
+            upcoming = Upcoming(name_of(receiver), slot.at_ms, slot.is_escalation)
+            self.upcoming.setdefault(alert.id, []).append(upcoming)
+        # A receiver can wait for both. Its hours decide whether a resolved alert goes into its summary.
+        is_only_escalation = is_first and timetable.first_slot(receiver, self._now.ms) is None
+        return holds.NOT_ESCALATED if is_only_escalation else holds.OUTSIDE_HOURS
 
     def _decide_firing(self, alert: Alert, receiver: Receiver, notified_ms: int | None) -> Decision:
         """Decides what to send for a firing alert. `notified_ms` is when the receiver was last notified, if ever."""
@@ -270,6 +310,11 @@ class RoutingPass:
         """Decides whether to report a one-time event, or an alert that resolved before the receiver was notified."""
         if name_of(receiver) in alert.covered:
             return Skip("another alert has reported the cause")
+        if name_of(receiver) in alert.deferred and alert.name in self._tracker.rules:
+            if _resolved_while_deferred(alert, receiver) and _was_reported_while_firing(alert):
+                return Skip("resolved outside the contact's hours, and another contact was notified")
+            # The rules below are for failed deliveries. Here a route caused the delay, so each occurrence counts.
+            return self._decide_first(alert, receiver)
         latest = self._known.latest(alert.key)
         # A newer alert counts only if it requires a notification itself (`owed`).
         if latest is not None and latest.id != alert.id and latest.owed:
@@ -318,6 +363,18 @@ class RoutingPass:
             is_incomplete = any(self._router.was_notified(alert, first.receiver) for alert in related)
             start_ms = min(notice.alert.over_ms or 0 for notice in batch)
         return is_incomplete and not self._deadlines.has_passed(start_ms + GROUP_WAIT_MS, GROUP_WAIT_MS)
+
+
+def _resolved_while_deferred(alert: Alert, receiver: Receiver) -> bool:
+    return not alert.is_firing and not alert.is_event and name_of(receiver) in alert.deferred
+
+
+def _was_reported_while_firing(alert: Alert) -> bool:
+    """Returns True if a contact learned of a resolved alert or its cause in time, and not only from a summary."""
+    deliveries = (alert.notified or {}).items()
+    notified = {name for name, at_ms in deliveries if at_ms <= (alert.over_ms or 0)}
+    covered = set(alert.covered) - set(alert.deferred)
+    return bool((notified | covered) - {PROGRAM})
 
 
 def _group_wait_start_ms(alert: Alert) -> int:

@@ -449,6 +449,11 @@ class AlertTracker:
         """Returns the current problem of the alert's row, or an empty problem if the row no longer matches."""
         return self.timers.matches.get(alert.key) or Problem(alert.subject, alert.node, alert.node_id)
 
+    def matches_behind(self, key: AlertKey) -> list[Problem]:
+        """Returns the problems of the rows that are grouped into an alert, or of a row that isn't grouped yet."""
+        rows = self._groups.rows
+        return [rows[each] for each in self._groups.rows_of(key) or [key] if each in rows]
+
     def pending_service_rules(self, check: Problem, until_s: float, now: Now) -> list[str]:
         """Returns the rules that will fire by `until_s` for a service on a port that the check probes."""
         ports = set(check.needs)

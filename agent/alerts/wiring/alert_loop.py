@@ -20,7 +20,7 @@ from agent.alerts.collect.remote_rows import RemoteRows
 from agent.alerts.deliver.delivery import Delivery
 from agent.alerts.deliver.dispatch import dispatch
 from agent.alerts.deliver.messages import as_reminder, make_digest
-from agent.alerts.deliver.notifiers import as_receiver_problem
+from agent.alerts.deliver.notifiers import Notification, as_receiver_problem
 from agent.alerts.deliver.queues import Message
 from agent.alerts.evaluate.matchers import with_daemons
 from agent.alerts.group.inhibitor import LocalNode
@@ -31,6 +31,7 @@ from agent.alerts.records.notice_kinds import FIRING
 from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.route.notices import name_of
 from agent.alerts.route.receivers import Receiver
+from agent.alerts.track.timers import described_by
 from agent.alerts.track.tracker import METRICS_EVERY_S, PROBE_BEFORE_S, AlertTracker
 from agent.alerts.wiring.alert_manager import UNSETTLED_S, AlertManager
 from agent.chain.admin.admin_state import AdminState
@@ -271,12 +272,19 @@ class AlertLoop:
         is_reminder = kind == FIRING and alert.is_firing and name_of(receiver) in (alert.notified or ())
         return as_reminder(alert, self.tracker.match_of(alert).text, wall_ms()) if is_reminder else alert
 
+    def _format(self, message: Message) -> Notification:
+        if message.is_summary:
+            from agent.alerts.deliver.summary import make_summary  # late: most meshes have no routes
+
+            return make_summary([notice.alert for notice in message.notices], self._mesh, wall_ms())
+        items = [notice.digest_item for notice in message.notices]
+        prepared = [(self._prepare_text(alert, kind, message.receiver), kind) for alert, kind in items]
+        return make_digest(prepared, self._mesh, wall_ms())
+
     async def _send(self, message: Message) -> None:
         alerts = self._alerts
-        items = [notice.digest_item for notice in message.notices]
         try:
-            prepared = [(self._prepare_text(alert, kind, message.receiver), kind) for alert, kind in items]
-            notification = make_digest(prepared, self._mesh, wall_ms())
+            notification = self._format(message)
             if not await dispatch(
                 alerts.contacts, message, notification, self._peers, self._remote_rows.meshes
             ):
@@ -330,6 +338,15 @@ class AlertLoop:
                 "to": self._alerts.receivers(key[0]),
                 "count": 1,
                 **hold.fields(),
+                **self.delivery.routing_fields(
+                    Alert(
+                        id=waiting.id,
+                        name=key[0],
+                        row=key[1],
+                        began_ms=waiting.since_ms,
+                        **described_by(match),
+                    )
+                ),
             }
             for key, waiting, match, hold in self.tracker.waiting(now)
             if self._alerts.is_notifier(key[0]) and not self._alerts.known_alerts.firing_for(key)

@@ -44,8 +44,8 @@ from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import LocalFailure
 from agent.spec.alert_rules import AlertRule, needs_of
-from agent.spec.builtin_alerts import as_applied_before_0_6, rules_in_force
-from agent.spec.spec_file import AlertSpec, FleetSpec
+from agent.spec.builtin_alerts import as_applied_before_0_6, routed_rules
+from agent.spec.spec_file import FleetSpec
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
@@ -124,7 +124,7 @@ class AlertManager:
         self.start_timeouts_s: dict[str, float] = {}
         """Time that each daemon of the spec has to start."""
         self.capabilities = Capabilities()
-        self._of_spec: list[AlertSpec] = []
+        self._fleet_spec = FleetSpec()
         self._stored: Mapping[str, Contact] = {}
         self._pinged: list[str] = []
         self._has_reports = False
@@ -148,11 +148,12 @@ class AlertManager:
         """Loads the alert rules and daemon start timeouts of a newly applied spec."""
         self.start_timeouts_s.clear()
         self.start_timeouts_s.update({daemon.name: daemon.start_timeout_s for daemon in spec.daemon})
-        self._of_spec = spec.alert
+        self._fleet_spec = spec
         self._stored = self.admin_state.contacts
         record = self._chains.spec_record
         if record is not None and record.level < MESH_WATCH:
-            self._of_spec = [as_applied_before_0_6(alert) for alert in spec.alert]
+            alerts = [as_applied_before_0_6(alert) for alert in spec.alert]
+            self._fleet_spec = msgspec.structs.replace(spec, alert=alerts)
         self._update_rules()
 
     def admin_changed(self, state: AdminState) -> None:
@@ -169,10 +170,10 @@ class AlertManager:
         pinged = {name: contact for name, contact in self._stored.items() if contact.ping_ms}
         self._pings.set_contacts(pinged)
         self._reports.set_contacts(self._stored)
-        rules = rules_in_force(
-            self._of_spec,
+        rules = routed_rules(
+            self._fleet_spec,
             {name: contact.at_ms for name, contact in self._stored.items() if contact.builtin},
-            any_contact=len(self._stored) > len(pinged),
+            self._stored.keys() - pinged.keys(),
         )
         before = (self.spec, self._pinged, self._has_reports)
         sent = set(filter(self.is_notifier, self.spec))
@@ -510,7 +511,7 @@ class AlertManager:
             found[name] = max(0, wall_ms() - (result.failing_since_ms or contact.at_ms)), result.error or ""
         return found
 
-    def as_of_now(self, alert: Alert, failures: Mapping[str, str]) -> dict[str, str | None]:
+    def as_of_now(self, alert: Alert, failures: Mapping[str, str]) -> dict[str, object]:
         """Returns the `qd alerts` fields that only the notifier knows: the current text, and why sending is held
         back.
         """
@@ -518,14 +519,17 @@ class AlertManager:
             return {}
         tracker = self._loop.tracker
         hold = self._loop.delivery.holds.get(alert.id)
-        found: dict[str, str | None] = {"text": tracker.as_of_now(alert).text}
+        found = self._loop.delivery.routing_fields(alert)
+        found["text"] = tracker.as_of_now(alert).text
         if alert.quiet and tracker.is_planned(alert.name, alert.node_id) and not alert.is_closed:
             hold = holds.fill_in(holds.PLANNED, alert.node)
         elif alert.quiet and alert.is_firing:
             found["silence"] = tracker.silence_of(alert, time.monotonic())
             hold = holds.SILENCED
-        elif alert.is_firing and not self.receivers(alert.name):
+        elif alert.is_firing and not found.get("to", self.receivers(alert.name)):
             hold = holds.NO_RECEIVER
+        elif alert.is_closed and alert.owed and self._loop.delivery.was_never_due(alert):
+            found["reason"] = holds.WAS_NOT_ROUTED.why
         if why := failures.get(alert.id):
             found["not_sent"] = why
             hold = holds.fill_in(holds.NOT_DELIVERED, why)

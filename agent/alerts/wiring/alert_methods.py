@@ -40,7 +40,7 @@ from agent.core.rights import MEMBER
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Fanout, Responses
 from agent.process.event_log import wall_ms
-from agent.spec.alert_rules import AlertRule, needs_of
+from agent.spec.alert_rules import AlertRule, needs_of, severity_of
 from agent.spec.builtin_alerts import left_out, rules_in_force
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
@@ -193,7 +193,12 @@ class AlertMethods:
         asked = [member for member in members if member.id in notifiers]
         responses = await self._fanout.ask(asked, OWN_ALERTS, OwnAlertsRequest())
         found = {row["id"]: row for row in self._own_rows()}
-        found |= {row["id"]: row for _, row in _valid(responses)}
+        for member, row in _valid(responses):
+            # Rules may have different notifiers, and only an alert's own notifier knows what is held back.
+            name = str(row["name"])
+            is_its_notifier = name not in self._alerts.spec or self._alerts.notifiers(name)[:1] == [member.id]
+            if is_its_notifier or row["id"] not in found:
+                found[row["id"]] = row
         state = self._alerts.admin_state
         now_ms = wall_ms()
         silences = silences_by_alert(state.silences.values(), now_ms)
@@ -212,7 +217,15 @@ class AlertMethods:
             title = alert_title(alert)
         else:  # Pending alerts and records of 0.3.0 have no title, and their subject may be a command line.
             title = title_of(listed.name, (listed.node if quotes else listed.subject) or self._context.mesh)
-        return {"quotes": quotes, "builtin": rule is not None and rule.builtin, "title": title}
+        # The row has no severity if its notifier didn't respond or runs 0.5.0, or if its rule was removed.
+        checks = [scope.check for scope in alert.scopes] if alert is not None else []
+        severity = listed.severity or severity_of(rule or AlertRule(name=listed.name, when=""), checks)
+        return {
+            "quotes": quotes,
+            "builtin": rule is not None and rule.builtin,
+            "title": title,
+            "severity": severity,
+        }
 
     def _quotes(self, listed: ListedAlert) -> bool:
         """Returns True if the alert's text may quote a command or its output, as alerts about jobs and failures can."""
@@ -343,7 +356,7 @@ class AlertMethods:
 
     async def rules(self, link: Link, request: Empty) -> AlertRulesResponse:
         """Returns the rules in force."""
-        return {"rules": msgspec.to_builtins(list(self._alerts.spec.values()))}
+        return {"rules": msgspec.to_builtins([rule.as_declared() for rule in self._alerts.spec.values()])}
 
     def methods(self) -> dict[str, Handler]:
         return {

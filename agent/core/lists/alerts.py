@@ -4,16 +4,28 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import msgspec
+
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 
 STATES = ("firing", "acked", "silenced", "pending", "over")
 """States of an alert, worst first."""
+CRITICAL = "critical"
+WARNING = "warning"
 END_WAITS = "it flaps, so its end waits"
 """The `reason` of an alert that fires although its thing is well at the moment."""
 
 
 def _quotes(row: Row) -> bool:
     return row.get("quotes") is True
+
+
+class Upcoming(msgspec.Struct, frozen=True):
+    """A notification that waits for a route's `hours` or `after`."""
+
+    to: str
+    at_ms: int
+    escalation: bool = False
 
 
 class ListedAlert(Listed, frozen=True, kw_only=True):
@@ -46,6 +58,10 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     quotes: Annotated[bool | None, Doc("true if it may quote a command line, as one about a job does")] = None
     not_sent: Annotated[str | None, Doc("the receivers that it waits for, and why; null: none")] = None
     held_until: Annotated[str | None, Doc("what ends the wait that `reason` names")] = None
+    severity: Annotated[str | None, Doc("how urgent it is, for routes", words=(CRITICAL, WARNING))] = None
+    upcoming: Annotated[
+        tuple[Upcoming, ...], Doc("notifications that routes delay, each with `to`, `at_ms` and `escalation`")
+    ] = ()
 
 
 ALERTS = ListSpec(

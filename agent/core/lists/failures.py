@@ -126,6 +126,7 @@ def _of_boot(row: AnyFailure, found: Problem) -> Problem:
     names, reason = sorted(host["node"] for host in hosts), row.reason or ""
     lasted = "" if row.down_ms is None else f" for about {span_text(row.down_ms)}"
     found = found._replace(causes=tuple(death(host["node_id"]) for host in hosts[:CAUSES_MAX]))
+    found = found._replace(hosts=tuple(host["node_id"] for host in hosts))
     if len(hosts) == 1:
         text = f"{row.node} {reason}" + (lasted and f"; it was down{lasted}")
         return found._replace(subject=names[0], text=text, more=f"qd changes {row.node}")

@@ -12,6 +12,7 @@ from agent.alerts.deliver.delivery import Delivery
 from agent.alerts.deliver.messages import make_digest
 from agent.alerts.deliver.notifiers import Notification
 from agent.alerts.deliver.queues import Message
+from agent.alerts.deliver.summary import make_summary
 from agent.alerts.evaluate.matchers import with_daemons
 from agent.alerts.group.inhibitor import LocalNode
 from agent.alerts.records.alert_record import KnownAlerts
@@ -20,7 +21,7 @@ from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.track.tracker import AlertTracker
 from agent.spec.alert_rules import AlertRule
-from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.builtin_alerts import routed_rules
 from agent.spec.parser import read_spec
 from agent.views.registry import VIEWS
 from discovery.identity import id_text
@@ -82,8 +83,8 @@ class Mesh:
         self._booted_s: float | None = None
         self.unmet: set[int] = set()
         self.has_everybody = True
-        self.rules = rules_in_force(
-            read_spec(spec or "daemon = []").alert, dict.fromkeys(contacts, self.now.ms)
+        self.rules = routed_rules(
+            read_spec(spec or "daemon = []"), dict.fromkeys(contacts, self.now.ms), set(contacts)
         )
         self.restart()
 
@@ -231,7 +232,11 @@ class Mesh:
             self.delivery.failed(message, self.failing[name], self.now)
             return
         due = [notice.digest_item for notice in message.notices]
-        self.arrived.append((name, make_digest(due, "alpha", self.now.ms)))
+        if message.is_summary:
+            notification = make_summary([alert for alert, _ in due], "alpha", self.now.ms)
+        else:
+            notification = make_digest(due, "alpha", self.now.ms)
+        self.arrived.append((name, notification))
         self.delivery.accepted(message, self.now)
 
     def notifications(self, seconds: int = 20) -> list[tuple[str, Notification]]:

@@ -32,7 +32,7 @@ def deduplicator(*alerts, in_flight=(), match=None, spec=SPEC, receivers=receive
     tracker.set_admin_state(AdminState(acks={"acked": Acked("ann", 0)}))
     tracker.timers.matches[NEW.key] = Problem("s", None, None, **(match or {}))
     vars(tracker).update(overrides)
-    return Deduplicator(tracker, Router(tracker.rule, receivers), Deadlines(NOW), in_flight)
+    return Deduplicator(tracker, Router(tracker, receivers), Deadlines(NOW), in_flight)
 
 
 @pytest.mark.parametrize(

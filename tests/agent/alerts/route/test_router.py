@@ -27,7 +27,10 @@ def test_routing_rule_in_the_router_applies_to_firing_and_resolved_notifications
     ("word", "notified", "ended"), [("firing", "a", []), ("over", "ab", ["a"]), ("", "ab", [])]
 )
 def test_record_of_0_3_0_says_who_was_notified(word, notified, ended):
-    router = Router(str, lambda rule: [Receiver(name, f"url-{name}") for name in "abc"])
+    router = Router(
+        Mesh(rule("r", "fleet state:dead")).tracker,
+        lambda rule: [Receiver(name, f"url-{name}") for name in "abc"],
+    )
     old = Alert(
         id="x", name="r", row="r", subject="s", began_ms=1, told_ms=5, left=["b"], covered=["c"], word=word
     )
@@ -36,4 +39,4 @@ def test_record_of_0_3_0_says_who_was_notified(word, notified, ended):
     for name in "abcd":
         alias = Receiver("alias", f"url-{name}")
         assert router.was_notified(old, alias) == (name in notified)
-        assert router.routes_to(["r"], alias) == (name != "d")
+        assert router.routes_to(["r"], alias, old, 5) == (name != "d")

@@ -19,6 +19,7 @@ from agent.chain.admin.admin_state import Acked, Silence
 from agent.chain.journal.postmortem import Postmortem
 from agent.chain.replication.feed_server import ALERTS
 from agent.process.event_log import wall_ms
+from agent.spec.spec_file import FleetSpec
 from discovery.errors import Refused
 from tests.agent.alerts.fake_cluster import Host
 from tests.agent.alerts.one_sender import rule
@@ -139,7 +140,7 @@ async def test_start_timeouts_follow_the_spec_in_the_mapping_that_the_tracker_sh
     alerts = Host(cluster, 1).alerts
     timeouts_s = alerts.start_timeouts_s
     for name in ("old", "new"):
-        alerts.apply_spec(SimpleNamespace(alert=[], daemon=[SimpleNamespace(name=name, start_timeout_s=7)]))
+        alerts.apply_spec(FleetSpec(daemon=[SimpleNamespace(name=name, start_timeout_s=7)]))
     assert timeouts_s == {"new": 7}
 
 
@@ -178,7 +179,10 @@ async def test_rule_without_receivers_is_a_gap_and_a_program_is_a_receiver(clust
     assert host.alerts.as_of_now(ALERT, {})["reason"] == holds.NO_RECEIVER.why
     assert host.alerts.as_of_now(replace(ALERT, quiet=True), {})["reason"] == holds.SILENCED.why
     assert host.alerts.as_of_now(ALERT, {"x": "a: no route"})["reason"] == "a: no route"
-    assert host.alerts.as_of_now(replace(ALERT, quiet=True, over_ms=5), {}) == {"text": "full"}
+    assert host.alerts.as_of_now(replace(ALERT, quiet=True, over_ms=5), {}) == {
+        "text": "full",
+        "severity": "critical",
+    }
     cluster.apply(spec + 'run = ["page", "secret"]')
     await asyncio.sleep(0.1)
     assert (host.alerts.gap().code, host.alerts.receivers("disk")) == ("no_sender", ["page"])

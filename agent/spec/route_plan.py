@@ -1,0 +1,160 @@
+"""Previews a change of routes for `qd apply`: what each contact would lose, and the hours that nobody covers. Pure."""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from agent.spec.alert_rules import AlertRule
+from agent.spec.builtin_alerts import routed_rules
+from agent.spec.daily_hours import DAY_MINUTES, MINUTE_MS, DailyHours, local_minute
+from agent.spec.routing import Timing, timings_by_contact
+from agent.spec.selector import Matched, read_selector
+from agent.spec.spec_file import FleetSpec, RouteSpec
+from discovery.wording import some_names, span_text
+
+SAMPLED_DAYS = (0, 91, 182, 273)
+"""Days from now on which coverage is tested, because zones change their clocks differently."""
+VIEWS_WITHOUT_HOSTS = ("jobs", "meshes")
+EVENT_ALERTS = ("unplanned reboot", "out of memory", "undo failed", "patch report")
+
+
+class MeshFacts(NamedTuple):
+    """The state of a mesh that routes depend on."""
+
+    contacts: Mapping[str, bool]
+    """The contacts that take messages; True for those that take built-in alerts."""
+    hosts: Sequence[Matched]
+    hosts_by_check: Mapping[str, Sequence[Matched]]
+    now_ms: int
+
+
+class _Subject(NamedTuple):
+    """A check, or hosts that all routes treat alike."""
+
+    names: Sequence[str] = ()
+    hosts: Sequence[Matched] = ()
+    check: str = ""
+
+
+def route_warnings(old: FleetSpec, new: FleetSpec, mesh: MeshFacts) -> list[str]:
+    """Returns one line for each loss of a contact, each gap in the hours, and each route that matches nothing."""
+    old_rules = _rules_by_name(old, mesh)
+    new_rules = _rules_by_name(new, mesh)
+    hosts = _host_subjects([*old.route, *new.route], mesh.hosts)
+    checks = [_Subject([each.name], mesh.hosts_by_check.get(each.name, ()), each.name) for each in new.check]
+    # The names of the affected rules, by (finding, affected hosts or checks).
+    affected: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for rule in new_rules.values():
+        subjects = _subjects_of(rule, hosts, checks)
+        by_finding: dict[str, list[_Subject]] = defaultdict(list)
+        for subject in subjects:
+            for finding in _findings(old_rules.get(rule.name, rule), rule, subject, mesh.now_ms):
+                by_finding[finding].append(subject)
+        for finding, some in by_finding.items():
+            names = sorted(name for subject in some for name in subject.names)
+            where = "" if len(some) == len(subjects) else f" (for {some_names(names)})"
+            affected[finding, where].append(rule.name)
+    lines = [f"{finding}: {', '.join(rules)}{where}" for (finding, where), rules in sorted(affected.items())]
+    return [*lines, *_ineffective_routes(new, new_rules, mesh)]
+
+
+def _rules_by_name(spec: FleetSpec, mesh: MeshFacts) -> dict[str, AlertRule]:
+    builtin_contacts = {name: 0 for name, takes_builtin in mesh.contacts.items() if takes_builtin}
+    return {rule.name: rule for rule in routed_rules(spec, builtin_contacts, mesh.contacts)}
+
+
+def _host_subjects(routes: Sequence[RouteSpec], hosts: Sequence[Matched]) -> list[_Subject]:
+    selectors = [read_selector(route.on) for route in routes if route.on]
+    alike: dict[tuple[bool, ...], list[Matched]] = defaultdict(list)
+    for host in hosts:
+        alike[tuple(selector.matches(host) for selector in selectors)].append(host)
+    return [_Subject([host.name for host in group], group[:1]) for group in alike.values()]
+
+
+def _subjects_of(rule: AlertRule, hosts: list[_Subject], checks: list[_Subject]) -> list[_Subject]:
+    view = rule.when.strip().partition(" ")[0]
+    if view in VIEWS_WITHOUT_HOSTS:
+        return [_Subject()]
+    by_view = {"checks": checks, "unwatched": hosts + checks}
+    return by_view.get(view, hosts) or [_Subject()]
+
+
+def _findings(old: AlertRule, new: AlertRule, subject: _Subject, now_ms: int) -> Iterator[str]:
+    is_event = new.name in EVENT_ALERTS
+    before = timings_by_contact(old, subject.hosts, subject.check, is_event=is_event)
+    after = timings_by_contact(new, subject.hosts, subject.check, is_event=is_event)
+    for contact, timings in before.items():
+        remaining = after.get(contact)
+        if remaining is None:
+            yield f"{contact} would lose"
+        elif _delay_ms(remaining) > _delay_ms(timings):
+            yield f"{contact} would get only by escalation after {span_text(_delay_ms(remaining))}"
+        elif lost_hours := _gaps_text(_hours_of(remaining), _hours_of(timings), now_ms):
+            yield f"{contact} would lose the hours {lost_hours}"
+    immediate = [timing for timings in after.values() for timing in timings if not timing.after_ms]
+    gaps = _gaps_text(_hours_of(immediate), frozenset({None}), now_ms) if immediate else ""
+    if gaps:
+        yield f"nobody covers {gaps}, so these alerts wait"
+
+
+def _delay_ms(timings: Collection[Timing]) -> int:
+    return min(timing.after_ms for timing in timings)
+
+
+def _hours_of(timings: Collection[Timing]) -> frozenset[DailyHours | None]:
+    """Returns the hours of the timings with the shortest delay. None stands for the whole day."""
+    delay_ms = _delay_ms(timings)
+    return frozenset(timing.hours for timing in timings if timing.after_ms == delay_ms)
+
+
+@functools.lru_cache(maxsize=256)
+def _gaps_text(
+    covered: frozenset[DailyHours | None], wanted: frozenset[DailyHours | None], now_ms: int
+) -> str:
+    """Returns the times in `wanted` that aren't `covered`, such as `22:00-08:00 UTC`; empty if there are none."""
+    if None in covered or wanted <= covered:
+        return ""
+    timezone = min(hours.timezone for hours in covered if hours)
+    gaps = set()
+    for day in SAMPLED_DAYS:
+        for minute in range(DAY_MINUTES):
+            at_ms = now_ms + (day * DAY_MINUTES + minute) * MINUTE_MS
+            if _is_any_open(wanted, at_ms) and not _is_any_open(covered, at_ms):
+                gaps.add(local_minute(at_ms, timezone))
+    return f"{_ranges_text(gaps)} {timezone}" if gaps else ""
+
+
+def _is_any_open(ranges: Collection[DailyHours | None], at_ms: int) -> bool:
+    return any(hours is None or hours.is_open(at_ms) for hours in ranges)
+
+
+def _ranges_text(minutes: set[int]) -> str:
+    ranges = []
+    for start in sorted(minutes):
+        if (start - 1) % DAY_MINUTES in minutes:
+            continue
+        end = start
+        while end in minutes:
+            end = (end + 1) % DAY_MINUTES
+        ranges.append(f"{start // 60:02}:{start % 60:02}-{end // 60:02}:{end % 60:02}")
+    return " and ".join(ranges) or "00:00-24:00"
+
+
+def _ineffective_routes(spec: FleetSpec, rules: Mapping[str, AlertRule], mesh: MeshFacts) -> Iterator[str]:
+    for number, route in enumerate(spec.route, 1):
+        if route.on and not any(map(read_selector(route.on).matches, mesh.hosts)):
+            yield f"route {number}: `on` matches no host now"
+        for pattern in route.checks or ():
+            if not any(fnmatchcase(check.name, pattern) for check in spec.check):
+                yield f"route {number}: `checks`: {pattern} matches no check"
+        for name in route.alerts or ():
+            if name not in rules:
+                yield f"route {number}: alert {name} is not enabled"
+            elif rules[name].routing is None:
+                yield f"route {number}: alert {name} has its own `to`, so no route applies; remove that `to`"
+            elif route.after and name in EVENT_ALERTS:
+                yield f"route {number}: {name} is an event, which never escalates; give it a route without `after`"

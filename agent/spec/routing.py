@@ -1,0 +1,98 @@
+"""Applies a spec's `[[route]]` entries to alert rules: which contact gets which alert, and at what times. Pure.
+
+The notifier and the preview of `qd apply` share this module. Agents load it only if the spec has routes.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Collection, Iterable, Sequence
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from agent.core.quantities import duration_ms
+from agent.spec.alert_rules import AlertRule, Routing, is_url, severity_of
+from agent.spec.daily_hours import DailyHours, read_hours
+from agent.spec.selector import Matched, read_selector
+from agent.spec.spec_file import FleetSpec, RouteSpec
+
+_cached_selector = functools.lru_cache(maxsize=256)(read_selector)
+
+
+class Timing(NamedTuple):
+    """The times at which one route notifies. The default is at once, at any hour."""
+
+    after_ms: int = 0
+    hours: DailyHours | None = None
+
+    def next_open_ms(self, from_ms: int) -> int:
+        return from_ms if self.hours is None else self.hours.next_open_ms(from_ms)
+
+
+ALWAYS = Timing()
+
+
+def with_routes(rules: Iterable[AlertRule], spec: FleetSpec, contacts: Collection[str]) -> list[AlertRule]:
+    """Returns the rules with the routes that apply to each. `contacts` are the stored contacts that take messages."""
+    # A removed contact drops out of its routes, so that the fallback applies.
+    routes = [
+        replace(route, to=[to for to in route.to if is_url(to) or to in contacts]) for route in spec.route
+    ]
+    named = {to for route in routes for to in route.to}
+    with_own_to = {alert.name for alert in spec.alert if alert.to is not None}
+    routed = []
+    for rule in rules:
+        if not rule.builtin:
+            applicable = [route for route in routes if rule.name in (route.alerts or ())]
+            routed.append(_with_routing(rule, applicable, always=rule.to))
+        elif rule.name in with_own_to:
+            routed.append(rule)
+        else:
+            applicable = [route for route in routes if not route.alerts or rule.name in route.alerts]
+            routed.append(_with_routing(rule, applicable, always=[to for to in rule.to if to not in named]))
+    return routed
+
+
+def _with_routing(rule: AlertRule, routes: list[RouteSpec], always: list[str]) -> AlertRule:
+    if not routes and always == rule.to:
+        return rule
+    added = {to for route in routes for to in route.to}.difference(rule.to)
+    return replace(rule, to=[*rule.to, *sorted(added)], routing=Routing(routes, always, unrouted=rule.to))
+
+
+def timings_by_contact(
+    rule: AlertRule, hosts: Sequence[Matched], check: str = "", *, is_event: bool = False, not_to: str = ""
+) -> dict[str, set[Timing]]:
+    """Returns the contacts for an alert of the rule about these hosts and this check, with their routes' timings.
+
+    `not_to` is a contact that the alert excludes.
+    """
+    if rule.routing is None:
+        return {to: {ALWAYS} for to in rule.to if to != not_to}
+    found = {to: {ALWAYS} for to in rule.routing.always}
+    for route in rule.routing.routes:
+        is_ruled_out = is_event and bool(route.after)
+        if not is_ruled_out and _matches(route, rule, hosts, check):
+            for to in route.to:
+                found.setdefault(to, set()).add(timing_of(route))
+    found.pop(not_to, None)
+    reaches_contact = any(not timing.after_ms for timings in found.values() for timing in timings)
+    if not reaches_contact:
+        found |= {to: {ALWAYS} for to in rule.routing.unrouted if to != not_to}
+    return found
+
+
+def _matches(route: RouteSpec, rule: AlertRule, hosts: Sequence[Matched], check: str) -> bool:
+    """Returns True if the route's `severity`, `checks` and `on` all hold."""
+    if route.severity and route.severity != severity_of(rule, [check]):
+        return False
+    if route.checks and not (check and any(fnmatchcase(check, pattern) for pattern in route.checks)):
+        return False
+    return not route.on or any(map(_cached_selector(route.on).matches, hosts))
+
+
+def timing_of(route: RouteSpec) -> Timing:
+    hours = read_hours(route.hours, route.timezone or "UTC") if route.hours else None
+    return Timing(duration_ms(route.after or 0), hours)
