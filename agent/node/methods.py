@@ -30,7 +30,7 @@ from agent.core.lists.checks import CHECKS
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.defects import DEFECTS
-from agent.core.lists.disks import DISKS, DU, ListedDisk
+from agent.core.lists.disks import DISKS, DU, ListedDisk, ListedEntry
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.jobs import JOBS
@@ -48,6 +48,7 @@ from agent.core.lists.unwatched import UNWATCHED
 from agent.exec.exec_sessions import ExecSessions
 from agent.exec.self_test import SelfTest
 from agent.exec.witness import Witnesses
+from agent.host.disks.folder_walks import with_containers
 from agent.jobs.job_methods import JobMethods
 from agent.mesh.access.guard import Guard
 from agent.mesh.federation.fanout import Fanout
@@ -227,6 +228,7 @@ class NodeMethods:
             host_services=workload.host_services,
             is_healthy=health.is_healthy,
             is_reporter=workload.failed_services.is_reporter,
+            failed_units=workload.failed_services.unit_names,
         )
         self._related_changes = RelatedChanges(context, swim, fanout, self.changes, health)
         self._fleet_methods = FleetMethods(
@@ -277,8 +279,13 @@ class NodeMethods:
             workload.folders.prepare_alerts()
             return report
 
+        async def folder_entries(query: Query) -> Report[ListedEntry]:
+            return await with_containers(
+                await workload.folders.report(query), workload.host_services.container_at
+            )
+
         serve(DISKS, disks)
-        serve(DU, workload.folders.report)
+        serve(DU, folder_entries)
         usage = PastUsage(
             self._context, self._gossip.swim, self._fanout, self.lists, workload.chains, self._name_of
         )

@@ -7,6 +7,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import count
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -33,6 +34,9 @@ from discovery.identity import id_text
 from discovery.levels import SKIPPED_CHANGES, supports
 from discovery.member import Member
 from discovery.swim import Swim
+
+if TYPE_CHECKING:
+    from agent.host.changes.unit_sources import FailedUnitSources
 
 DAY_MS = 24 * 3_600_000
 KEPT_MS = 30 * DAY_MS
@@ -63,7 +67,10 @@ class ChangeMethods:
         host_services: HostServices,
         is_healthy: Callable[[], Awaitable[bool]],
         is_reporter: Callable[[], bool],
+        failed_units: Callable[[], dict[str, str]] = dict,
     ) -> None:
+        self._failed_units = failed_units
+        self._unit_sources: FailedUnitSources | None = None
         self._context = context
         self._swim = swim
         self._fanout = fanout
@@ -120,12 +127,25 @@ class ChangeMethods:
             self._context.journal.flush()
             journal = self._chains.journal
             rows += self._rows(self._context.id, await _read(journal, journal.feed(), query, wanted))
+            if query.brief:
+                rows = await self._with_affected_units(rows)
             rows += await self._noted_by_other(query) if query.nodes else []
         store = self._chains.store
         for node, feed in departed_feeds(self._swim, store) if query.nodes is None else copied_feeds(store):
             if query.nodes is None or id_text(node) in query.nodes:
                 rows += self._rows(node, await _read(store, feed, query, wanted))
         return rows
+
+    async def _with_affected_units(self, rows: list[Row]) -> list[Row]:
+        """Marks the changes of this host that concern a failed unit."""
+        units = self._failed_units()
+        if not units or not any(row["kind"] in ("file", "copy", "package", "disk") for row in rows):
+            return rows
+        if self._unit_sources is None:
+            from agent.host.changes.unit_sources import FailedUnitSources  # late: needed only after a failure
+
+            self._unit_sources = FailedUnitSources()
+        return await self._unit_sources.annotate(rows, units)
 
     async def departed_rows(self, query: Query, wanted: Wanted) -> list[Row]:
         """Returns the changes of a departed node, from all copies of its journal: the one here may be old, or missing."""

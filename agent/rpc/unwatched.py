@@ -29,6 +29,7 @@ from agent.core.lists.unwatched import (
 )
 from agent.core.noisy_units import matches_any
 from agent.core.planned_work import is_planned
+from agent.core.reading import READ_TIMEOUT_S
 from agent.mesh.federation.fanout import Fanout, node_fields, rows_of
 from agent.process.event_log import wall_ms
 from agent.rpc.lists import Lists, Reports
@@ -189,6 +190,7 @@ def source_rows(unread: Iterable[Unread], ignored: Sequence[str]) -> list[Listed
             reason=each.reason,
             since_ms=each.since_ms,
             lost=each in lost,
+            explained=_waits_for_systemd(each, lost),
             others=tuple(
                 other.source
                 for other in lost
@@ -200,6 +202,12 @@ def source_rows(unread: Iterable[Unread], ignored: Sequence[str]) -> list[Listed
         for name, each in found.items()
     ]
     return sorted(rows, key=lambda row: not row.lost)
+
+
+def _waits_for_systemd(gap: Unread, lost: Sequence[Unread]) -> bool:
+    """Returns True if a container list is only late, because each list also queries an unresponsive systemd."""
+    is_late = gap.source in ("docker", "podman") and (gap.since_ms or 0) <= READ_TIMEOUT_S * 1000
+    return is_late and any(each.source in ("systemd", "systemd --user") for each in lost)
 
 
 def check_rows(checks: Listing) -> Iterator[ListedUnwatched]:

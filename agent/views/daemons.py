@@ -6,8 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from agent.core import formatting
 from agent.core.formatting import number
-from agent.core.lists.daemons import DAEMONS, WAITING_STATES, AnyService
-from agent.core.lists.services import PAUSED_REASON
+from agent.core.lists.daemons import DAEMONS, PAUSED_REASON, WAITING_STATES, AnyService
 from agent.core.quantities import cores_text, size_text
 from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.typed_row import typed_row

@@ -34,6 +34,9 @@ class EntryRow(ListRow[ListedEntry]):
     def remark(self) -> str:
         if self.fields.kind == DELETED:
             return f"deleted, but still open in {self.fields.held_by or ''}"
+        if self.fields.container:
+            owner = f"container {self.fields.container}"
+            return f"mostly {owner}: {self.fields.mostly}" if self.fields.mostly else owner
         return f"mostly {self.fields.mostly}" if self.fields.mostly else ""
 
     def paragraph(self, now: float) -> str:

@@ -31,9 +31,11 @@ from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.problem import CUT_OFF, DEAD
+from agent.core.lists.services import SERVICES, ListedService
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.safe_text import clean, elide, shorten
 from agent.host.changes.hint import BELONGS_MS
+from agent.host.changes.problem_start import service_failed_ms
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
 from discovery.errors import QuarterdeckError
@@ -46,6 +48,8 @@ WAIT_S = 3.0
 """Timeout for fetching an alert's details. The notification is sent without details that arrive later."""
 DEAD_WAIT_S = 1.0
 """Timeout for fetching details about a lost host, which is short because the notification is urgent."""
+CONTEXT_WAIT_S = 0.7
+"""Timeout for a request that only refines another lookup."""
 LINE_CHARS = 240
 LINE_BEGIN_CHARS = 40
 
@@ -75,6 +79,8 @@ async def with_details(alert: Alert, sources: DetailSources, ports: Collection[s
     finally:
         for task in tasks:
             task.cancel()
+        for request in lookups.requests.values():
+            request.cancel()
     logger.debug("alert %s: %d of %d detail lookups finished in time", alert.id, len(done), len(tasks))
     lines: list[str] = []
     for task in tasks:
@@ -95,6 +101,8 @@ class _Lookups:
         self._ports = set(ports)
         self._now_ms = wall_ms()
         self.checks = set(alert.checks)
+        self.requests: dict[tuple[str, Query], asyncio.Future[Listing]] = {}
+        """Lookups that need the same list share one request."""
 
     def relevant(self) -> list[Callable[[], Awaitable[list[str]]]]:
         """Returns the lookups that apply to the alert, in the order in which their lines appear."""
@@ -108,15 +116,46 @@ class _Lookups:
         return [self._oom_kill, self._log_line, self._find_checks_on_ports, *changes]
 
     async def _rows(self, spec: ListSpec, query: Query) -> list[Row]:
-        listing = await self._sources.gather(spec, query)
-        return listing.rows
+        key = (spec.name, query)
+        if key not in self.requests:
+            self.requests[key] = asyncio.ensure_future(self._sources.gather(spec, query))
+        await asyncio.wait([self.requests[key]])  # unlike a plain await, doesn't pass a cancellation on
+        return self.requests[key].result().rows
+
+    async def _context_rows(self, spec: ListSpec) -> list[Row]:
+        """Returns the brief rows of the alert's host; none if they don't arrive quickly."""
+        try:
+            async with asyncio.timeout(CONTEXT_WAIT_S):
+                rows = await self._rows(spec, Query(nodes=(self._node_id,), brief=True))
+        except (QuarterdeckError, TimeoutError) as error:
+            logger.debug("alert %s: no %s: %s", self._alert.id, spec.name, type(error).__name__)
+            return []
+        return [row for row in rows if row.get("node_id") == self._node_id]
 
     async def _check_rows(self) -> list[Row]:
         return await self._rows(CHECKS, Query(nodes=(self._node_id,)))
 
     async def _recent_change(self) -> list[str]:
-        query = Query(nodes=(self._node_id,), since_ms=max(0, self._alert.began_ms - BELONGS_MS), brief=True)
-        return change_lines(await self._rows(CHANGES, query), self._alert)
+        began_ms = await self._failure_began_ms()
+        query = Query(nodes=(self._node_id,), since_ms=max(0, began_ms - BELONGS_MS), brief=True)
+        return change_lines(
+            await self._rows(CHANGES, query), msgspec.structs.replace(self._alert, began_ms=began_ms)
+        )
+
+    async def _failure_began_ms(self) -> int:
+        """Returns when the problem began. A crash loop or a failing health check starts well before its alert."""
+        alert = self._alert
+        if not is_about_service(alert):
+            return alert.began_ms
+        service = await self._service()
+        if service is not None and service.health == "unhealthy":
+            # `qd failures` dates an unhealthy container from its start.
+            return min(alert.began_ms, self._now_ms - (service.unhealthy_ms or 0))
+        return service_failed_ms(alert.subject, await self._context_rows(FAILURES), alert.began_ms)
+
+    async def _service(self) -> ListedService | None:
+        rows = SERVICES.parse(await self._context_rows(SERVICES))
+        return next((row for row in rows if row.name == self._alert.subject), None)
 
     async def _unconfirmed_change(self) -> list[str]:
         return undo_lines(await self._rows(UNCONFIRMED, Query()), self._node_id)
@@ -158,6 +197,10 @@ class _Lookups:
     async def _log_line(self) -> list[str]:
         """Fetches the log line that explains a container's failure. Hosts after 0.4.0 include it in the alert's text."""
         if not is_about_service(self._alert):
+            return []
+        service = await self._service()
+        if service is not None and (service.health == "unhealthy" or service.engine is not None):
+            # A log doesn't explain a failing health check. Hosts that report `engine` quote the log where it helps.
             return []
         line = await self._sources.cause_in_log(int(self._node_id, 16), f"container:{self._alert.subject}")
         if not line.strip() or line[:LINE_BEGIN_CHARS] in self._alert.text:

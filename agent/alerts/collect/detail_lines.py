@@ -45,7 +45,8 @@ def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
         replace(row, text="the spec") if row.kind == "spec" else row for row in related if row.kind in kinds
     )
     service = alert.subject if is_about_service(alert) else ""
-    hint = likely_cause(rows, alert.began_ms, service, alert.text if alert.state not in STATE_WORDS else "")
+    error = alert.text if alert.state not in STATE_WORDS else ""
+    hint = likely_cause(rows, alert.began_ms, service, error, is_hardware=alert.state == FAILING)
     return [f"Changed: {hint}"] if hint else []
 
 
@@ -145,6 +146,9 @@ def largest_lines(entries: Sequence[Row]) -> list[str]:
         size = size_text(row.size_bytes or 0)
         if row.partial:
             size = f"over {size}"
+        if row.container:
+            share = "mostly " if row.mostly else ""
+            return f"{row.path} {size} ({share}container {row.container})"
         return f"{row.path} {size}" + (f" (mostly {row.mostly})" if row.mostly else "")
 
     rows = [row for row in DU.typed_rows(entries) if row.size_bytes]

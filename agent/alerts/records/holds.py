@@ -20,6 +20,7 @@ class Hold(NamedTuple):
 
 TOO_SHORT = Hold("it hasn't lasted long enough", "it has lasted for {}")
 NOT_READ = Hold("its source gives no answer", "the source answers, or `not watched` rings")
+RECOVERING = Hold("its crash loop may have been fixed", "the service crashes again")
 OWN_NETWORK = Hold("the sender's own network may be the cause", "the other hosts answer, or count as dead")
 HOST_UNDECIDED = Hold(
     "its host is leaving, doesn't answer, or is only just back", "that host is dead, or has settled"
@@ -35,6 +36,7 @@ COVERED = Hold(
 )
 OTHER_ALERT_DUE = Hold("another alert is about to report its cause", "that one is sent, or is over")
 SERVICE_ALERT_DUE = Hold("a failed service on its port may explain it", "a minute has passed")
+DEPENDENCY_ALERT_DUE = Hold("a container that it needs is failing too", "that alert is sent; 90 s at most")
 GROUP_WAIT = Hold("other checks of its host or origin, or other meshes, may join it", "15 s have passed")
 OUTAGE_ALERT_DUE = Hold(
     "a message about an outage of all hosts may cover it", "the hosts have had their time to start"

@@ -267,7 +267,7 @@ class AlertTracker:
             now,
             owned_rules.__contains__,
             lambda key, match: self._is_muted(key, match, now),
-            lambda match: not match.is_stale and self.inhibitor.is_sure(match, now),
+            lambda match: not (match.is_stale or match.is_recovering) and self.inhibitor.is_sure(match, now),
             self._may_persist,
         )
         changed = [
@@ -528,6 +528,8 @@ class AlertTracker:
                 hold = holds.fill_in(holds.TOO_SHORT, span_text(for_ms(self.rules[key[0]])))
             elif match.is_stale:
                 hold = holds.NOT_READ
+            elif match.is_recovering:
+                hold = holds.RECOVERING
             elif len(self.known_alerts.all_firing()) < FIRING_MAX:
                 hold = holds.OWN_NETWORK
             yield key, waiting, match, hold

@@ -41,6 +41,8 @@ class RelatedChange(ListedChange, frozen=True, kw_only=True):
 
     before_ms: int | None = None
     """Time from the change to the problem."""
+    affects: tuple[str, ...] = ()
+    """Failed services whose package or command line refers to the changed object."""
     well_on: tuple[str, ...] = ()
     """Healthy nodes on other hosts that had the same change."""
     ill_on: tuple[str, ...] = ()

@@ -16,6 +16,7 @@ from agent.core.lists.problem import (
     Problem,
     Rank,
     Watch,
+    ailment,
     failing,
     place,
     port_of,
@@ -23,11 +24,13 @@ from agent.core.lists.problem import (
     with_reason,
 )
 from agent.core.noisy_units import NOISY_UNITS, matches_any
-from discovery.wording import counted
+from discovery.wording import counted, some_names
 
 STATES = ("starting", "running", "stopping", "stopped", "backing_off", "crash_looping")
 HEALTHS = ("healthy", "degraded", "unhealthy")
 UNHEALTHY = ("degraded", "unhealthy")
+PAUSED_REASON = "paused on its host"
+"""The reason of a paused container, which is listed as running and degraded."""
 LOOPING = "crash looping"
 WAITING_STATES = frozenset({"backing_off", "crash_looping"})
 """States that end by themselves, at `until_ms`."""
@@ -130,6 +133,10 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
     container: str | None = None
     """Name of the container that this daemon adopts."""
     note: str | None = None
+    depends_on: list[str] | None = None
+    needed_by: list[str] | None = None
+    indirect_ports: list[int] | None = None
+    recovering: bool = False
 
     @property
     def is_waiting(self) -> bool:
@@ -197,7 +204,13 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
         wait_s=_wait_s(row),
         is_ignored=not is_lost and _is_ignored(row),
         moves=row.kind == "daemon",
-        serves=tuple(port_of(row.node_id, port) for port in row.ports or ()),
+        serves=tuple(
+            port_of(row.node_id, port) for port in (*(row.ports or ()), *(row.indirect_ports or ()))
+        ),
+        depends_on=tuple(
+            ailment(row.node_id, failing(name)) for name in row.depends_on or () if row.is_failing
+        ),
+        is_recovering=row.recovering,
     )
     if last_error and not is_unhealthy and not row.is_failing:
         errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"
@@ -210,6 +223,8 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
     details = []
     if row.is_failing and row.restarts and row.health != "unhealthy":
         details.append(f"It was restarted {counted(row.restarts, 'time')}")
+    if row.needed_by:
+        details.append(f"Needed by: {some_names(row.needed_by)}")
     runs_well = row.state == "running" and not is_unhealthy and not row.is_failing
     yield found._replace(
         more=found.more if row.is_waiting else logs_command(row.node, row.name),
@@ -223,7 +238,7 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
 def _rank(row: AnyService, is_ailing: bool) -> Rank:
     if row.is_failing:
         return Rank.FAILING
-    if _is_ignored(row):
+    if _is_ignored(row) or row.note == PAUSED_REASON:
         return Rank.NOTE
     is_ailing |= row.wanted is not None or row.state == "restarting" or row.is_waiting
     if is_ailing:
@@ -242,6 +257,8 @@ def _words(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
     if row.wanted is not None:
         share = f"{row.placed or 0} of {row.wanted} nodes"
         return f"runs on {share}", f"runs on only {share}" if row.placed else "runs nowhere"
+    if row.note == PAUSED_REASON:
+        return "paused", "is paused"
     if is_unhealthy and not (row.is_failing and row.health != "unhealthy"):
         return str(row.health), f"is {row.health}"
     is_again = row.state in ("running", "starting") or (row.state == "restarting" and (row.restarts or 0) > 1)

@@ -153,6 +153,7 @@ class ListedEntry(Listed, frozen=True, kw_only=True):
     folder: Annotated[str | None, Doc("the path that was asked for")] = None
     node_id: NodeId = None
     mesh: Mesh = None
+    container: Annotated[str | None, Doc("the container that owns `mostly` or, without that, `path`")] = None
 
 
 DU = ListSpec(

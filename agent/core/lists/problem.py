@@ -107,6 +107,8 @@ class Problem(NamedTuple):
     """Ports on which the failed service listened, as `NODE_ID:PORT`."""
     needs: tuple[str, ...] = ()
     """Ports that the check probes. The alert of a failed service on such a port covers the check."""
+    depends_on: tuple[str, ...] = ()
+    """Deduplication keys of the services that this service needs. An alert about one of them covers this problem."""
     batch_key: str = ""
     """Batching key: alerts with the same value share a message if they fire or resolve within seconds."""
     batch_size: int = 1
@@ -126,6 +128,8 @@ class Problem(NamedTuple):
 
     A stale row neither fires nor resolves alerts.
     """
+    is_recovering: bool = False
+    """True if the problem may have just been fixed. A pending alert keeps its timer, but doesn't fire yet."""
     is_ignored: bool = False
     """True if the object is unhealthy but excluded by a setting or rule, which doesn't count as a recovery."""
     is_blind_spot: bool = False

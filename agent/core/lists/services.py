@@ -16,8 +16,6 @@ from agent.core.unanswered import Unanswered
 STATES = ("failed", "restarting", "stopping", "starting", "running", "stopped")
 """States of a service, worst first."""
 KINDS = ("daemon", "unit", "container")
-PAUSED_REASON = "paused on its host"
-"""The reason of a paused container, which is listed as running and degraded."""
 
 Host = Annotated[str | None, Doc("hostname of the machine that it runs on")]
 Boot = Annotated[str | None, Doc("id of that machine's last start, the same for all agents there")]
@@ -66,6 +64,13 @@ class ListedService(Listed, frozen=True, kw_only=True):
     start_order: Annotated[
         int | None, Doc("a container's turn when its project starts, from 0; null for one of `compose run`")
     ] = None
+    depends_on: Annotated[list[str] | None, Doc("containers of its Compose project that it needs")] = None
+    needed_by: Annotated[list[str] | None, Doc("for a container with a problem: those that need it")] = None
+    indirect_ports: Annotated[list[int] | None, Doc("ports that the containers in `needed_by` publish")] = (
+        None
+    )
+    unhealthy_ms: Annotated[int | None, Doc("time for which a container's health check has failed")] = None
+    recovering: Annotated[bool, Doc("true if it was in a crash loop, and the next crash is overdue")] = False
     note: Annotated[str | None, Doc("a remark that raises no alert, such as a failed reload")] = None
 
 
@@ -110,6 +115,8 @@ def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
                 "mem_bytes": found.get("mem_bytes"),
                 "ports": found.get("ports"),
             }
+            if found.get("recovering"):
+                more["recovering"] = True
             if found.get("dependents"):
                 more["dependents"] = found["dependents"]
             if found.get("kind") == "container":

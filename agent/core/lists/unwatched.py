@@ -55,7 +55,7 @@ class ListedUnwatched(Listed, frozen=True, kw_only=True):
         SOURCE
     )
     state: Annotated[str, Doc("only alerts ask for the rows that are not `unwatched`", words=STATES)] = UNSEEN
-    explained: Annotated[bool, Doc("true if the message about a dead host or line names it")] = False
+    explained: Annotated[bool, Doc("true if another alert reports the cause, such as a dead host")] = False
     others: Annotated[tuple[str, ...], Doc("what else its host lost at about the same time")] = ()
     node_id: NodeId = None
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 
 from agent.core.lists.changes import RelatedChange
-from agent.core.lists.services import PAUSED_REASON
+from agent.core.lists.daemons import PAUSED_REASON
 from discovery.wording import span_text
 
 NAMED_MAX = 3
@@ -22,6 +22,12 @@ IMAGE_LATE_MS = 30_000
 FOR_PEOPLE = re.compile(r"^/etc/(profile|bash|zsh|vim|nano|inputrc|motd|update-motd|issue|skel/|logrotate)")
 """Files that no service reads."""
 NEEDS_NO_CHANGE = re.compile(r"no space left|already in use|out of memory", re.IGNORECASE)
+STORAGE_ERROR = re.compile(
+    r"input/output|i/o error|no such (file|device)|read-only|\b(mount|disk)",
+    re.IGNORECASE,
+)
+EXACTLY_DATED = ("file", "copy", "unit", "spec")
+"""Kinds of change that are dated when they take effect. A package is dated after its scripts have restarted services."""
 BOOKKEEPING = re.compile(
     r"([-~]|\.(new|old|bak|tmp|swp|lock|cache|(dpkg|ucf)-\w+|rpm(new|save)))$"
     r"|^/etc/(sub[ug]id|mailcap|\.updated|needrestart/conf\.d/quarterdeck\.conf)$"
@@ -45,6 +51,11 @@ def hint_text(row: RelatedChange, before_ms: int) -> str:
 
 def _belongs(row: RelatedChange, service: str, error: str) -> bool:
     """Returns True if a change has the name of a service, as smb.conf has that of smbd, or is the file in its error."""
+    if service in row.affects:
+        return True
+    if row.kind == "disk":  # a disk belongs to a service that mentions it, whatever its name
+        device = re.escape(str(row.subject).removeprefix("/dev/"))
+        return re.search(rf"(?<!\w){device}(?![a-z])", error) is not None
     name = re.split(r"[.@]", service)[0].lower()
     name = name.removesuffix("d") if len(name) > NAME_CHARS_MIN else name
     file = (row.subject or "") if row.kind == "file" else ""
@@ -58,10 +69,21 @@ def _counts_for_ms(row: RelatedChange, service: str, error: str) -> int:
     is_of_another = bool(service) and row.kind in ("unit", "image", "agent")
     if is_of_another or FOR_PEOPLE.match(str(row.subject)) or NEEDS_NO_CHANGE.search(error):
         return -1
+    if row.kind == "disk":
+        # USB sticks come and go, so an unrelated disk counts only if its loss fits the error.
+        is_lost = row.to is None and not str(row.subject).startswith("/media/")
+        return JUST_BEFORE_MS if is_lost and STORAGE_ERROR.search(error) else -1
     return OTHER_FILE_MS if service and row.kind == "file" else JUST_BEFORE_MS
 
 
-def likely_cause(rows: Iterable[RelatedChange], at_ms: int, service: str = "", error: str = "") -> str | None:
+def likely_cause(
+    rows: Iterable[RelatedChange],
+    at_ms: int,
+    service: str = "",
+    error: str = "",
+    *,
+    is_hardware: bool = False,
+) -> str | None:
     """Describes the likeliest cause of a problem that began at `at_ms`, or None.
 
     A change that belongs to the service comes first; then the last one. A command counts only if nothing else changed: a
@@ -80,7 +102,9 @@ def likely_cause(rows: Iterable[RelatedChange], at_ms: int, service: str = "", e
             early_ms = BELONGS_MS
         else:
             late_ms = ROUNDED_MS
-            early_ms = _counts_for_ms(row, service, error)
+            early_ms = JUST_BEFORE_MS if is_hardware else _counts_for_ms(row, service, error)
+        if row.kind in EXACTLY_DATED:
+            late_ms = ROUNDED_MS
         if early_ms >= 0 and -late_ms <= before_ms <= early_ms:
             found.append(((row.kind != "command", belongs, row.at_ms), row))
     if not found:

@@ -39,11 +39,24 @@ def problem_began_ms(
     return max((*began, *ailing.values()), default=None)
 
 
-def first_of_series(times_ms: Iterable[int]) -> int:
-    """Returns the first of the latest times between which no pause is longer than PAUSE_MS."""
+def service_failed_ms(name: str, failures: Iterable[Mapping[str, object]], noticed_ms: int) -> int:
+    """Returns when a service began to fail, from its host's rows in `qd failures`; `noticed_ms` if they don't say."""
+    crashes = []
+    for failure in FAILURES.typed_rows(failures):
+        if failure.target != name:
+            continue
+        if failure.source in SERVICE_SOURCES:
+            return failure.at_ms
+        if failure.source == "daemon" or failure.action == "start_daemon":
+            crashes.append(failure.at_ms)
+    return first_of_series([noticed_ms, *(at_ms for at_ms in crashes if at_ms < noticed_ms)], RECENT_MS)
+
+
+def first_of_series(times_ms: Iterable[int], pause_ms: int = PAUSE_MS) -> int:
+    """Returns the first of the latest times between which no pause is longer than `pause_ms`."""
     latest, *earlier = sorted(times_ms, reverse=True)
     for at_ms in earlier:
-        if latest - at_ms > PAUSE_MS:
+        if latest - at_ms > pause_ms:
             break
         latest = at_ms
     return latest

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -101,6 +102,14 @@ class FolderWalks:
 
         self._kept[path] = time.monotonic(), self._tasks.spawn(walk())
         return self._kept[path]
+
+
+async def with_containers(
+    report: Report[ListedEntry], container_at: Callable[[str], Awaitable[str | None]]
+) -> Report[ListedEntry]:
+    """Names the container that owns each entry, because engines name their folders by id."""
+    rows = [replace(row, container=await container_at(row.mostly or row.path)) for row in report.rows]
+    return report._replace(rows=rows)
 
 
 async def _walk(path: str, most: int) -> Sizes:

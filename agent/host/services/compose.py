@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from agent.host.services.container_inspection import Container
 
@@ -42,6 +42,26 @@ def start_orders(containers: Sequence[Container]) -> dict[str, int]:
                 del waiting[id_]
             depth += 1
     return orders
+
+
+def all_dependencies(containers: Sequence[Container], orders: Mapping[str, int]) -> dict[str, set[str]]:
+    """Maps container names to the containers of their project that they need, also indirectly.
+
+    `orders` is the result of `start_orders`. No container needs itself, even if the labels form a cycle.
+    """
+    projects: dict[str | None, list[Container]] = {}
+    found: dict[str, set[str]] = {}
+    for container in sorted(
+        (each for each in containers if each.id in orders), key=lambda each: orders[each.id]
+    ):
+        earlier = projects.setdefault(project_of(container), [])
+        direct = _dependencies(container, earlier)
+        found[container.name] = set()
+        for member in earlier:
+            if member.id in direct:
+                found[container.name] |= {member.name, *found[member.name]}
+        earlier.append(container)
+    return found
 
 
 def _dependencies(container: Container, members: Sequence[Container]) -> set[str]:

@@ -54,6 +54,8 @@ class ContainerControl:
             result, state, reason = await self._through_engine(verb, container)
         else:
             result, state, reason = await self._through_unit(verb, container, unit)
+        if verb == "stop":
+            self._containers.release(name)
         if others is None:
             warning = DEPENDENTS_UNKNOWN
         else:

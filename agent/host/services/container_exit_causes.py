@@ -11,7 +11,7 @@ import logging
 from collections.abc import Set
 from typing import NamedTuple
 
-from agent.host.services.container_inspection import Container
+from agent.host.services.container_inspection import Container, age_ms
 from agent.host.services.container_logs import parse_log_line
 from agent.host.services.container_state import (
     container_state,
@@ -19,6 +19,7 @@ from agent.host.services.container_state import (
     end_event,
     ended_as_if_stopped,
     ended_on_request,
+    error_cause,
     mapping,
     parse_time_ms,
 )
@@ -38,6 +39,11 @@ EVENTS_TIMEOUT_S = 0.5
 END_TIMEOUT_S = 10.0
 """Timeout for the events that distinguish a stop from a crash. Meanwhile the previous container list is shown."""
 CAUSE_CHARS = 200
+FIRST_START_MS = 10_000
+"""Time after its creation within which `podman run` has tried to start a container."""
+PODMAN_SAVES_ERRORS = (4, 4)
+PODMAN_CLEARS_ERRORS = (5, 3)
+"""Older versions may keep `State.Error` after a successful start, and store the errors of harmless stops in it."""
 
 
 class _Exit(NamedTuple):
@@ -57,10 +63,41 @@ class ExitCauses:
         """Time of the last exit whose events could not be read, by container id."""
         self._podman_stops = BoundedDict[tuple[str, object], bool]()
         """True for each exit that `podman stop` caused, by container id and exit time."""
+        self._unverified_stops = BoundedDict[tuple[str, object], bool]()
         self._crashes: dict[str, str | None] = {}
         """Reason of the last readable exit of each restarted container; None for a clean exit."""
         self._log_lines = BoundedDict[str, tuple[object, str | None]]()
         """Exit time and explanatory log line of each crashed container, by container id."""
+        self._failed_first_starts = BoundedDict[str, bool]()
+
+    async def start_error(self, container: Container) -> str | None:
+        """Returns why the last attempt to start a container failed; None if no failed attempt is known."""
+        state = container.state
+        if container_state(state)[0] not in ("stopped", "failed") or state.get("Status") == "dead":
+            return None
+        error = str(state.get("Error") or "")
+        version = container.engine.libpod_version
+        if not version or version >= PODMAN_CLEARS_ERRORS:
+            return error_cause(error) if error else None
+        if parse_time_ms(state.get("StartedAt")) is not None or "state improper" in error:
+            return None
+        if error:
+            return error_cause(error)
+        if version < PODMAN_SAVES_ERRORS and await self._has_failed_first_start(container):
+            return f"`podman start {container.name}` shows the error"
+        return None
+
+    async def _has_failed_first_start(self, container: Container) -> bool:
+        """Returns True if Podman cleaned up a container that never ran, right after creating the container."""
+        created_ms = parse_time_ms(container.details.get("Created"))
+        if created_ms is None or is_just_created(container):
+            return False
+        if container.id not in self._failed_first_starts:
+            until_s = (created_ms + FIRST_START_MS) / 1000
+            events = await _past_events(container, created_ms / 1000, until_s, END_TIMEOUT_S)
+            actions = {event.get("Action") for event in events or ()}
+            self._failed_first_starts[container.id] = "cleanup" in actions and "init" not in actions
+        return self._failed_first_starts[container.id]
 
     def retain(self, ids: Set[str]) -> None:
         """Drops the cached exits and crashes of containers that are not in `ids`."""
@@ -114,6 +151,9 @@ class ExitCauses:
         # Until then the stop event may still arrive, so an earlier result isn't cached.
         is_final = until_ms < wall_ms()
         events = await self._events_around_exit(container, ended_ms, min(until_ms, wall_ms()))
+        if events is None and container.engine.is_libpod:
+            # Podman keeps its events, so a later poll can still find the stop. Until then this exit is a crash.
+            return False
         if not events and is_final:
             # The events are lost or unreadable, so guess. Podman starts no container after a boot,
             # which makes its restart policy useless as evidence.
@@ -148,8 +188,36 @@ class ExitCauses:
             return False
         key = (container.id, container.state.get("FinishedAt"))
         if key not in self._podman_stops:
-            self._podman_stops[key] = await _has_stop_mark(container)
+            # Only the first attempt per exit gets the long timeout; otherwise every poll would be slow.
+            timeout_s = EVENTS_TIMEOUT_S if key in self._unverified_stops else END_TIMEOUT_S
+            has_mark = await _has_stop_mark(container, timeout_s)
+            if has_mark is None:
+                logger.debug("container %s: can't verify Podman's stop flag", container.name)
+                self._unverified_stops[key] = True
+                # The flag may stem from a reload signal, so trust it only with the exit status of a forced stop.
+                return ended_as_if_stopped(container.state, "no")
+            self._podman_stops[key] = has_mark
         return self._podman_stops[key]
+
+
+def is_just_created(container: Container) -> bool:
+    """Returns True for a container that has never run, and whose first start may be in progress."""
+    created_ago_ms = age_ms(container.details.get("Created"))
+    has_run = parse_time_ms(container.state.get("StartedAt")) is not None
+    return not has_run and created_ago_ms is not None and created_ago_ms < FIRST_START_MS
+
+
+async def ended_by_itself(container: Container) -> bool:
+    """Returns True if Docker's events prove that nobody requested a container's last exit. Podman's events can't."""
+    ended_ms = parse_time_ms(container.state.get("FinishedAt"))
+    if container.engine.is_libpod or ended_ms is None:
+        return False
+    events = await _past_events(container, ended_ms / 1000 - EVENTS_BEFORE_S, wall_ms() / 1000, END_TIMEOUT_S)
+    if not events or not any(event.get("Action") == "die" for event in events):
+        return False
+    return not ended_on_request(
+        container.details, filter(None, (end_event(event, ended_ms) for event in events))
+    )
 
 
 async def _past_events(
@@ -168,10 +236,11 @@ async def _past_events(
         return None
 
 
-async def _has_stop_mark(container: Container) -> bool:
+async def _has_stop_mark(container: Container, timeout_s: float) -> bool | None:
     """Returns True if Podman flags a container as `StoppedByUser`, and there was no `podman kill` since its start.
 
     `podman kill` also sets the flag, even for a signal that only makes the program reload its configuration.
+    Returns None if the flag is set, but the events are unreadable.
     """
     try:
         details = mapping(await container.engine.get(f"/libpod/containers/{container.id}/json"))
@@ -180,4 +249,5 @@ async def _has_stop_mark(container: Container) -> bool:
     if not mapping(details.get("State")).get("StoppedByUser"):
         return False
     started_s = (parse_time_ms(container.state.get("StartedAt")) or 0) / 1000
-    return not await _past_events(container, started_s, wall_ms() / 1000, END_TIMEOUT_S, event=["kill"])
+    kills = await _past_events(container, started_s, wall_ms() / 1000, timeout_s, event=["kill"])
+    return None if kills is None else not kills

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -11,6 +12,8 @@ from agent.host.services.container_units import BootRules
 from agent.host.services.docker_api import DockerApi
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
+
+STORAGE_ID = re.compile(r"[0-9a-f]{64}")
 
 
 class Container(NamedTuple):
@@ -50,6 +53,15 @@ class Container(NamedTuple):
         """Name and short id of the container's image. The id is included because a tag can move to another image."""
         name = mapping(self.details.get("Config")).get("Image")
         return f"{name} ({str(self.details.get('Image')).removeprefix('sha256:')[:12]})"
+
+    @property
+    def storage_ids(self) -> tuple[str, ...]:
+        """Ids that name the folders of the container's log, writable layer and anonymous volumes."""
+        places = [self.id, mapping(mapping(self.details.get("GraphDriver")).get("Data")).get("UpperDir")]
+        mounts = self.details.get("Mounts")
+        if isinstance(mounts, list):
+            places += [mapping(mount).get("Name") for mount in mounts]
+        return tuple(STORAGE_ID.findall(" ".join(map(str, places))))
 
     @property
     def paused(self) -> bool:

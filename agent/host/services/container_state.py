@@ -9,9 +9,10 @@ from datetime import datetime
 from typing import NamedTuple
 
 from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
-from agent.core.lists.services import PAUSED_REASON
+from agent.core.lists.daemons import PAUSED_REASON
 from agent.host.services.service import HealthCheck, State, signal_text
 from agent.process.host_time import host_time_ms
+from agent.process.log_masking import mask_known_secrets
 
 CLEAN_EXIT_STATUSES = frozenset({0, 143})
 """Exit statuses that are not failures: success, and termination by SIGTERM."""
@@ -22,6 +23,11 @@ TASK_LABELS = ("com.docker.swarm.task.id", "io.kubernetes.pod.uid", "com.hashico
 """Labels of containers that an orchestrator replaces under a new name."""
 POD_HELPER_NAME = re.compile(r"[0-9a-f]{12}-(infra|service)")
 """Name of a helper container of a Podman pod. The name changes whenever the pod is created."""
+_ERROR_WRAPPING = (
+    r"^.*(?:unable to start container process|starting container process caused|error during container init): "
+    r"|: unknown(?:$|: Are you trying.*)|: OCI runtime attempted.*| \([0-9a-f]{64}\)| \(via /proc/self/fd/\d+\)"
+)
+"""Pattern of the text that the engine, containerd and the OCI runtime add around the cause of a start error."""
 
 
 def mapping(value: object) -> Mapping[str, object]:
@@ -58,7 +64,10 @@ def container_health(state: Mapping[str, object]) -> Condition | None:
         return None
     log = health.get("Log")
     output = str(mapping(log[-1]).get("Output") or "") if isinstance(log, list) and log else ""
-    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    lines = [line.strip() for line in mask_known_secrets(output).splitlines() if line.strip()]
+    status = mapping(log[-1]).get("ExitCode") if isinstance(log, list) and log else None
+    if not lines and status:
+        lines = [f"exit status {status}, no output"]
     reason = ": ".join(["its health check fails", *lines[-1:]])
     return DaemonHealth.UNHEALTHY, "".join(filter(str.isprintable, reason))[:REASON_CHARS]
 
@@ -81,6 +90,29 @@ def read_health_check(state: Mapping[str, object]) -> HealthCheck | None:
     )
 
 
+def failing_since_ms(state: Mapping[str, object]) -> int | None:
+    """Returns the Unix time of the first of the consecutive failed probes that made a container unhealthy, or None."""
+    health = mapping(state.get("Health") or state.get("Healthcheck"))
+    failures = health.get("FailingStreak")
+    probes = health.get("Log")
+    if health.get("Status") != "unhealthy" or not isinstance(failures, int) or not isinstance(probes, list):
+        return None
+    times = list(filter(None, (parse_time_ms(mapping(probe).get("Start")) for probe in probes[-failures:])))
+    if not times:
+        return None
+    # Engines keep only five probes, so earlier probes are extrapolated.
+    interval_ms = (times[-1] - times[0]) // max(1, len(times) - 1)
+    return times[0] - max(0, failures - len(times)) * interval_ms
+
+
+def error_cause(error: str) -> str:
+    """Shortens an engine's error message. Each layer adds a prefix, so the cause is near the end."""
+    from agent.core.safe_text import elide  # late: an agent needs it only after a failure
+
+    line = " ".join(mask_known_secrets(error).split())
+    return elide(re.sub(_ERROR_WRAPPING, "", line), REASON_CHARS)
+
+
 def may_exit(name: str, details: Mapping[str, object]) -> bool:
     """Returns True if a container ends by design: it runs a single command, or is replaced under a new name."""
     config = mapping(details.get("Config"))
@@ -97,7 +129,7 @@ def _exit_reason(code: object, state: Mapping[str, object]) -> str | None:
     if state.get("OOMKilled"):
         return "killed: out of memory"
     if error := str(state.get("Error") or ""):
-        return error.splitlines()[0][:REASON_CHARS]
+        return error_cause(error)
     if code == 0:
         return "ended"
     if not isinstance(code, int):

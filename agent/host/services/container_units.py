@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from agent.host.services.docker_api import DockerApi
-from agent.host.services.engine_sockets import FOLDERS, find_engines
+from agent.host.services.engine_sockets import FOLDERS, find_engines, is_installed
 from agent.host.services.process_table import user_of
-from agent.host.services.systemd_dbus import Bus, SystemdConnection, find_buses, open_systemd
+from agent.host.services.systemd_dbus import MANAGER, ROOT, Bus, SystemdConnection, find_buses, open_systemd
 from agent.host.services.unit_details import starts_with_host
 from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
@@ -52,9 +52,34 @@ async def running_engines(*, first_start: bool = False) -> RunningEngines:
     engines = [
         engine for engine in map(DockerApi, sockets) if not await _waits_behind_socket(engine, first_start)
     ]
-    all_run = len(engines) == len(sockets)
+    # docker.socket can stay active after its package was removed.
+    all_run = len(engines) == len(sockets) or not await has_program("docker")
     stopped = "docker is stopped, so its containers are not shown; `systemctl start docker` starts it"
     return RunningEngines(engines, notes if all_run else [*notes, stopped], all_run)
+
+
+async def has_program(engine: str) -> bool:
+    """Returns False if `docker` or `podman` is not installed. The engine behind `DOCKER_HOST` may be anywhere."""
+    try:
+        return bool(os.environ.get("DOCKER_HOST")) or await call_on_path(
+            FOLDERS, lambda: is_installed(engine)
+        )
+    except OSError:
+        return True
+
+
+async def is_host_stopping(engine: DockerApi) -> bool:
+    """Returns True if the systemd instance that runs an engine is shutting down, or no longer responds."""
+    bus = await bus_of(engine)
+    if bus is None:
+        return False
+    try:
+        async with open_systemd(bus) as manager:
+            return bool(await manager.get(ROOT, MANAGER, "SystemState") == "stopping")
+    except Refused:
+        return False
+    except Unreachable:
+        return True
 
 
 async def _waits_behind_socket(engine: DockerApi, first_start: bool) -> bool:

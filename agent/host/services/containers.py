@@ -10,45 +10,60 @@ from collections.abc import AsyncIterator, Callable, Set
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from agent.core.api.logs import SentLine
 from agent.core.daemon_health import DaemonHealth
+from agent.core.lists.daemons import PAUSED_REASON
 from agent.core.lists.listing import Report, Unread
 from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
-from agent.host.services.compose import project_of, start_orders
+from agent.host.services.compose import all_dependencies, project_of, start_orders
 from agent.host.services.container_ends import WatchedEnds
-from agent.host.services.container_exit_causes import ExitCauses
-from agent.host.services.container_inspection import Container, age_ms, inspect_all, inspect_container
+from agent.host.services.container_exit_causes import ExitCauses, is_just_created
+from agent.host.services.container_inspection import (
+    STORAGE_ID,
+    Container,
+    age_ms,
+    inspect_all,
+    inspect_container,
+)
 from agent.host.services.container_logs import read_container_log
 from agent.host.services.container_state import (
     PODMAN_CLEANUP_MS,
     container_health,
     container_state,
+    failing_since_ms,
     may_exit,
     parse_time_ms,
     read_health_check,
 )
 from agent.host.services.container_units import (
     BootRules,
+    has_program,
     read_boot_rules,
     running_engines,
     was_stopped_cleanly,
 )
 from agent.host.services.docker_api import DockerApi
 from agent.host.services.engine_sockets import status_command
+from agent.host.services.expectations import Expectations
 from agent.host.services.service import KILLED_UNWARNED, Service, State, aged, not_looked_up, with_crash
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import find_program
 from discovery.errors import Refused, Unreachable
+
+if TYPE_CHECKING:
+    from agent.host.services.container_expectations import ExpectedContainers
 
 logger = logging.getLogger(__name__)
 
 PODMAN_SERVICE = "/sys/fs/cgroup/system.slice/podman.service"
 LIST_TIMEOUT_S = 3.0
 """Timeout for listing containers or looking one up. After a timeout, the host's other services are still shown."""
+OWNER_WAIT_S = 0.4
+"""Time that `qd du` waits for a new container list. An alert's details have to arrive within seconds."""
 NAMES_FRESH_S = 60.0
 """Time for which the list of processes may show the old name of a container that was renamed."""
 
@@ -59,6 +74,7 @@ class _Listed(NamedTuple):
     id: str
     image: str
     row: Service
+    storage_ids: tuple[str, ...]
 
 
 class LookUp(NamedTuple):
@@ -91,13 +107,18 @@ class Containers:
         wanted_as: Callable[[], dict[str, str]],
         stopped_by: Callable[[str], str | None],
         ends: WatchedEnds | None = None,
+        expectations: Expectations | None = None,
     ) -> None:
+        self._expectations = expectations or Expectations()
+        self._expected: dict[Path, ExpectedContainers] = {}
+        self._had_program: dict[Path, bool] = {}
+        """For each engine that has responded: False if its program is out of sight, as for an agent in a container."""
         self._watched_ends = ends or WatchedEnds()
         self._wanted_as = wanted_as
         """Returns a map from container name to the daemon in the spec that manages the container."""
         self._stopped_by = stopped_by
         self.exit_causes = ExitCauses()
-        self.needs_polling = False
+        self._needs_polling = False
         """True if an engine didn't respond to the last poll, or a container has a health check or crashed recently."""
         self.images: dict[str, str] = {}
         """Image of each container as of the last poll, by container name."""
@@ -109,6 +130,26 @@ class Containers:
         self._unsettled_by_engine: dict[Path, set[str]] = {}
         self.transitions: dict[tuple[str, str], State] = {}
         """State to show while a command of `ContainerControl` is in flight, by container id and verb."""
+
+    @property
+    def needs_polling(self) -> bool:
+        """True if the next poll may have a different result although no container has started or exited."""
+        return self._needs_polling or any(each.due_s <= time.monotonic() for each in self._expected.values())
+
+    def release(self, name: str) -> None:
+        """Stops expecting a container to run, because an operator has stopped it."""
+        for expected in self._expected.values():
+            expected.release(name)
+
+    async def owner_of(self, path: str) -> str | None:
+        """Returns the name of the container whose log, writable layer or anonymous volume is at a path, or None."""
+        ids = set(STORAGE_ID.findall(path))
+        if not ids:
+            return None
+        if time.monotonic() - self._search.tried_at >= LIST_TIMEOUT_S:
+            await self.rows(OWNER_WAIT_S)
+        listed = (each for reading in self._engines.values() for each in reading.value)
+        return next((each.row.name for each in listed if not ids.isdisjoint(each.storage_ids)), None)
 
     @property
     def unsettled(self) -> set[str]:
@@ -126,7 +167,7 @@ class Containers:
         self.images = {name: each.image for name, each in rows.items()}
         has_stale_engine = any(reading.ago_ms for reading in self._engines.values())
         has_health_status = any(each.row.health for each in rows.values())
-        self.needs_polling = bool(self._search.reason) or has_stale_engine or has_health_status
+        self._needs_polling = bool(self._search.reason) or has_stale_engine or has_health_status
         self.exit_causes.retain(self.names.keys())
         return Report([each.row for each in rows.values()], unread=self.unread())
 
@@ -146,7 +187,9 @@ class Containers:
 
     async def _read(self, socket: Path, engine: DockerApi | None) -> None:
         """Reads the containers of the engine at `socket`. `engine` is None if that engine no longer runs."""
-        reading = self._engines[socket]
+        reading = self._engines.get(socket)
+        if reading is None:  # a concurrent poll has dropped the engine
+            return
         try:
             if engine is None:
                 raise Unreachable(f"{reading.source}: it has stopped; {status_command(socket)}")
@@ -158,14 +201,19 @@ class Containers:
             # A timeout doesn't show that the engine has exited, but a refused connection does.
             if engine is None or isinstance(error.__cause__, ConnectionRefusedError):
                 self._watched_ends.mark_engine_down(socket)
+                if await self._is_uninstalled(socket, has_socket=engine is not None):
+                    self._drop_engine(socket)
+                    return
             has_ever_responded = reading.read_at != NEVER
-            if has_ever_responded and await self._retire_engine(socket, is_discovered=engine is not None):
+            if has_ever_responded and await self._retire_engine(socket):
                 return
             raise
         self._watched_ends.mark_engine_up(socket)
-        ended_just_now = {each.name for each in containers if _ended_just_now(each)}
+        if socket not in self._had_program:
+            self._had_program[socket] = await has_program(engine.name)
+        unsettled = {each.name for each in containers if _is_unsettled(each)}
         listed = await self._describe_all(engine, containers)
-        self._unsettled_by_engine[socket] = ended_just_now - self._known_to_fail(reading.value, containers)
+        self._unsettled_by_engine[socket] = unsettled - self._known_to_fail(reading.value, containers)
         reading.succeed(listed)
 
     def _known_to_fail(self, previous: list[_Listed], containers: list[Container]) -> set[str]:
@@ -176,8 +224,25 @@ class Containers:
         restarted = {each.name for each in containers if (each.restarts or 0) > restarts.get(each.id, inf)}
         return failed | restarted
 
-    async def _retire_engine(self, socket: Path, *, is_discovered: bool) -> bool:
-        """Stops expecting responses from an engine that was deliberately stopped or uninstalled; returns True if so.
+    async def _is_uninstalled(self, socket: Path, *, has_socket: bool) -> bool:
+        """Returns True if an engine that is down was uninstalled. Removing its package may leave the socket behind."""
+        name = DockerApi(socket).name
+        if await has_program(name):
+            return False
+        if self._had_program.get(socket, True):
+            return True
+        # The server program was never visible, so its absence proves nothing.
+        return not has_socket and not await find_program(name)
+
+    def _drop_engine(self, socket: Path) -> None:
+        logger.debug("the engine at %s is not installed; dropping its containers", socket)
+        self._engines.pop(socket, None)
+        self._had_program.pop(socket, None)
+        if socket in self._expected:
+            self._expected.pop(socket).forget()
+
+    async def _retire_engine(self, socket: Path) -> bool:
+        """Stops expecting responses from an engine that was deliberately stopped; returns True if so.
 
         The failed containers of a stopped engine stay listed as failed.
         """
@@ -187,11 +252,7 @@ class Containers:
             reading.value = [each for each in reading.value if each.row.bad]
             reading.fail(f"{engine.name} is stopped, so its containers are not shown", is_absent=True)
             return True
-        if is_discovered or os.environ.get("DOCKER_HOST") or await find_program(engine.name):
-            return False
-        logger.debug("%s was uninstalled; dropping its containers", engine.name)
-        del self._engines[socket]
-        return True
+        return False
 
     def unread(self) -> list[Unread]:
         """Returns an entry for each container engine that could not be read at the last poll."""
@@ -243,9 +304,9 @@ class Containers:
         return self.unread() if ids - self.names.keys() else []
 
     async def failed(self) -> list[Service]:
-        """Returns the containers that crashed, or whose health check fails."""
+        """Returns the containers that crashed, are missing, fail their health check or have a note."""
         report = await self.rows(READ_TIMEOUT_S + 1)
-        return [row for row in report.rows if row.bad and row.name not in self.unsettled]
+        return [row for row in report.rows if (row.bad or row.note) and row.name not in self.unsettled]
 
     async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_Listed]:
         """Builds the service row of each inspected container of one engine."""
@@ -262,15 +323,34 @@ class Containers:
             dependents = tuple(other.name for other in each.dependents(joiners))
             row = msgspec.structs.replace(row, dependents=dependents, start_order=orders.get(each.id))
             row = await self._with_failure_details(engine, each, row)
-            found.append(_Listed(each.id, each.image, row))
-        return found
+            found.append((each, row))
+        rows = await self._expected_of(engine).apply(found, rules)
+        rows = _with_dependencies(rows, all_dependencies(listed, orders))
+        return [
+            _Listed(each.id, each.image, row, each.storage_ids)
+            for each, row in zip(listed, rows, strict=True)
+        ]
+
+    def _expected_of(self, engine: DockerApi) -> ExpectedContainers:
+        from agent.host.services.container_expectations import (
+            ExpectedContainers,  # late: many hosts have no engine
+        )
+
+        if engine.socket not in self._expected:
+            self._expected[engine.socket] = ExpectedContainers(f"engine {engine.socket}", self._expectations)
+        return self._expected[engine.socket]
 
     async def _with_failure_details(self, engine: DockerApi, container: Container, row: Service) -> Service:
         """Decides if a failed container without a restart policy alerts, and adds the log line that explains a failure."""
+        error = await self.exit_causes.start_error(container) if row.wanted_as is None else None
+        if error is not None and not self._stopped_by(row.name):
+            return _with_start_error(row, error)
         if row.one_off and row.state == "failed":
             if not await self._watched_ends.should_alert(engine, container.id, container.details):
                 return row
             row = msgspec.structs.replace(row, one_off=False)
+        if row.health == "unhealthy":  # the reason already quotes the health check
+            return row
         # A program that was killed without warning had no time to log a cause.
         if row.bad and row.reason and not row.reason.endswith(KILLED_UNWARNED):
             return msgspec.structs.replace(row, log_line=await self.exit_causes.cause_in_log(container))
@@ -298,6 +378,7 @@ class Containers:
             state = in_flight[0]  # Docker reports a stopping container as running until it has exited
         since = container.state.get("StartedAt" if state == "running" else "FinishedAt")
         enabled = container.starts_at_boot(rules)
+        unhealthy_since_ms = failing_since_ms(container.state) if state == "running" else None
         return Service(
             name=container.name,
             kind="container",
@@ -316,6 +397,8 @@ class Containers:
             project=project_of(container),
             image=container.image_name,
             engine=container.engine.name,
+            note=PAUSED_REASON if container.paused and container.name not in self._wanted_as() else None,
+            unhealthy_ms=max(0, wall_ms() - unhealthy_since_ms) if unhealthy_since_ms else None,
             may_exit=may_exit(container.name, container.details),
             health_check=read_health_check(container.state) if state == "running" else None,
         )
@@ -335,11 +418,16 @@ class Containers:
             engines, notes, answered = await running_engines(first_start=first_start)
         except OSError as error:
             return LookUp(None, [str(error)], False)
+        leftovers = 0
         for engine in engines:
             try:
                 async with asyncio.timeout(timeout_s):
                     found = await inspect_container(engine, name)
             except (Refused, Unreachable) as error:
+                is_down = isinstance(error.__cause__, ConnectionRefusedError)
+                if is_down and await self._is_uninstalled(engine.socket, has_socket=True):
+                    leftovers += 1
+                    continue
                 if not isinstance(error, Refused):
                     answered = False
                 notes.append(str(error))
@@ -352,7 +440,7 @@ class Containers:
                 # The engine also matches id prefixes, so compare the name.
                 if found is not None and found.name == name:
                     return LookUp(found, [], True)
-        return LookUp(None, notes, answered, bool(engines))
+        return LookUp(None, notes, answered, len(engines) > leftovers)
 
     async def read_log(
         self, name: str, limit: int, follow: bool, since_ms: int | None = None
@@ -363,8 +451,39 @@ class Containers:
             yield line
 
 
-def _ended_just_now(container: Container) -> bool:
-    """Returns True if a Podman container failed so recently that Podman may still report a stop or restart it."""
+def _with_start_error(row: Service, error: str) -> Service:
+    """Marks a container that can't start as failed. A mistyped `docker run` without a restart policy doesn't alert."""
+    is_compose_service = row.project is not None and not row.may_exit
+    return msgspec.structs.replace(
+        row,
+        state="failed",
+        reason=f"can't start: {error}",
+        since_ms=None,  # engines don't record the time of a failed start
+        bad=True,
+        one_off=row.one_off and not is_compose_service,
+    )
+
+
+def _with_dependencies(rows: list[Service], dependencies: dict[str, set[str]]) -> list[Service]:
+    """Adds what each container needs and, for a container with a problem, what needs that container."""
+    found = []
+    for row in rows:
+        needing = [each for each in rows if row.name in dependencies.get(each.name, ())] if row.bad else []
+        found.append(
+            msgspec.structs.replace(
+                row,
+                depends_on=tuple(sorted(dependencies.get(row.name, ()))),
+                needed_by=tuple(sorted(each.name for each in needing)),
+                indirect_ports=tuple(sorted({port for each in needing for port in each.ports})),
+            )
+        )
+    return found
+
+
+def _is_unsettled(container: Container) -> bool:
+    """Returns True if Podman may still report a container's stop or start error, or restart the container."""
+    if container.engine.is_libpod and is_just_created(container):
+        return True
     ended_ms = parse_time_ms(container.state.get("FinishedAt")) or 0
     failed = container_state(container.state)[0] == "failed"
     return failed and container.engine.is_libpod and wall_ms() - ended_ms < PODMAN_CLEANUP_MS

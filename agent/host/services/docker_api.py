@@ -14,6 +14,7 @@ from urllib.parse import quote, urlencode
 import h11
 
 from agent.host.log_query import ALL_LINES
+from agent.host.services.container_state import error_cause
 from agent.host.services.engine_sockets import denied_access, status_command
 from agent.process.host_text import host_json
 from discovery.errors import Refused, Unreachable
@@ -47,6 +48,11 @@ class DockerApi:
     def is_libpod(self) -> bool:
         """Returns True once the engine has said that it is Podman, whose events differ from Docker's."""
         return self._libpod_version is not None
+
+    @property
+    def libpod_version(self) -> tuple[int, ...]:
+        """Podman's version, such as (5, 4, 2); empty for Docker."""
+        return tuple(map(int, re.findall(r"\d+", self._libpod_version or "")[:3]))
 
     @property
     def is_podman(self) -> bool:
@@ -281,4 +287,4 @@ def _error_text(text: bytes, status: int) -> str:
         response = host_json(text)
         if isinstance(response, dict):
             message = response.get("message") or response.get("cause")
-    return str(message).splitlines()[0][:300] if message else f"HTTP status {status}"
+    return error_cause(str(message)) if message else f"HTTP status {status}"

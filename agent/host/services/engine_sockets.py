@@ -20,6 +20,7 @@ from discovery.wording import some_names
 FOLDERS = "a folder of the container engines"
 DOCKER = (Path("/run/docker.sock"), Path("/var/run/docker.sock"))
 PODMAN = Path("/run/podman/podman.sock")
+SERVER_PATH = "/usr/sbin:/usr/bin:/usr/local/bin:/snap/docker/current/bin"
 USER_FOLDERS = Path("/run/user")
 PODMAN_DATA = Path("/var/lib/containers/storage/libpod")
 """Folder that Podman makes for its first container."""
@@ -68,6 +69,13 @@ def _default_sockets(uid: int) -> EngineSockets:
         except OSError:
             continue
     return EngineSockets(found, notes)
+
+
+def is_installed(engine: str) -> bool:
+    """Returns True if the server program of `docker` or `podman` exists. Does blocking I/O."""
+    # Debian 13 has Docker's client in a separate package, which stays when the server is removed.
+    program = "dockerd" if engine == "docker" else engine
+    return bool(shutil.which(program) or shutil.which(program, path=SERVER_PATH))
 
 
 def _users_with_containers() -> list[int]:

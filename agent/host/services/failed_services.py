@@ -115,6 +115,14 @@ class FailedServices:
         ]
         return sorted(rows, key=lambda row: row["at_ms"])
 
+    def unit_names(self) -> dict[str, str]:
+        """Maps the failed units, latest failure first, to their names in alerts. An adopted unit has its daemon's name."""
+        units = sorted((row for row in self._units if row.bad), key=lambda row: row.since_ms or 0)
+        return {
+            row.name: self._host_services.daemon_of(FoundService("unit", row.name)) or row.name
+            for row in units
+        }
+
     async def check_soon(self, wait_s: float) -> None:
         """Starts a poll for failed services and waits up to `wait_s`. A slower poll continues in the background."""
         if self._asked is None or self._asked.done():

@@ -22,6 +22,8 @@ STABLE_RUN_MS = 15_000
 """Uptime after which a service counts as stable. After a crash loop, twice the loop's longest run is added."""
 UNLISTED_S = 20.0
 """Time for which a crash-looping service stays failing while polls omit it, as happens when the journal is slow."""
+OVERDUE_MS = 2000
+"""Time by which a run must exceed the longest run of a crash loop to suggest that the service was fixed."""
 FORGET_AFTER_S = 120.0
 
 
@@ -70,15 +72,22 @@ class FailingServices:
         self._crashes = {
             key: known for key, known in self._crashes.items() if now_s - known.seen_s < FORGET_AFTER_S
         }
-        rows = [msgspec.structs.replace(row, failing=self._is_failing(row, now_s)) for row in services]
+        rows = [self._evaluated(row, now_s) for row in services]
         listed = {(row.kind, row.name) for row in rows}
         for key, known in self._crashes.items():
             row = known.looping
             if row is None or key in listed or now_s - known.seen_s >= UNLISTED_S:
                 continue
             if row.kind in kinds and not _is_in_spec(row) and not self._is_ignored(row):
-                rows.append(msgspec.structs.replace(row, failing=True))
+                rows.append(msgspec.structs.replace(row, failing=True, recovering=True))
         return rows
+
+    def _evaluated(self, row: Service, now_s: float) -> Service:
+        is_failing = self._is_failing(row, now_s)
+        crashes = self._crashes.get((row.kind, row.name))
+        is_crash_overdue = crashes is not None and crashes.run_ms > crashes.longest_ms + OVERDUE_MS
+        is_recovering = is_failing and is_crash_overdue and row.health != "unhealthy" and not row.is_looping
+        return msgspec.structs.replace(row, failing=is_failing, recovering=is_recovering)
 
     def _is_failing(self, row: Service, now_s: float) -> bool:
         is_down = row.state == "failed" or (row.state == "restarting" and (row.bad or row.kind == "daemon"))

@@ -100,7 +100,10 @@ class HostServices:
         self._adopted = adopted
         self._units = SystemdServices(lambda: self._adopted_names("unit"), self._expectations)
         self._containers = Containers(
-            lambda: self._adopted_names("container"), lambda name: stopped_by(f"container:{name}"), ends
+            lambda: self._adopted_names("container"),
+            lambda name: stopped_by(f"container:{name}"),
+            ends,
+            self._expectations,
         )
         self.container_control = ContainerControl(self._containers, self._node, self._control_unit)
         self._processes = ProcessTable()
@@ -256,6 +259,10 @@ class HostServices:
         listed = await self._containers.rows()
         names = (row.name for row in listed.rows if row.ports and row.state == "running" and not row.ago_ms)
         return list(filter(None, await asyncio.gather(*map(self._containers.find, names)))), listed.unread
+
+    async def container_at(self, path: str) -> str | None:
+        """Returns the name of the container that owns a path in an engine's storage, or None."""
+        return await self._containers.owner_of(path)
 
     async def container_name(self, container_id: str) -> str | None:
         """Returns the name of the container with this id; None if it has gone."""

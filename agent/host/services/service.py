@@ -93,6 +93,15 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     engine: str | None = None
     start_order: int | None = None
     """Depth of a container in the dependency graph of its Compose project."""
+    depends_on: tuple[str, ...] = ()
+    """Containers of its Compose project that a container needs, also indirectly."""
+    needed_by: tuple[str, ...] = ()
+    """For a container with a problem: the containers that depend on it."""
+    indirect_ports: tuple[int, ...] = ()
+    """Ports that the containers in `needed_by` publish."""
+    unhealthy_ms: int | None = None
+    recovering: bool = False
+    """True if the service still counts as crash-looping, but its next crash is overdue."""
     note: str | None = None
     """Remark for `qd status` and reports, such as a failed reload. A noted service alerts only if it is also `bad`."""
     is_looping: bool = False

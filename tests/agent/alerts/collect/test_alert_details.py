@@ -131,12 +131,12 @@ CHANGE_QUERIES = [("changes", Query(nodes=(N2,), since_ms=100_000, brief=True)),
     [
         ({"node_id": None}, []),
         ({"cause": CUT_OFF}, [("checks", Query())]),
-        ({"cause": DEAD}, [*[("checks", Query(nodes=(N2,)))] * 2, *CHANGE_QUERIES]),
-        ({}, [("failures", BRIEF), *CHANGE_QUERIES]),
+        ({"cause": DEAD}, [("checks", Query(nodes=(N2,))), *CHANGE_QUERIES]),
+        ({}, [("failures", BRIEF), ("services", BRIEF), *CHANGE_QUERIES]),
         ({"cause": ""}, [("failures", BRIEF), *CHANGE_QUERIES]),
-        ({"state": "read_only"}, [("disks", Query(brief=True)), *CHANGE_QUERIES]),
+        ({"state": "read_only", "cause": ""}, [("disks", Query(brief=True)), *CHANGE_QUERIES]),
         (
-            {"state": "filling"},
+            {"state": "filling", "cause": ""},
             [
                 ("du", Query(nodes=(N2,), path="api", brief=True)),
                 ("disks", BRIEF),
@@ -171,3 +171,38 @@ async def test_check_without_a_successful_probe_is_no_sign_of_life(every_ms, fai
         replace(DEATH, details=["Its checks: shop"]), sources(checks=checks, failing=failing)
     )
     assert alert.details == ["Its checks: shop", "No other host can probe: local"]
+
+
+@pytest.mark.parametrize("source", ["unit", "daemon", "health check"])
+@virtual_time
+async def test_change_between_a_failure_and_its_alert_is_not_the_cause(source):
+    now_ms = wall_ms()
+    changes = [
+        {"kind": "file", "subject": path, "text": path, "at_ms": now_ms - ago_ms}
+        for path, ago_ms in (("/etc/api/before", 200_000), ("/etc/api/after", 3000))
+    ]
+    if source == "health check":
+        row = {
+            "name": "api",
+            "kind": "container",
+            "health": "unhealthy",
+            "unhealthy_ms": 90_000,
+            "node_id": N2,
+        }
+        known = sources("unrelated", changes=changes, services=[row])
+    else:
+        known = sources(changes=changes, failures=[KILL | {"source": source, "at_ms": now_ms - 90_000}])
+    (line,) = (await with_details(replace(SERVICE, began_ms=now_ms, details=[]), known)).details
+    assert "/etc/api/before" in line
+
+
+@virtual_time
+async def test_full_disk_names_a_container_instead_of_its_id():
+    entry = {
+        "path": "/var",
+        "size_bytes": 9000,
+        "mostly": f"/var/lib/docker/{'a' * 64}",
+        "container": "chatty",
+    }
+    alert = await with_details(replace(SERVICE, cause="", subject="/", state="full"), sources(du=[entry]))
+    assert alert.details[0].endswith("(mostly container chatty)")

@@ -28,7 +28,8 @@ def test_only_a_failed_daemon_or_unit_is_a_service(fields, expected):
     ("kind", "fields", "is_named"),
     [
         ("boot", {}, False),
-        ("disk", {}, True),
+        ("disk", {}, False),
+        ("disk", {"text": "Input/output error"}, True),
         ("unit", {}, True),
         ("kernel", {"state": "failing"}, True),
         ("command", {"state": "full", "text": "no space left"}, True),

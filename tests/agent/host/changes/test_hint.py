@@ -52,6 +52,11 @@ def change(subject: str, before_s: int, kind: str = "file") -> RelatedChange:
         ("nginx.service", "", change("billing.service", 2, "unit"), False),
         ("nginx.service", "", change("quarterdeck 0.5.0", 40, "agent"), False),
         ("nginx.service", "", change("/etc/hosts", -3), False),
+        ("nginx.service", "", change("/etc/nginx/nginx.conf", -3), False),
+        ("sdb.service", "exit status 1", change("/dev/sdb", 5, "disk"), False),
+        ("", "connection refused", change("/dev/sdb", 5, "disk"), False),
+        ("shop.service", "Input/output error", change("/dev/sdb", 5, "disk"), True),
+        ("shop.service", "can't open /srv/db", change("/srv", 600, "disk"), True),
         *(
             ("nginx.service", "", change(path, 5), False)
             for path in ("/etc/subgid", "/etc/passwd-", "/etc/ssl/ca.crt.new", "/etc/ld.so.cache")

@@ -39,7 +39,7 @@ from agent.host.services.container_state import (
         (
             {"Status": "exited", "ExitCode": 127, "Error": "no such file\nmore"},
             "failed",
-            "no such file",
+            "no such file more",
             True,
         ),
     ],

@@ -58,7 +58,7 @@ def test_container_that_has_just_ended_hides_no_other_at_the_first_look(
         return [box, box._replace(id="cd" * 32, name="young")]
 
     monkeypatch.setattr(containers, "inspect_all", two)
-    monkeypatch.setattr(containers, "_ended_just_now", lambda container: container.name == "young")
+    monkeypatch.setattr(containers, "_is_unsettled", lambda container: container.name == "young")
     services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
 
     async def main() -> None:

@@ -99,3 +99,13 @@ def test_service_that_never_comes_up_is_failing_from_its_second_start_that_hangs
         row = unit(state="starting", restarts=1 + now_s // 90, since_ms=now_s % 90 * 1000)
         verdicts += [each.failing for each in judge.evaluate([row], now_s)]
     assert verdicts == [False] * 4 + [True] * 5
+
+
+def test_crash_loop_is_recovering_once_its_next_crash_is_overdue_or_it_is_no_longer_listed() -> None:
+    services = FailingServices()
+    for restarts in (1, 2, 3):
+        (row,) = services.evaluate([unit(state="running", restarts=restarts, since_ms=500)], 5.0 * restarts)
+    assert row.failing and not row.recovering
+    (row,) = services.evaluate([unit(state="running", restarts=3, since_ms=10_500)], 25.0)
+    assert row.failing and row.recovering
+    assert services.evaluate([], 30.0)[0].recovering

@@ -1,0 +1,116 @@
+"""Reports an engine's containers to the model of expected services, and applies its verdicts."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from math import inf
+
+from agent.host.changes import host_parts
+from agent.host.services.container_exit_causes import ended_by_itself
+from agent.host.services.container_inspection import Container, age_ms
+from agent.host.services.container_state import FIRST_CLEANUP_MS, parse_time_ms
+from agent.host.services.container_units import BootRules, ended_with_engine, is_host_stopping
+from agent.host.services.expectations import (
+    BOOT_GRACE_MS,
+    EXPECTED_AFTER_MS,
+    NOT_BACK,
+    Boot,
+    Expectations,
+    Observation,
+    with_verdict,
+)
+from agent.host.services.service import Service
+
+logger = logging.getLogger(__name__)
+
+LOST_STATUS = 255
+"""Exit status that Docker records for a container that was running when the host lost power."""
+
+
+class ExpectedContainers:
+    """Expected containers of one engine, which `source` identifies."""
+
+    def __init__(self, source: str, expectations: Expectations) -> None:
+        self._source = source
+        self._expectations = expectations
+        self.due_s = inf
+        """Monotonic time at which a verdict can change although no container does."""
+
+    async def apply(self, listed: Sequence[tuple[Container, Service]], rules: BootRules) -> list[Service]:
+        """Returns the rows of a complete container list, with missing containers failed and notes added."""
+        boot = Boot(*host_parts.boot())
+        self.due_s = inf
+        observations = {row.name: await self._observe(each, row, rules, boot) for each, row in listed}
+        verdicts = self._expectations.update(self._source, boot, observations)
+        return [with_verdict(row, verdicts.get(row.name)) for _, row in listed]
+
+    def release(self, name: str) -> None:
+        self._expectations.release(self._source, name)
+
+    def forget(self) -> None:
+        self._expectations.forget(self._source)
+
+    def _recheck_in(self, delay_ms: int) -> None:
+        if delay_ms > 0:
+            self.due_s = min(self.due_s, time.monotonic() + delay_ms / 1000)
+
+    async def _observe(self, container: Container, row: Service, rules: BootRules, boot: Boot) -> Observation:
+        is_watched_elsewhere = row.wanted_as is not None or container.unit in rules.units
+        if row.may_exit or is_watched_elsewhere:
+            return Observation("released")
+        if row.state == "running":
+            # Engines use the wall clock, which often jumps just after a boot.
+            run_ms = min(row.since_ms or 0, boot.age_ms)
+            self._recheck_in(EXPECTED_AFTER_MS - run_ms)
+            return Observation("running", run_ms)
+        known = self._expectations.remembered(self._source).get(row.name)
+        if known is None:
+            return Observation("released")
+        if row.state not in ("stopped", "failed") or (row.bad and not row.one_off):
+            return Observation("unknown")  # in transition, or already reported as failed
+        started_ago_ms = age_ms(container.state.get("StartedAt"))
+        if started_ago_ms is None:
+            return Observation("released")  # recreated under the same name, and not started
+        if known.boot != boot.id and started_ago_ms > boot.age_ms:
+            self._recheck_in(BOOT_GRACE_MS - boot.age_ms)
+            return _after_boot(container, rules, boot)
+        if known.missing and known.boot == boot.id and container.policy != "no":
+            return Observation("unknown")  # the engine soon forgets the events behind that verdict
+        if not known.is_expected:
+            return Observation("released")
+        return await self._after_exit(container, row, rules)
+
+    async def _after_exit(self, container: Container, row: Service, rules: BootRules) -> Observation:
+        """Classifies an expected container that has exited since the boot."""
+        engine = container.engine
+        if await is_host_stopping(engine):
+            logger.debug("container %s stopped with its host, and stays expected", row.name)
+            return Observation("unknown")
+        if container.policy not in (rules.policies or ()):
+            return Observation("released")
+        ended_ago_ms = row.since_ms or 0
+        if ended_ago_ms < FIRST_CLEANUP_MS:  # this may be the first half of a restart
+            self._recheck_in(FIRST_CLEANUP_MS - ended_ago_ms)
+            return Observation("unknown")
+        if await ended_with_engine(engine, parse_time_ms(container.state.get("FinishedAt")) or 0):
+            return Observation("unknown")
+        if await ended_by_itself(container):
+            return Observation("ended", reason="exited without a stop request, and was not restarted")
+        return Observation("released")
+
+
+def _after_boot(container: Container, rules: BootRules, boot: Boot) -> Observation:
+    """Classifies a container that ran before the boot, and hasn't started since."""
+    policy = container.policy
+    if policy in (rules.policies or ()):
+        # Engines skip such a container only after a requested stop, which the agent may have missed.
+        was_stopped = policy == "unless-stopped" and container.state.get("ExitCode") != LOST_STATUS
+        return Observation("released" if was_stopped else "pending")
+    if policy == "no":
+        return Observation("noted", reason=f"{NOT_BACK}: no restart policy")
+    if rules.policies is None and boot.age_ms < BOOT_GRACE_MS:
+        return Observation("unknown")  # systemd is often too busy to respond during a boot
+    reason = f"{NOT_BACK}: {container.engine.name} doesn't apply the restart policy {policy} at boot"
+    return Observation("noted", reason=reason)

@@ -1,0 +1,36 @@
+"""Tests that one cause on a host gives one notification, and a fixed crash loop none."""
+
+import msgspec
+import pytest
+
+from agent.core.lists.listing import Unread
+from agent.rpc.unwatched import source_rows
+from tests.agent.alerts.one_sender import Mesh, about
+
+
+def container(name, **fields):
+    return {"name": name, "kind": "container", "state": "running", "failing": True, **about(2), **fields}
+
+
+@pytest.mark.parametrize(("crashes_again", "titles"), [(False, []), (True, ["a: service failed: db on n2"])])
+def test_crash_loop_whose_next_crash_is_overdue_alerts_only_with_that_crash(crashes_again, titles):
+    mesh = Mesh(contacts="a")
+    mesh.daemons = [container("db")]
+    mesh.run(50)
+    mesh.daemons = [container("db", recovering=True)]
+    assert mesh.titles(30) == []
+    mesh.daemons = [container("db", failing=crashes_again)]
+    assert mesh.titles(3) == titles
+
+
+@pytest.mark.parametrize(("since_ms", "titles"), [(3000, []), (60_000, ["a: not watched: podman on n2"])])
+def test_engine_that_only_waits_for_a_frozen_bus_has_no_alert_of_its_own(since_ms, titles):
+    mesh = Mesh(contacts="a")
+
+    def lose(*gaps):
+        mesh.unwatched = [msgspec.to_builtins(row) | about(2) for row in source_rows(gaps, ())]
+
+    lose(Unread("systemd", "no answer", 900_000))
+    assert mesh.titles() == ["a: not watched: systemd on n2"]
+    lose(Unread("systemd", "no answer", 920_000), Unread("podman", "no answer in time", since_ms))
+    assert mesh.titles(930) == titles
