@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from agent.chain.journal.journal import Journal
+from agent.context.host_settings import HostSettings
 from agent.context.node_folder import NodeFolder
 from agent.context.node_topics import NodeTopics
 from agent.core.settings.config import Settings
@@ -21,6 +22,8 @@ class NodeContext(msgspec.Struct, frozen=True):
     """One node of one mesh, as it was started."""
 
     settings: Settings
+    host_settings: HostSettings
+    """The settings after the spec's `[[host]]` entries, which can change while the node runs."""
     home: Home
     place: NodeFolder
     """The node's own folder."""

@@ -90,6 +90,8 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(MEMBERS), "own_chains", "own_refusals", "own_unsendable"),
     "reach": Right(READERS, OPERATE, audited_as="reach"),
     "own_reach": Right(MEMBERS, max_role=OPERATE),
+    "config": Right(READERS, OPERATE),
+    "own_config": Right(MEMBERS, max_role=OPERATE),
     "suggestions": Right(READERS, OPERATE),
     "own_suggestions": Right(MEMBERS, max_role=OPERATE),
     # Nodes, events, the spec and stored data.

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from agent.chain.journal.journal import LAST_PORT, Journal
+from agent.context.host_settings import HostSettings
 from agent.context.node_context import NodeContext
 from agent.context.node_folder import NodeFolder
 from agent.context.node_topics import NodeTopics
@@ -150,6 +151,7 @@ async def open_base(
     stack.add(folder.journal)
     times.end_step("journal")
 
+    host_settings = HostSettings(settings)
     address, bind_scope, awaited_name = await _read_bind(settings)
     settings = msgspec.structs.replace(settings, bind=address)
     udp, tcp = _bind(settings, folder.journal)
@@ -162,6 +164,7 @@ async def open_base(
         spare = await call_on_path("XDG_RUNTIME_DIR", partial(spare_folder, folder.identity.id))
     context = NodeContext(
         settings=settings,
+        host_settings=host_settings,
         home=home,
         place=folder,
         events=events,

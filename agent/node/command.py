@@ -11,10 +11,11 @@ import gc
 import importlib
 import logging
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from agent.core.settings.config import Settings, load
 from agent.core.settings.options import AGENT_OPTIONS, click_options
@@ -62,10 +63,13 @@ Example:
 )
 @click.pass_context
 def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
-    context.exit(start(flags, self_check=self_check))
+    on_command_line = {
+        name for name in flags if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    }
+    context.exit(start(flags, self_check=self_check, on_command_line=on_command_line))
 
 
-def start(flags: Mapping[str, Any], *, self_check: bool = False) -> int:
+def start(flags: Mapping[str, Any], *, self_check: bool = False, on_command_line: Container[str] = ()) -> int:
     """Runs a node with these options, or only checks that it would start. Returns the exit status."""
     home = None
     try:
@@ -73,7 +77,7 @@ def start(flags: Mapping[str, Any], *, self_check: bool = False) -> int:
         home = Home.open(flags.get("home"))
         if has_lost_keys(home):
             raise LocalError(f"{home.root}: {LOST_KEYS}")
-        settings = load(flags, home.config)
+        settings = load(flags, home.config, on_command_line=on_command_line)
         status = check_self(settings, home) if self_check else run(settings, home)
     except QuarterdeckError as error:
         print(error_text(f"qd: {error}"), file=sys.stderr)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -322,12 +322,20 @@ class NodeMethods:
         self.lists.serve(SUGGESTIONS, suggester.report)
         return self.lists.methods_of(SUGGESTIONS)
 
-    async def _suggest(self, link: Link, params: object) -> AsyncIterator[object]:
-        async for part in self._suggestions["suggestions"](link, params):
-            yield part
+    @cached_property
+    def _config(self) -> dict[str, Any]:
+        """The handlers of the list `config`, built at first use."""
+        from agent.core.lists.config import CONFIG, ListedSetting  # late: only `qd config` needs these
+        from agent.rpc.setting_rows import setting_rows
 
-    async def _own_suggest(self, link: Link, params: object) -> object:
-        return await self._suggestions["own_suggestions"](link, params)
+        async def report(query: Query) -> Report[ListedSetting]:
+            context = self._context
+            tags = self._gossip.swim.local.record.tags
+            actual = {"name": context.name, "port": context.local_addr[1], "tag": tags}
+            return Report(setting_rows(context.host_settings, actual))
+
+        self.lists.serve(CONFIG, report)
+        return self.lists.methods_of(CONFIG)
 
     def _sources(self) -> Sources:
         """Returns all that this agent reads, for the list `unwatched`."""
@@ -518,8 +526,8 @@ class NodeMethods:
             **TAIL.serve(chains.tail),
             **SPEC_TEXT.serve(self._spec_methods.spec_text),
             **self._audit_methods.methods(),
-            "suggestions": self._suggest,
-            "own_suggestions": self._own_suggest,
+            **_lazy_list("suggestions", lambda: self._suggestions),
+            **_lazy_list("config", lambda: self._config),
             **DOCTOR.serve(self._doctor_methods.doctor),
             **SELF_TEST.serve(SelfTest(self._context).run),
             **self._load_history.methods(),
@@ -533,3 +541,16 @@ class NodeMethods:
             **self._contact_methods.methods(),
             **self._search_methods.methods(),
         }
+
+
+def _lazy_list(name: str, handlers: Callable[[], dict[str, Any]]) -> dict[str, Handler]:
+    """Returns the two methods of a list whose code is loaded at the first request."""
+
+    async def stream(link: Link, params: object) -> AsyncIterator[object]:
+        async for part in handlers()[name](link, params):
+            yield part
+
+    async def own(link: Link, params: object) -> object:
+        return await handlers()[f"own_{name}"](link, params)
+
+    return {name: stream, f"own_{name}": own}

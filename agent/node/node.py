@@ -131,7 +131,7 @@ def _set_absence(parts: Parts, *, killed: bool) -> None:
     )
     rebooting = parts.workload.jobs.is_rebooting
     back_within_s = absence_after_goodbye_s(
-        context.settings, life, planned, wall_ms(), killed=killed, rebooting=rebooting
+        context.host_settings.current, life, planned, wall_ms(), killed=killed, rebooting=rebooting
     )
     if swim.local.record.back_within_s != back_within_s:
         swim.update_self(time.monotonic(), back_within_s=back_within_s)

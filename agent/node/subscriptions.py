@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import ParamSpec
 
 from agent.chain.admin.admin_state import AdminState
+from agent.core.settings.config import Settings
+from agent.node.absence import allowed_absence_s
 from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
 from agent.programs.handlers.order_pickup import OrderPickup
@@ -53,6 +56,25 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
         if federation.inventory.update_ended(state):
             assignments.evaluate_soon()  # daemons assigned to a forgotten node go elsewhere
 
+    def update_settings() -> None:
+        context.host_settings.update(parts.workload.chains.spec.host, pool.swim.local.record)
+
+    def configure_disks(settings: Settings) -> None:
+        if pool.swim.local.record.is_host:  # other nodes watch no disks
+            parts.workload.disks.configure(settings.ignore_disks, settings.disk_full)
+
+    def configure_services(settings: Settings) -> None:
+        if not settings.workstation:  # a workstation ignores all services
+            parts.workload.host_services.set_ignored(settings.ignore_services)
+            parts.workload.failed_services.invalidate()
+
+    def announce_settings(settings: Settings) -> None:
+        """Publishes `back_within`. The new record also makes the alert sender fetch this host's rows again."""
+        if not parts.base.life.stopping:  # a goodbye carries its own period
+            pool.swim.update_self(time.monotonic(), back_within_s=allowed_absence_s(settings))
+            pool.flush()
+            topics.own_record_changed.publish()
+
     def once(part: str, topic: Topic[P], *subscribers: Callable[P, object]) -> None:
         """Subscribes to single events: one that a subscriber fails on is lost to it."""
         topic.subscribe(*map(parts.base.tasks.of(part).guard, subscribers))
@@ -80,6 +102,15 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("members", topics.alone, end_joining_alone)
     latest("orders", topics.alone, orders.joined_alone)
     latest("federation", network.connections.push_pull_done, federation.mark_synced)
+
+    settings_changed = context.host_settings.changed
+    latest("upkeep", topics.spec_accepted, lambda spec: update_settings())
+    latest("upkeep", topics.own_record_changed, update_settings)
+    latest("disks", settings_changed, configure_disks)
+    latest("services", settings_changed, configure_services)
+    latest("hardware", settings_changed, lambda new: parts.workload.hardware.set_ignored(new.ignore_hardware))
+    latest("patches", settings_changed, lambda new: parts.workload.patches.rescan_units())
+    latest("members", settings_changed, announce_settings)
 
     latest("secrets", topics.members_changed, parts.workload.secrets.members_changed)
     latest("placement", topics.secrets_changed, assignments.evaluate_soon)

@@ -222,6 +222,7 @@ def _make_disks(
     ignored = settings.ignore_disks if swim.local.record.is_host else ("*",)
     mark = partial(engine.set_mark, Cause(CauseCode.FILE_SYSTEM))
     disks = DiskWatch(context.journal, ignored, _Machine(swim).key, mark, kernel.disk_lines, machine().root)
+    disks.configure(ignored, settings.disk_full)
     folders = FolderWalks(disks, context.name, settings.max_role)
     stack.add(disks)
     stack.add(folders)

@@ -92,7 +92,7 @@ async def find_stale_units(context: NodeContext, adopted: Iterable[str]) -> Stal
 
 
 def _never_restarted(context: NodeContext, adopted: Iterable[str]) -> list[str]:
-    return [*context.settings.never_restart, *adopted, *filter(None, [own_unit()])]
+    return [*context.host_settings.current.never_restart, *adopted, *filter(None, [own_unit()])]
 
 
 class PatchWatch:
@@ -130,6 +130,11 @@ class PatchWatch:
 
     async def close(self) -> None:
         await self._tasks.close()
+
+    def rescan_units(self) -> None:
+        """Marks the scan for units that need a restart as outdated, because `never_restart` may have changed."""
+        self._units_stamp = ""
+        self._forecast = None
 
     def counts(self) -> PatchCounts | None:
         """Returns the upgrade counts that this node gossips; None until the packages have been read."""

@@ -116,7 +116,7 @@ class Unwatched:
             replace(each, since_ms=each.since_ms or round((now - self._seen_since[each.source]) * 1000))
             for each in found
         ]
-        rows = source_rows(found, self._context.settings.ignore_unwatched)
+        rows = source_rows(found, self._context.host_settings.current.ignore_unwatched)
         if not query.all:
             return Report([row for row in rows if row.state != IGNORED], more=more)
         is_young = time.monotonic() < self._started_s + FIRST_READINGS_S

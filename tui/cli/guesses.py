@@ -34,8 +34,10 @@ _WORDS = {
     "shell sh login": "`qd ssh` opens a shell on a host",
     "cp scp rsync": "`qd copy` copies files to hosts",
     "shutdown poweroff": "`qd reboot` restarts hosts, and `qd run NODE -- poweroff` switches one off",
-    "plan diff validate": "`qd apply --dry-run` shows what a spec would change",
-    "config edit export": "`qd apply --show` prints the spec in force, and `qd apply FILE` changes it",
+    "settings": "`qd config` lists the settings of hosts",
+    "validate lint": "`qd apply --check FILE` validates a spec",
+    "plan diff": "`qd apply --dry-run` shows what a spec would change",
+    "edit export": "`qd apply --show` prints the spec in force, and `qd apply FILE` changes it",
     "version": "write `qd --version`",
 }
 TRIED_WORDS = {word: hint for words, hint in _WORDS.items() for word in words.split()}

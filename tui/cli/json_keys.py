@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from agent.core.host_figures import FIGURES
 from agent.core.lists import LISTS
+from agent.core.lists.config import CONFIG, JSON_KEYS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.services import SERVICES
@@ -207,6 +208,7 @@ ANSWERS: dict[str, Answer] = {
             "reason": "why it can't be reached",
         },
     ),
+    "config": Answer("`qd config`", MANY, {key: CONFIG.fields[key].described() for key in JSON_KEYS}),
     **{spec.command_name: _of_list(spec) for spec in LISTS.values() if spec.command_name},
     "events": Answer(
         "`qd events`, `qd view events`; `qd logs NODE`, one per line",

@@ -31,6 +31,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "checks": ("tui.cli.checks:checks", "List checks of web sites, certificates and scheduled jobs."),
     "clear-avoid": ("tui.cli.node_ops:clear_avoid", "Clear the list of slow nodes that a node avoids."),
     "completion": ("tui.cli.home_commands:completion", "Print the completion script for your shell."),
+    "config": ("tui.cli.config:config", "List the effective settings of hosts, and their sources."),
     "confirm": ("tui.cli.confirm:confirm", "Keep changes that were made with --confirm."),
     "connect": ("tui.cli.ssh:connect", "Connect to a host's sshd (for ssh's ProxyCommand)."),
     "console": ("tui.cli.console:console", "Open the console."),
@@ -159,7 +160,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         ),
         *("restart-daemons", "clear-avoid", "drop-replicas", "invalidate-placement"),
     ),
-    "Run and store": ("apply", "specs", "secrets", "put", "get", "append", "tail"),
+    "Run and store": ("apply", "specs", "config", "secrets", "put", "get", "append", "tail"),
     "Keys and rights": ("operators", "rotate-key", "rekey"),
     "Set up by hand": ("init", "invite", "join", "agent", "spawn"),
 }

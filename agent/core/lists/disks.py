@@ -31,7 +31,9 @@ _WORDS = {READ_ONLY: "read-only", FILLING: "filling up"}
 _TITLES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: " hangs"}
 """Words for the states that the name of the built-in alert doesn't say."""
 _FAILING = (FULL, READ_ONLY, HANGING, MISSING)
-_ALWAYS_FULL = "If it is always this full: `qd ack` keeps it quiet until it gets worse"
+_ALWAYS_FULL = (
+    "If it is always this full: raise disk_full in a [[host]] (`qd edit`), or `qd ack` it until it gets worse"
+)
 WANTED_BY_FSTAB = "fstab wants it mounted; what is written there now fills the disk below"
 """The reason of a missing file system that is no pool."""
 _ON_PURPOSE = "If you have unmounted it on purpose: add noauto to its line in /etc/fstab"

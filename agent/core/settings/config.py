@@ -7,7 +7,7 @@ in one line that names the source of the value, the reason and the cure.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +64,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     refresh_patches: bool = True
     never_restart: tuple[str, ...] = ()
     ignore_disks: tuple[str, ...] = ()
+    disk_full: float | None = None
     ignore_hardware: tuple[str, ...] = ()
     drive_types: tuple[str, ...] = ()
     ignore_unwatched: tuple[str, ...] = ()
@@ -72,6 +73,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     home: Path | None
     words: dict[str, list[str]] = {}
     """Options for another start of this node as words of a command line, by name. Without those of config.toml."""
+    sources: dict[str, str] = {}
+    """The source of each option that was set: `flag`, `env`, `file` or `spec`."""
 
     @property
     def back_within_s(self) -> float | None:
@@ -80,18 +83,43 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load(
-    flags: Mapping[str, Any], config_dir: Path | None, environ: Mapping[str, str] | None = None
+    flags: Mapping[str, Any],
+    config_dir: Path | None,
+    environ: Mapping[str, str] | None = None,
+    *,
+    on_command_line: Container[str] = (),
 ) -> Settings:
     """Returns the settings of an agent, or raises LocalError. `flags`: the values from click (unset: None or an empty
-    tuple). `config_dir`: `Home.config`, which may have a config.toml. A mesh is always required: there is no default."""
+    tuple). `config_dir`: `Home.config`, which may have a config.toml. A mesh is always required: there is no default.
+
+    `on_command_line` names the options given as flags, because click also puts environment variables into `flags`."""
     values = resolve(AGENT_OPTIONS, flags, config_dir, environ)
     if values["mesh"] is None:
         raise LocalError("mesh: none given; name one with --mesh, QD_MESH or `mesh` in config.toml")
     values["tag"] = dict(values["tag"])
-    settings = Settings(**values, words=_command_words(flags))
+    sources = _sources(flags, config_dir, os.environ if environ is None else environ, on_command_line)
+    settings = Settings(**values, words=_command_words(flags), sources=sources)
     if settings.tag:
         _check_tags(settings)
     return settings
+
+
+def _sources(
+    flags: Mapping[str, Any],
+    config_dir: Path | None,
+    environ: Mapping[str, str],
+    on_command_line: Container[str],
+) -> dict[str, str]:
+    written = read_file(config_dir / CONFIG_FILE) if config_dir else {}
+    sources = {}
+    for option in AGENT_OPTIONS:
+        if environ.get(option.variable, "").strip() and option.name not in on_command_line:
+            sources[option.name] = "env"
+        elif flags.get(option.name) not in (None, ()):
+            sources[option.name] = "flag"
+        elif option.name in written:
+            sources[option.name] = "file"
+    return sources
 
 
 def _command_words(flags: Mapping[str, Any]) -> dict[str, list[str]]:

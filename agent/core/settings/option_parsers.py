@@ -107,6 +107,14 @@ def percent(value: Any) -> float:
     return number
 
 
+def threshold_percent(value: Any) -> float:
+    """Parses a percentage at which something begins. Unlike for a budget, 100 doesn't mean never."""
+    try:
+        return percent(value)
+    except ValueError:
+        raise ValueError("not a percentage; use a number from 1 to 100") from None
+
+
 def boolean(value: Any) -> bool:
     if isinstance(value, bool):
         return value

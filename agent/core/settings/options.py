@@ -271,6 +271,12 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="PATH",
     ),
     Option(
+        "disk_full",
+        parse.threshold_percent,
+        "Percent of space at which a file system of this host is `full`. Default: 90, if less than 100 GiB are free.",
+        metavar="PERCENT",
+    ),
+    Option(
         "ignore_hardware",
         parse.text,
         "Drive, array, pool or sensor of this host that is neither watched nor listed, by its serial number, or its name in "

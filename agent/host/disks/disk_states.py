@@ -44,6 +44,8 @@ class DiskMemory(msgspec.Struct, array_like=True):
     """`BlockState.errors` when the agent first saw it in this mounting."""
     is_stopped: bool = False
     """True if the kernel has stopped it in this mounting. Its log soon forgets that among the errors that follow."""
+    full_percent: float | None = None
+    """The `disk_full` by which `short` was decided."""
 
 
 class Disk(NamedTuple):
@@ -54,7 +56,9 @@ class Disk(NamedTuple):
     level: float | None
 
 
-def judge(look: Look, memory: DiskMemory, boot: str, now_ms: int) -> Disk | None:
+def judge(
+    look: Look, memory: DiskMemory, boot: str, now_ms: int, full_percent: float | None = None
+) -> Disk | None:
     """Returns the verdict on a file system, and updates its memory. None for one that can't fill up."""
     file_system, space = look.file_system, look.space
     is_stopped = _is_stopped(look, memory, boot)
@@ -68,7 +72,11 @@ def judge(look: Look, memory: DiskMemory, boot: str, now_ms: int) -> Disk | None
         return None
     full_in_s = None
     if space is not None and not is_read_only:
-        memory.short = shortage(space, memory.short)
+        if full_percent != memory.full_percent:
+            # Hysteresis must not keep a file system full that never reached the new threshold.
+            memory.short = memory.short._replace(space=False)
+            memory.full_percent = full_percent
+        memory.short = shortage(space, memory.short, full_percent)
         memory.trend.add(now_ms // 1000, space.level)
         full_in_s = memory.trend.full_in_s(now_ms // 1000, space.level)
     if is_stopped:

@@ -60,6 +60,7 @@ class DiskWatch:
         self._machine = machine
         self._journal = journal
         self._ignored = ignored
+        self._full_percent: float | None = None
         self._on_problem = on_problem
         self._memory = journal.get(MEMORY_FACT, {}, dict[str, DiskMemory])
         self._probes = SpaceProbes()
@@ -73,7 +74,7 @@ class DiskWatch:
         self._mounts = Reading[list[FileSystem]]("mounts", [])
         self._readings: dict[str, Reading[Disk | None]] = {}
         self._fstab = Reading[Wanted | None]("fstab", None)
-        self._missing = MissingWatch(journal, root, partial(is_ignored, ignored))
+        self._missing = MissingWatch(journal, root, lambda *names: is_ignored(self._ignored, *names))
         self._problem = ""
         self.disks: list[Disk] = []
         """The verdicts of the last look, the fullest first."""
@@ -87,6 +88,20 @@ class DiskWatch:
     async def close(self) -> None:
         await self._tasks.close()
         await self._probes.close()
+
+    def configure(self, ignored: Sequence[str], full_percent: float | None) -> None:
+        """Applies the settings `ignore_disks` and `disk_full`."""
+        if (ignored, full_percent) == (self._ignored, self._full_percent):
+            return
+        self._ignored = ignored
+        self._full_percent = full_percent
+        self._table = None
+        if self._looking is not None:
+            self._looking = self._tasks.spawn(self._look_after(self._looking))
+
+    async def _look_after(self, running: asyncio.Task[None]) -> None:
+        await asyncio.wait([running])
+        await self._look()
 
     def fullest(self) -> tuple[int, str] | None:
         """Returns the permille in use of the fullest local file system, and its folder."""
@@ -191,7 +206,7 @@ class DiskWatch:
                 is_wanted = any(mount.path in writable for mount in each.mounts)
                 block = block_state(self._root, each.mounts[0], log)
                 look = Look(each, space, problem, each.path in read_only, is_wanted, block)
-                reading.succeed(judge(look, memory, boot_id(), now_ms))
+                reading.succeed(judge(look, memory, boot_id(), now_ms, self._full_percent))
             elif answer.why:
                 reading.fail(f"{reading.source} was not read: {answer.why}", is_absent=answer.is_absent)
             else:  # it has just gone, or is closed to this agent
@@ -207,7 +222,10 @@ class DiskWatch:
 
     def _store(self) -> None:
         """Stores the memory when a state has changed. The trends can wait."""
-        states = [(key, e.state, e.short, e.writable_in, e.mounting) for key, e in self._memory.items()]
+        states = [
+            (key, e.state, e.short, e.writable_in, e.mounting, e.full_percent)
+            for key, e in self._memory.items()
+        ]
         if states != self._stored or self._looked_at - self._stored_at >= STORE_EVERY_S:
             self._stored, self._stored_at = states, self._looked_at
             self._journal.set(MEMORY_FACT, self._memory or None)

@@ -9,6 +9,8 @@ GIB = 1 << 30
 FULL_FROM, FULL_UNTIL = 0.90, 0.85
 FREE_FROM_BYTES, FREE_UNTIL_BYTES = 100 * GIB, 150 * GIB
 """Free space with which a large file system is not full, whatever share is used."""
+THRESHOLD_MARGIN = 0.02
+"""Share by which usage has to fall below `disk_full` before a file system is no longer full."""
 
 
 class Space(NamedTuple):
@@ -53,10 +55,19 @@ class Shortage(NamedTuple):
     inodes: bool = False
 
 
-def shortage(now: Space, before: Shortage) -> Shortage:
-    """Returns what is short. A shortage ends well clear of where it began, so that a disk at the limit has one state."""
-    used, inodes = round(now.used or 0.0, 6), round(now.inodes_used or 0.0, 6)
-    if before.space:
+def shortage(now: Space, before: Shortage, full_percent: float | None = None) -> Shortage:
+    """Returns what is short. A shortage ends well clear of where it began, so that a disk at the limit has one state.
+
+    `full_percent` is the setting `disk_full`, which replaces the built-in rule for space.
+    """
+    used = round(now.used or 0.0, 6)
+    inodes = round(now.inodes_used or 0.0, 6)
+    if full_percent is not None:
+        threshold = full_percent / 100
+        if before.space:
+            threshold = max(threshold - THRESHOLD_MARGIN, threshold / 2)
+        lacks_space = used >= round(threshold, 6)
+    elif before.space:
         lacks_space = used >= FULL_UNTIL and now.free_bytes <= FREE_UNTIL_BYTES
     else:
         lacks_space = used >= FULL_FROM and now.free_bytes < FREE_FROM_BYTES

@@ -106,19 +106,43 @@ class HardwareMonitor:
         self._asked: asyncio.Task[None] | None = None
         self._drives_at = NEVER
         self._phrase = ""
+        self._is_enabled = asyncio.Event()
+        if "*" not in self._ignored:
+            self._is_enabled.set()
+
+    def set_ignored(self, ignored: Sequence[str]) -> None:
+        """Applies the setting `ignore_hardware`. Devices that are no longer ignored appear with the next reading."""
+        if tuple(ignored) == self._ignored:
+            return
+        self._ignored = tuple(ignored)
+        if "*" in self._ignored:
+            self._is_enabled.clear()
+            self._signs = Reading[None](self._signs.source, None)  # a paused poll isn't stuck
+            self._hardware.succeed(self._found)
+        else:
+            self._is_enabled.set()
+        self._drives_at = NEVER
+        self._asked = None
+        if self._hardware.value is not None:
+            self._hardware.value = self._without_ignored(self._hardware.value)
+            self._publish()
+
+    def _without_ignored(self, hardware: Hardware) -> Hardware:
+        devices = [device for device in hardware.devices if not device.is_among(self._ignored)]
+        return replace(hardware, devices=devices)
 
     async def close(self) -> None:
         await self._tasks.close()
 
     async def run(self) -> None:
         """Watches the hardware as long as the node runs."""
-        if "*" in self._ignored:
-            return
+        await self._is_enabled.wait()
         self._publish()
         await asyncio.sleep(FIRST_S)
         files, has_programs, find_at = list[Path](), False, 0.0
         last = _Signs()
         while True:
+            await self._is_enabled.wait()
             with self._signs.attempt():
                 if time.monotonic() >= find_at:
                     files, has_programs = await call_on_path(PLACE, self._find)
@@ -228,9 +252,7 @@ class HardwareMonitor:
                 stored = msgspec.json.decode(self._file.read_bytes(), type=Hardware)
             except (OSError, msgspec.DecodeError):
                 stored = Hardware()
-            self._hardware.value = replace(
-                stored, devices=[d for d in stored.devices if not d.is_among(self._ignored)]
-            )
+            self._hardware.value = self._without_ignored(stored)
         return self._hardware.value
 
     async def _read(self, drives: Drives, busy: Sequence[str] = ()) -> None:
@@ -250,7 +272,7 @@ class HardwareMonitor:
             if drives == "none":
                 kept = [each for each in last.devices if each.kind == "drive"]
                 found = replace(found, devices=[*kept, *found.devices], waiting=last.waiting)
-            else:
+            elif request.ignored == self._ignored:  # otherwise another reading is due
                 self._drives_at = time.monotonic()
             named = {(each.kind, each.name) for each in found.devices}
             late = [
@@ -260,7 +282,7 @@ class HardwareMonitor:
             ]
             log_read = (boot_id(), max(each.number for each in errors)) if errors else last.log_read
             devices = with_since([*found.devices, *late], last.devices, wall_ms())
-            found = replace(found, devices=devices, late=[], log_read=log_read)
+            found = self._without_ignored(replace(found, devices=devices, late=[], log_read=log_read))
             self._hardware.succeed(found)
             self._publish()
             if _lasting(found) != _lasting(last):

@@ -129,6 +129,11 @@ class FailedServices:
             self._asked = asyncio.create_task(self.check(asked=True))
         await asyncio.wait([self._asked], timeout=wait_s)
 
+    def invalidate(self) -> None:
+        """Makes the next poll reread all services, even if none has changed."""
+        self._units_at = float("-inf")
+        self._containers_changed_ns = -1
+
     def unwatched(self) -> list[Unread]:
         """Returns the monitoring gaps: unreadable service managers that exist on this host, and a stuck poll."""
         unread = self._host_services.unread(None)

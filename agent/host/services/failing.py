@@ -62,7 +62,7 @@ class FailingServices:
     """Decides which services of one host should alert. `ignored` holds the name patterns of `ignore_services`."""
 
     def __init__(self, ignored: Iterable[str] = ()) -> None:
-        self._ignored = tuple(ignored)
+        self.ignored = tuple(ignored)
         self._crashes: dict[tuple[str, str], _Crashes] = {}
 
     def evaluate(
@@ -100,7 +100,7 @@ class FailingServices:
     def is_ignored_by_name(self, row: Service) -> bool:
         """Returns True if `ignore_services` or the built-in list of noisy units matches a service."""
         noisy = NOISY_UNITS if row.kind == "unit" else ()
-        return matches_any(row.name, (*noisy, *self._ignored))
+        return matches_any(row.name, (*noisy, *self.ignored))
 
     def _is_ignored(self, row: Service) -> bool:
         return (row.one_off and row.state == "failed") or self.is_ignored_by_name(row)

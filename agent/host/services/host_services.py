@@ -127,6 +127,10 @@ class HostServices:
         report = await self.observe(every, names, usage=usage)
         return Report(self._rows(report.rows), report.notes, unread=report.unread)
 
+    def set_ignored(self, patterns: Iterable[str]) -> None:
+        """Replaces the name patterns of the services that never alert."""
+        self._failing.ignored = tuple(patterns)
+
     def is_ignored(self, service: Service) -> bool:
         """Returns True for a unit or container that this host doesn't monitor. Daemons are always monitored."""
         return service.kind != "daemon" and self._failing.is_ignored_by_name(service)

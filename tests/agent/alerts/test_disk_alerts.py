@@ -41,7 +41,7 @@ def test_full_disk_is_one_message_after_a_minute_and_one_for_its_end() -> None:
     assert message.title == "disk full: /srv on n2"
     assert message.text.splitlines()[:3] == [
         "/srv on n2 (ext4, /dev/sdb) is full: 97% used, 3.0G of 100.0G free",
-        "If it is always this full: `qd ack` keeps it quiet until it gets worse",
+        "If it is always this full: raise disk_full in a [[host]] (`qd edit`), or `qd ack` it until it gets worse",
         "More: qd du n2:/srv",
     ]
     mesh.disks = [disk(2, state="ok")]
@@ -142,5 +142,10 @@ def test_largest_folders_and_a_deleted_file_are_named() -> None:
 def test_line_that_ignores_a_dataset_works_for_a_name_that_is_not_utf_8() -> None:
     name = os.fsdecode(b'/tank/b\xe4r "1"')
     row = ListedDisk(mount=host_text(name), device="tank/a", fstype="zfs", state="full", node="n2")
-    line = next(disk_problems(row)).details[-1].partition(": ")[2].removesuffix(" in config.toml on n2")
+    line = (
+        next(disk_problems(row))
+        .details[-1]
+        .partition(": ")[2]
+        .removesuffix(' in a [[host]] with on = "node=n2" (`qd edit`)')
+    )
     assert is_ignored(tomllib.loads(line)["ignore_disks"], name)

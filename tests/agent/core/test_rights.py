@@ -34,6 +34,7 @@ METHODS = {
     "incident": ("mask_secrets",),
     "ssh": ("connect", "sshd"),
     "reach": ("reach", "own_reach"),
+    "config": ("config", "own_config"),
     "suggest": ("suggestions", "own_suggestions"),
     "alerts --test": ("test_alert",),
     "contacts": ("contacts",),

@@ -84,6 +84,8 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("services", "alerts", "alert_rules", "unsendable", "search"), PEOPLE),
     "own_unsendable": MEMBER,
     "own_usage": MEMBER,
+    "config": OPERATING,
+    "own_config": MEMBER,
     "suggestions": OPERATING,
     "own_suggestions": MEMBER,
     "own_search": MEMBER | MESHES,

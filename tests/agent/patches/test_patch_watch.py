@@ -31,7 +31,10 @@ def make_watch(tmp_path, monkeypatch):
             PackageState(stamp="same", packages=packages, fetched_ms=wall_ms() - age_ms, **facts),
         )
         settings, place = load({"mesh": "lab"}, tmp_path, {}), SimpleNamespace(path=tmp_path / "node")
-        return PatchWatch(SimpleNamespace(settings=settings, place=place), lambda: True)
+        return PatchWatch(
+            SimpleNamespace(settings=settings, host_settings=SimpleNamespace(current=settings), place=place),
+            lambda: True,
+        )
 
     return make
 

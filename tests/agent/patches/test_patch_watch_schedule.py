@@ -61,7 +61,10 @@ class Host:
 
     def start_agent(self):
         context = SimpleNamespace(
-            name="web-1", settings=self.settings, place=SimpleNamespace(path=self.folder / "node")
+            name="web-1",
+            settings=self.settings,
+            host_settings=SimpleNamespace(current=self.settings),
+            place=SimpleNamespace(path=self.folder / "node"),
         )
         self.watch = patch_watch.PatchWatch(context, lambda: self.is_reporter, lambda: ["adopted.service"])
         self.watch._reading.clock = self.watch._units.clock = self.monotonic

@@ -1,0 +1,61 @@
+"""The effective settings of a node: its own, merged with the spec's `[[host]]` entries that select the node."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from agent.core.rights import ADMIN
+from agent.core.settings import option_parsers
+from agent.core.settings.config import Settings
+from agent.spec.selector import Matched, read_selector
+from discovery.topic import Topic
+
+if TYPE_CHECKING:
+    from agent.spec.spec_file import HostSpec
+
+logger = logging.getLogger(__name__)
+
+LIST_KEYS = ("ignore_services", "ignore_disks", "ignore_hardware", "ignore_unwatched", "never_restart")
+SINGLE_VALUE_PARSERS: dict[str, Callable[[object], object]] = {
+    "back_within": option_parsers.back_within,
+    "disk_full": option_parsers.threshold_percent,
+}
+
+
+class HostSettings:
+    """Holds the settings of a running node. Read the keys that `[[host]]` can set from `current`."""
+
+    def __init__(self, own: Settings) -> None:
+        self.own = own
+        """The settings from flags, the environment and config.toml."""
+        self.current = own
+        self.changed: Topic[[Settings]] = Topic()
+
+    def update(self, entries: Sequence[HostSpec], node: Matched) -> None:
+        """Recomputes the settings after the spec or the node's tags have changed."""
+        if self.own.max_role != ADMIN:
+            return  # the host's owner has withdrawn it from the spec
+        matching = [entry for entry in entries if read_selector(entry.on).matches(node)]
+        merged = _merge(self.own, matching)
+        if merged != self.current:
+            logger.debug("settings changed: %d [[host]] entries select this node", len(matching))
+            self.current = merged
+            self.changed.publish(merged)
+
+
+def _merge(own: Settings, entries: Sequence[HostSpec]) -> Settings:
+    values: dict[str, object] = {}
+    for key in LIST_KEYS:
+        from_spec = [pattern for entry in entries for pattern in getattr(entry, key)]
+        if from_spec:
+            values[key] = tuple(dict.fromkeys([*getattr(own, key), *from_spec]))
+    for key, parse in SINGLE_VALUE_PARSERS.items():
+        given = [getattr(entry, key) for entry in entries if getattr(entry, key) is not None]
+        if given and key not in own.sources:
+            values[key] = parse(given[-1])
+    sources = dict.fromkeys(values, "spec") | own.sources
+    return replace(own, **values, sources=sources)

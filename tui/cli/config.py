@@ -1,0 +1,59 @@
+"""`qd config`: lists the effective settings of hosts."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+from agent.core.lists.config import CONFIG, JSON_KEYS, ListedSetting
+from tui.cli.common import document, out, run, scoped
+from tui.cli.lists import read_list, say_missing, some_nodes
+from tui.cli.text_table import table
+from tui.ops.scope import Scope
+
+
+@click.command()
+@some_nodes
+@scoped()
+def config(scope: Scope, nodes: tuple[str, ...]) -> int:
+    """List the effective settings of hosts, and the source of each: default, spec, file, env or flag.
+
+    To ignore a unit or disk, or to change when a disk counts as full, add an entry to the spec with `qd edit`:
+
+    \b
+      [[host]]
+      on = "node=db-1"                # default: all hosts
+      ignore_services = ["openipmi"]
+      disk_full = 97
+
+    NODE: the name of a node, or a filter such as tag.zone=a.
+
+    \b
+    Example:
+      qd config web-1
+    """
+    found = run(read_list(scope, CONFIG, nodes))
+    rows = sorted(found.typed_rows(), key=_sort_key)
+    if scope.json:
+        document([{key: getattr(row, key) for key in JSON_KEYS} for row in rows])
+    elif rows:
+        out(table(("NODE", "MESH", "KEY", "SOURCE", "VALUE"), map(_cells, rows)))
+    return say_missing(found, by_name=bool(nodes))
+
+
+def _sort_key(row: ListedSetting) -> tuple[str, str, bool, str]:
+    return row.mesh or "", row.node or "", row.source == "default", row.key
+
+
+def _cells(row: ListedSetting) -> list[str]:
+    source = f"{row.source}+spec" if row.merged else row.source
+    return [row.node or "", row.mesh or "", row.key, source, _value_text(row.value)]
+
+
+def _value_text(value: object) -> str:
+    if value in (None, [], {}):
+        return "-"
+    if isinstance(value, str):
+        return value
+    return json.dumps(value, ensure_ascii=False)
