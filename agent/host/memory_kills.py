@@ -14,6 +14,7 @@ from typing import NamedTuple
 from agent.core.lists.failures import KILLED
 from agent.core.quantities import size_text
 from agent.host.control_groups import CGROUPS
+from agent.host.host_load import read_proc
 from agent.process.event_log import wall_ms
 
 VMSTAT = Path("/proc/vmstat")
@@ -23,7 +24,8 @@ _KILLED = re.compile(
     r"(?:(Memory cgroup )?[Oo]ut of memory[^:]*: )?Killed process (\d{1,10}) \((.*)\)"
     r"(?:.* anon-rss:(\d{1,15})kB)?"
 )
-_COUNT = re.compile(rb"^oom_kill (\d{1,18})$", re.MULTILINE)
+_COUNT = re.compile(rb"oom_kill (\d{1,18})$", re.MULTILINE)
+"""Starts with literal text, not with `^`, which lets the search skip quickly through /proc/vmstat."""
 
 
 class MemoryKill(NamedTuple):
@@ -90,6 +92,6 @@ class KillCounter:
 
     def _read(self) -> int | None:
         with contextlib.suppress(OSError):
-            if found := _COUNT.search(self._file.read_bytes()):
+            if found := _COUNT.search(read_proc(str(self._file))):
                 return int(found[1])
         return None

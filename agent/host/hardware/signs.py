@@ -15,9 +15,8 @@ _ARRAY_STATE = re.compile(r"^md.*|\[[U_]+\]", re.MULTILINE)
 
 def has_disks(root: Path) -> bool:
     """Returns True if this host has a disk of a kind that may know its health, or volumes of LVM."""
-    disks = (
-        each for name in ("[sh]d*", "nvme*", "mmcblk*", "dm-*") for each in entries(root / "sys/block", name)
-    )
+    prefixes = ("sd", "hd", "nvme", "mmcblk", "dm-")
+    disks = [each for each in entries(root / "sys/block", "*") if each.name.startswith(prefixes)]
     return any((root / "dev" / disk.name).exists() for disk in disks)
 
 

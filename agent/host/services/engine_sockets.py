@@ -6,6 +6,7 @@ import contextlib
 import grp
 import os
 import shutil
+import stat
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -61,8 +62,11 @@ def _default_sockets(uid: int) -> EngineSockets:
     notes: list[str] = []
     for path in (*own, *DOCKER, PODMAN):
         try:
+            # Most of these paths don't exist, and one `stat` shows that more cheaply than resolving them.
+            if not stat.S_ISSOCK(path.stat().st_mode):
+                continue
             real = path.resolve(strict=True)
-            if real.is_socket() and real not in found:
+            if real not in found:
                 found.append(real)
         except PermissionError:
             notes.append(denied_access(path))
