@@ -111,13 +111,15 @@ def test_failing_array_stays_while_mdstat_hangs_or_the_reader_fails(
         (mdstat := host.root / "proc/mdstat").unlink()
         os.mkfifo(mdstat)
         monkeypatch.setattr("agent.host.hardware.read_host.LIMIT_S", 0.5)
+        writer = os.open(mdstat, os.O_RDWR)
         try:
             await watched.rows(Query(refresh=True))
+            report = await watched.rows(Query())
         finally:
-            mdstat.write_text("")  # ends the thread that waits
-        assert {("md0", "failing"), ("md", "unknown")} <= {
-            (row.name, row.state) for row in (await watched.rows(Query())).rows
-        }
+            # Releases every blocked reader, and lets no later one block: Python would wait for it at exit.
+            mdstat.unlink()
+            os.close(writer)
+        assert {("md0", "failing"), ("md", "unknown")} <= {(row.name, row.state) for row in report.rows}
         monkeypatch.setattr(
             monitor, "READER", Reader("agent.host.hardware.read_host:missing", HardwareRequest, Hardware)
         )
