@@ -91,6 +91,8 @@ def test_command_of_an_example_is_accepted(line: str) -> None:
         assert command is not None, name
         if not isinstance(command, click.Group) or not words or words[0].startswith("-"):
             break
+        if name == "checks" and words[0] not in command.commands:  # a host or a filter
+            break
         group = command
     command.make_context(name, words)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 _MESH_COMMAND = re.compile(
-    r"`qd (?:apply|contacts|secrets|specs|operators|audit|invite|rotate-key|put|silence|forget)\b[^`]*`"
+    r"`qd (?:apply|edit|contacts|secrets|specs|operators|audit|invite|rotate-key|put|silence|forget)\b[^`]*`"
 )
 """A quoted command whose effect depends on the mesh. Commands that take the id of a job or change find its mesh."""
 

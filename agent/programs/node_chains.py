@@ -152,6 +152,7 @@ class NodeChains:
         self._build_support = build_support
         self.trial = SpecTrial(me.journal, build_support.hosts, self._end_trial)
         """The spec in force, while it waits to be confirmed."""
+        self._apply_lock = asyncio.Lock()
         self._checks = CommitChecks(swim, build_support, self.admin, self.trial)
         self.duplicates = DuplicateIdentity(lambda reason: me.events.emit("node.twins", reason=reason))
         self._spec_backup = SpecBackup(me.journal)
@@ -345,14 +346,16 @@ class NodeChains:
         if op.verb == APPEND:
             self.authority.require_roster_role(signer.blob, op.role, wall_ms(), "append")
             return await self.users.append(op, message, signature, by, content)
-        await self._checks.check(op, signer, content, self.spec_record)
-        spec = content if op.verb == "apply" else None  # the value of a secret is stored apart
-        committed: Committed = await self.admin.commit_op(
-            message, signature, by, spec, timeout_s=COMMIT_WAIT_S
-        )
-        state = await self.admin.catch_up()
-        self._topics.admin_state_changed.publish(state)
-        self._apply_spec(state)
+        # The `base` of a spec is checked before its record is written. No other spec may come in between.
+        async with self._apply_lock if op.verb == "apply" else contextlib.nullcontext():
+            await self._checks.check(op, signer, content, self.spec_record)
+            spec = content if op.verb == "apply" else None  # the value of a secret is stored apart
+            committed: Committed = await self.admin.commit_op(
+                message, signature, by, spec, timeout_s=COMMIT_WAIT_S
+            )
+            state = await self.admin.catch_up()
+            self._topics.admin_state_changed.publish(state)
+            self._apply_spec(state)
         return committed
 
     async def result(self, op_id: str, verb: str, result: str, reason: str | None, *, last: bool) -> None:

@@ -47,13 +47,13 @@ class ChainMethods:
         self._name_of = name_of
 
     async def spec(self, link: Link, request: SpecRequest) -> SpecResponse:
-        """Returns the spec in force in this node's mesh, or in the target's mesh. A spec may hold secrets, so a login
+        """Returns the spec in force on this node, or on the target. A spec may hold secrets, so a login
         of another mesh with the role observe gets no content."""
         me = self._context
         chains = self._chains
         target_id = request.get("target")
         target = None if target_id is None else await self._forwarder.resolve_target(link, target_id)
-        if target is not None and target.record.mesh != me.mesh:
+        if target is not None:
             await self._forwarder.ensure_link(target)
             forwarded = SpecRequest(target=id_text(target.id))
             response, _ = await self._forwarder.call(target, SPEC, forwarded, SPEC_TIMEOUT_S)

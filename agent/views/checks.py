@@ -144,5 +144,5 @@ VIEW: PolledView[CheckRow] = list_view(
     summary=STATES.summary,
     every_s=2,
     none="no checks; put a `[[check]]` into a file, as in examples/homelab.toml, and run `qd apply FILE`",
-    empty=("no checks", "a `[[check]]` in the spec watches a web site, a port or a nightly job"),
+    empty=("no checks", "`qd checks add NAME URL` watches a web site or a port"),
 )  # fmt: skip

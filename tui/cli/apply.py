@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import click
@@ -32,6 +33,7 @@ from tui.ops.apply_spec import (
     why_routes_refused,
 )
 from tui.ops.condition import Condition, new_condition
+from tui.ops.op_result import TAKEN
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
@@ -44,6 +46,24 @@ LINES_SHOWN = 200
 """Lines of the preview on a terminal; `--json` has all."""
 
 
+@dataclass(frozen=True)
+class Proposal:
+    """A valid spec that a command wants to apply."""
+
+    source: str
+    """Where the text comes from, for error messages."""
+    text: str
+    spec: FleetSpec
+    condition: Condition | None = None
+    base: str | None = None
+    """Id of the spec that has to be active."""
+    command: str = "apply"
+    is_earlier: bool = False
+    """True for a spec from the history, which the mesh has accepted before."""
+    is_edit: bool = False
+    """True if the text was made from the active spec."""
+
+
 @click.command()
 @click.argument("spec", required=False, metavar="SPEC.toml")
 @click.option(
@@ -51,11 +71,16 @@ LINES_SHOWN = 200
     metavar="ID",
     help="Apply an earlier spec again: one that `qd specs` lists, or `previous` for the one before the present one.",
 )
+@click.option(
+    "--base",
+    metavar="ID",
+    help="Fail unless this spec (see `qd specs`) is still the active one, so that no newer change is lost.",
+)
 @confirm_option(
     "Go back to the previous spec after this time, such as 5m, unless you run `qd confirm` before."
 )
 @scoped("dry_run", "yes", "show", "timeout", dry_run="Show what would change, and change nothing.")
-def apply(scope: Scope, spec: str | None, restore: str | None, confirm: int | None) -> int:
+def apply(scope: Scope, spec: str | None, restore: str | None, base: str | None, confirm: int | None) -> int:
     """Set up the checks, alerts, patch windows and daemons of a mesh as SPEC.toml says. It shows the changes first, and
     asks.
 
@@ -71,20 +96,22 @@ def apply(scope: Scope, spec: str | None, restore: str | None, confirm: int | No
             raise Fail(USAGE, "apply: --show prints the spec in force; leave out SPEC.toml")
         if restore is not None:
             raise Fail(USAGE, "apply: --show prints the spec in force; `qd specs show ID` prints another one")
+        if base is not None:
+            raise Fail(USAGE, "apply: --show prints the spec in force; leave out --base")
         return run(_show(scope))
     condition = None if confirm is None else new_condition(confirm)
     if restore is not None:
         if spec is not None:
             raise Fail(USAGE, "apply: give either SPEC.toml or --restore ID")
-        return run(_restore(choose_mesh(scope), restore, condition))
+        return run(_restore(choose_mesh(scope), restore, condition, base))
     if spec is None:
         raise Fail(USAGE, "apply: no file given; write `qd apply SPEC.toml`, or `qd apply --show`")
-    text = _read(spec)
-    checked = _checked(spec, text)
-    return run(_apply(choose_mesh(scope), spec, text, checked, condition))
+    text = read_spec_file(spec)
+    proposal = Proposal(spec, text, parse_spec(spec, text), condition, base)
+    return run(_apply(choose_mesh(scope), proposal))
 
 
-async def _restore(scope: Scope, name: str, condition: Condition | None) -> int:
+async def _restore(scope: Scope, name: str, condition: Condition | None, base: str | None) -> int:
     """Applies an earlier spec, as if its text were in a file."""
     from tui.ops.spec_history import read_history
 
@@ -92,72 +119,101 @@ async def _restore(scope: Scope, name: str, condition: Condition | None) -> int:
         history = await read_history(client, client.mesh)
         earlier = history.find(name)
         text = await history.text(earlier)
-    mend = f"; correct it in a file: `qd specs show {earlier.id} >fleet.toml`"
-    return await _apply(scope, earlier.id, text, _checked(earlier.id, text, mend), condition, is_earlier=True)
+    spec = parse_spec(earlier.id, text, f"; correct it in a file: `qd specs show {earlier.id} >fleet.toml`")
+    return await _apply(scope, Proposal(earlier.id, text, spec, condition, base, is_earlier=True))
 
 
-async def _apply(
-    scope: Scope,
-    path: str,
-    text: str,
-    spec: FleetSpec,
-    condition: Condition | None,
-    *,
-    is_earlier: bool = False,
-) -> int:
-    from tui.keys.signers import choose_signer
-
-    timeout_s = scope.timeout_s
+async def _apply(scope: Scope, proposal: Proposal) -> int:
     async with scope.resolver() as resolver:
         goal = await _goal(resolver, scope.mesh)
-        now = await read_current(goal, timeout_s)
-        if now.unconfirmed is not None and not scope.more["dry_run"]:
-            return _refuse_unconfirmed(scope, goal, now, now.unconfirmed)
-        if not is_earlier and (why := why_refused(spec, now)):
-            raise Fail(USAGE, f"{path}: {why}")
-        if why := await why_routes_refused(goal, spec):
-            raise Fail(USAGE, f"{path}: {why}")
-        diff = diff_with_current(now, spec, goal.rows)
-        warnings = await spec_warnings(goal, now, spec, text)
-        if scope.more["dry_run"]:
-            return _show_difference(scope, goal, now, diff, warnings)
-        signer = await choose_signer(await scope.signer(), goal.client, goal.target, "apply")
-        if not scope.json:
-            lines = preview_lines(goal, now, diff)
-            for line in lines[:LINES_SHOWN]:
-                say(line)
-            if len(lines) > LINES_SHOWN:
-                say(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
-        for line in warnings:  # also behind a long difference, and beside JSON
-            say(f"  {line}")
-        if asks(scope):
-            require_yes("apply", "apply it?", f"signed as {signer.fingerprint}")
-        result = await send_spec(goal, now, text, signer, timeout_s, condition)
-    result["diff"] = None if diff is None else diff.document()
-    if scope.json:
-        document([result])
-    status = _tell(scope, result)
-    say_unconfirmed(condition, result["confirm_id"] is not None)
+        now = await read_current(goal, scope.timeout_s)
+        result = await review_and_send(scope, goal, now, proposal)
+    if result is None:
+        return OK
+    status = print_result(scope, "apply", result)
+    say_unconfirmed(proposal.condition, result["confirm_id"] is not None)
     return status
 
 
-def _refuse_unconfirmed(scope: Scope, goal: SpecTarget, now: CurrentSpec, change: UnconfirmedChange) -> int:
-    """Reports that another spec waits to be confirmed."""
+async def review_and_send(
+    scope: Scope, goal: SpecTarget, now: CurrentSpec, proposal: Proposal
+) -> ApplyResult | None:
+    """Shows the changes, asks for confirmation and sends the spec. Returns None after a dry run."""
+    from tui.keys.signers import choose_signer
+    from tui.ops.spec_coordinator import send_in_order
+    from tui.ops.spec_files import save_copy
+    from tui.ops.stale_spec import is_active, revert_warnings
+
+    if proposal.base is not None and not await is_active(goal, now, proposal.base):
+        return _refused(goal, now, "superseded", _superseded_reason(scope, now, proposal))
+    if now.unconfirmed is not None and not scope.more["dry_run"]:
+        return _refused(goal, now, "unconfirmed", _unconfirmed_reason(now.unconfirmed))
+    refusal = "" if proposal.is_earlier else why_refused(proposal.spec, now)
+    # A route to a contact that was removed since must not block an unrelated edit.
+    if not refusal and not proposal.is_edit:
+        refusal = await why_routes_refused(goal, proposal.spec)
+    if refusal:
+        raise Fail(USAGE, f"{proposal.source}: {refusal}")
+
+    diff = diff_with_current(now, proposal.spec, goal.rows)
+    warnings = await spec_warnings(goal, now, proposal.spec, proposal.text)
+    has_known_base = proposal.base is not None or proposal.is_edit
+    if not has_known_base:
+        warnings += await revert_warnings(goal, now, proposal.spec, scope.signer)
+    if scope.more["dry_run"]:
+        _show_difference(scope, goal, now, diff, warnings)
+        return None
+
+    signer = await choose_signer(await scope.signer(), goal.client, goal.target, "apply")
+    if not scope.json:
+        lines = preview_lines(goal, now, diff)
+        for line in lines[:LINES_SHOWN]:
+            say(line)
+        if len(lines) > LINES_SHOWN:
+            say(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
+    for line in warnings:  # also behind a long difference, and beside JSON
+        say(f"  {line}")
+    if asks(scope):
+        require_yes(proposal.command, "apply it?", f"signed as {signer.fingerprint}")
+    send = send_in_order if has_known_base else send_spec
+    result = await send(
+        goal, now, proposal.text, signer, scope.timeout_s, proposal.condition, is_edit=proposal.is_edit
+    )
+    result["diff"] = None if diff is None else diff.document()
+    # A spec that may still be rolled back is saved by `qd confirm`.
+    if result["result"] in TAKEN and proposal.condition is None:
+        warning = save_copy(scope.home, goal.mesh, proposal.text)
+        if warning:
+            say(warning)
+    return result
+
+
+def _refused(goal: SpecTarget, now: CurrentSpec, code: str, reason: str) -> ApplyResult:
+    return blank_apply(goal, now) | {"result": "refused", "code": code, "reason": reason, "took_ms": 0.0}
+
+
+def _superseded_reason(scope: Scope, now: CurrentSpec, proposal: Proposal) -> str:
+    from agent.core.suggested_commands import with_mesh_option
+
+    if proposal.is_edit:
+        reason = f"the spec was changed while you edited ({describe_spec(now)}); run `qd edit` again"
+    elif now.op_id:
+        reason = (
+            f"the active spec is {now.op_id} ({describe_spec(now)}), not {proposal.base!r}; "
+            "merge `qd apply --show` into your file, and pass the new id to --base"
+        )
+    else:
+        reason = "the mesh has no active spec; leave out --base"
+    return with_mesh_option(reason, scope.mesh) if scope.mesh else reason
+
+
+def _unconfirmed_reason(change: UnconfirmedChange) -> str:
     from agent.core.formatting import countdown
 
-    reason = (
+    return (
         f"a spec by {change['by']} waits to be confirmed; run `qd confirm {change['id']}`, or wait "
         f"{countdown(change['left_ms'] or 0)} until it is undone"
     )
-    result = blank_apply(goal, now) | {
-        "result": "refused",
-        "code": "unconfirmed",
-        "reason": reason,
-        "took_ms": 0.0,
-    }
-    if scope.json:
-        document([result])
-    return _tell(scope, result)
 
 
 async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
@@ -195,13 +251,13 @@ async def _show(scope: Scope) -> int:
     return OK
 
 
-def _read(path: str) -> str:
+def read_spec_file(path: str) -> str:
     from agent.spec.parser import SPEC_MAX_BYTES
 
     return read_text(path, SPEC_MAX_BYTES, "spec file", "; remove what the mesh doesn't need")
 
 
-def _checked(path: str, text: str, mend: str = "") -> FleetSpec:
+def parse_spec(path: str, text: str, mend: str = "") -> FleetSpec:
     from agent.spec.parser import read_spec
 
     try:
@@ -212,19 +268,22 @@ def _checked(path: str, text: str, mend: str = "") -> FleetSpec:
 
 def _show_difference(
     scope: Scope, goal: SpecTarget, now: CurrentSpec, diff: SpecDiff | None, warnings: list[str]
-) -> int:
+) -> None:
     if scope.json:
+        for line in warnings:
+            say(f"  {line}")
         row = blank_apply(goal, now)
         document([{**row, "dry_run": True, "diff": None if diff is None else diff.document()}])
     else:
         out("\n".join([*map(_printable, preview_lines(goal, now, diff, warnings)), "nothing was sent"]))
-    return OK
 
 
-def _tell(scope: Scope, result: ApplyResult) -> int:
-    """Prints the result for people and returns the exit status."""
+def print_result(scope: Scope, command: str, result: ApplyResult) -> int:
+    """Prints the result and returns the exit status."""
+    if scope.json:
+        document([result])
     warn_of_clock(f"mesh {result['mesh']}", result["skew_ms"])
-    if status := print_failure("apply", result["target"], result):
+    if status := print_failure(command, result["target"], result):
         return status
     if result["result"] == "accepted":
         say(str(result["reason"]))
@@ -234,7 +293,7 @@ def _tell(scope: Scope, result: ApplyResult) -> int:
         from agent.core.formatting import elapsed
 
         nodes = counted(len(result["nodes"]["reached"]), "node")
-        out(f"apply {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
+        out(f"{command} {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
     return OK
 
 

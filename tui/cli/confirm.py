@@ -153,7 +153,7 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
                 raise Fail(
                     FAILED, "confirm: nothing was confirmed; the changes are undone when their time is over"
                 )
-        rows = await confirm_changes(client, chosen, signer, force=force)
+        rows = await confirm_changes(client, chosen, signer, force=force, home=scope.home)
     if scope.json:
         document([{key: row.get(key) for key in KEYS} for row in rows])
     else:

@@ -152,6 +152,7 @@ async def run_app(
         from tui.client.spawner import Spawner
         from tui.console.app import QuarterdeckApp
         from tui.console.options import ConsoleOptions
+        from tui.ops.spec_files import drafts_folder
 
         options = ConsoleOptions(
             locator=locator,
@@ -163,7 +164,8 @@ async def run_app(
             keys=written["keys"],
             bookmarks=scope.home.config / "bookmarks",
             last_used_file=scope.home.state / "looked.at",
-            drafts=scope.home.state / "spec.drafts",
+            drafts=drafts_folder(scope.home),
+            home=scope.home,
             commands=custom_commands(scope.home.config),
             find_signer=signer.find,
             signer=signer.label(),

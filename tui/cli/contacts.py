@@ -5,37 +5,34 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
 from agent.alerts.reports.report_rules import report_problem
-from agent.core.api.alerts import TEST_CONTACT, ContactTestRequest, ContactTestResponse
 from agent.core.lists.contacts import CONTACTS, GAP, AlertGap
 from agent.core.lists.listing import Listing
 from agent.core.ops.secret_args import PING_MAX_MS, PING_MIN_MS, ReportTimes
 from agent.core.quantities import duration_ms
 from agent.process.system.os_info import timezone_name
-from agent.secrets.contact_url import PING_SCHEMES, scheme_of, url_problem
+from agent.secrets.contact_url import scheme_of, url_problem
 from agent.spec.schedule import check_timezone, local_text, next_time
-from discovery.errors import QuarterdeckError, Refused, RemoteError
-from discovery.levels import if_old
+from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 from tui.cli.common import STDIN, document, out, run, scoped
+from tui.cli.completion import contact_names
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.secrets import check_name, checked_value, print_outcome, read_value, remove_named
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
+from tui.ops.contacts import TEST_S, send_test, service_of
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.keys.signers import Fields
-
-TEST_S = 90.0
-"""Time for a test. A host gives a service one minute."""
 
 
 @click.group(invoke_without_command=True)
@@ -96,7 +93,7 @@ def add(
         raise Fail(USAGE, f"{what}: the URL is not UTF-8; save it in that encoding") from None
     if why := url_problem(url, ping=ping_ms is not None):
         raise Fail(FAILED, f"{what}: {why}")
-    service = scheme_of(url) if ping_ms else _service_of(url)
+    service = scheme_of(url) if ping_ms else service_of(url)
     fields: dict[str, object] = {
         "name": name,
         "service": service,
@@ -137,16 +134,6 @@ def _interval_ms(text: str) -> int:
     return interval_ms
 
 
-def _service_of(url: str) -> str:
-    """Returns the scheme of a URL; for a webhook as its service shows it, the scheme that Apprise has for it."""
-    if scheme_of(url) not in PING_SCHEMES:
-        return scheme_of(url)
-    import apprise
-
-    service: Any = apprise.Apprise.instantiate(url)
-    return scheme_of(url if service is None else service.url())
-
-
 async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
     from tui.ops.alert_rules import missed_alerts
     from tui.ops.store_value import store_value
@@ -163,7 +150,7 @@ async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
 
 
 @contacts.command("test")
-@click.argument("name", required=False)
+@click.argument("name", required=False, shell_complete=contact_names)
 @scoped()
 def test(scope: Scope, name: str | None) -> int:
     """Have the host that sends alerts send a test to the contact NAME, or to every contact.
@@ -177,15 +164,7 @@ def test(scope: Scope, name: str | None) -> int:
 
 async def _test(scope: Scope, name: str | None) -> int:
     async with await connect_to_mesh(scope) as client:
-        try:
-            response = await client.call(TEST_CONTACT, ContactTestRequest(name=name), TEST_S)
-            rows = msgspec.convert(response, ContactTestResponse)["rows"]
-        except Refused as error:
-            raise if_old(error, client.name) from None
-        except msgspec.ValidationError as error:
-            raise RemoteError(
-                f"{client.name} sent an invalid answer; does it run another version?"
-            ) from error
+        rows = (await send_test(client, name))["rows"]
     if scope.json:
         document(
             [
@@ -215,7 +194,7 @@ async def _test(scope: Scope, name: str | None) -> int:
 
 
 @contacts.command("remove")
-@click.argument("name")
+@click.argument("name", shell_complete=contact_names)
 @scoped("yes", "timeout")
 def remove(scope: Scope, name: str) -> int:
     """Remove the contact NAME, and delete its URL on every host.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-_SPEC = "put a `[[check]]` into a file, as in examples/homelab.toml, and run `qd apply FILE`"
+_ADD_CHECK = "`qd checks add NAME URL` adds a check"
 _WORDS = {
     "hosts host ls list servers systems machines": "`qd nodes` lists the hosts, and `qd node NODE` shows one",
     "show info describe inspect": "`qd node NODE` shows a host, and `qd check NAME` a check",
@@ -12,14 +12,14 @@ _WORDS = {
     "dashboard ui tui gui": "`qd` alone opens the console",
     "web metrics": "`qd deploy --metrics PORT` opens a page for browsers and Prometheus",
     "install setup": "`qd deploy` installs Quarterdeck on hosts",
-    "add new create": "`qd deploy` adds a host, `qd contacts add` a contact, and `qd apply` a check",
+    "add new create": "`qd deploy` adds a host, `qd contacts add` a contact, and `qd checks add` a check",
     "uninstall remove rm delete": "`qd undeploy` removes Quarterdeck from hosts, and `qd forget` a host that is gone",
     "notify notifications notification ntfy mail email": "`qd contacts` says who is notified",
     "test": "`qd contacts test` sends a test to your phone",
     "mute snooze pause": "`qd silence` mutes alerts, and `qd maintenance` takes a host out of service",
     "unmute unsilence": "`qd silence --for 0` ends a silence",
     "updates upgrade upgrades apt": "`qd patches` lists the packages that hosts need, and `qd patch` installs them",
-    "monitor monitors": f"`qd checks` lists them; to add one, {_SPEC}",
+    "monitor monitors": f"`qd checks` lists them, and {_ADD_CHECK}",
     "cert certs ssl tls": "`qd checks` shows when certificates end",
     "backup cron push": "`qd heartbeat` reports a scheduled job, and `qd checks` shows how it went",
     "uptime": "`qd nodes` has the uptime of hosts, and `qd checks` that of web sites",
@@ -37,18 +37,19 @@ _WORDS = {
     "settings": "`qd config` lists the settings of hosts",
     "validate lint": "`qd apply --check FILE` validates a spec",
     "plan diff": "`qd apply --dry-run` shows what a spec would change",
-    "edit export": "`qd apply --show` prints the spec in force, and `qd apply FILE` changes it",
+    "export": "`qd apply --show` prints the spec in force, and `qd edit` changes it",
     "version": "write `qd --version`",
 }
 TRIED_WORDS = {word: hint for words, hint in _WORDS.items() for word in words.split()}
 """Words that people know from other tools, with the command to use."""
 
 _PHRASES = {
-    ("checks check", "add new create"): f"to add a check, {_SPEC}",
-    (
-        "checks check",
-        "remove rm delete",
-    ): "take the check out of the spec (`qd apply --show`), and apply that",
+    ("check", "add"): _ADD_CHECK,
+    ("checks check", "new create"): _ADD_CHECK,
+    ("check", "remove pause resume"): "write `qd checks remove|pause|resume NAME`",
+    ("checks check", "rm delete"): "`qd checks remove NAME` removes a check",
+    ("checks check", "disable enable"): "write `qd checks pause NAME` or `qd checks resume NAME`",
+    ("checks check", "edit"): "`qd edit` opens the spec in your editor",
     ("nodes node", "add new create"): "`qd deploy` adds a host",
     ("nodes node", "remove rm delete"): TRIED_WORDS["remove"],
     ("alerts", "add new create"): "put an `[[alert]]` into the spec; `qd alerts --rules` prints examples",

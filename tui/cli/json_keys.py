@@ -308,7 +308,7 @@ ANSWERS: dict[str, Answer] = {
     ),
     "append": Answer("`qd append`", MANY, {"chain": "the chain that has the record now"}, like="uncordon"),
     "apply": Answer(
-        "`qd apply`",
+        "`qd apply`, `qd edit`, `qd checks add`, `remove`, `pause` and `resume`",
         MANY,
         OP
         | {

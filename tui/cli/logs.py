@@ -15,7 +15,8 @@ from agent.core.api.logs import JOURNAL
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
-from tui.cli.common import is_terminal, json_line, node_names, out, run, scoped
+from tui.cli.common import is_terminal, json_line, out, run, scoped
+from tui.cli.completion import service_names
 from tui.cli.follow import EVENTS_KEPT
 from tui.cli.targets import is_term, near_targets, select_targets
 from tui.cli.time_options import time_option
@@ -39,7 +40,7 @@ Item = TypeVar("Item")
 
 
 @click.command()
-@click.argument("source", required=False, metavar="[NODE[/NAME]]", shell_complete=node_names)
+@click.argument("source", required=False, metavar="[NODE[/NAME]]", shell_complete=service_names)
 @time_option("since", "Only lines from this time on")
 @time_option("until", "Only lines up to this time")
 @click.option(

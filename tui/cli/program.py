@@ -28,7 +28,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "chains": ("tui.cli.lists:chains", "List chains and stored files, with their copies."),
     "changes": ("tui.cli.lists:changes", "Show what changed on hosts: packages, files, units and more."),
     "check": ("tui.cli.checks:check", "Show one check: what each host sees, and its last 30 days."),
-    "checks": ("tui.cli.checks:checks", "List checks of web sites, certificates and scheduled jobs."),
+    "checks": ("tui.cli.checks:checks", "List, add, pause and remove checks of sites, ports and jobs."),
     "clear-avoid": ("tui.cli.node_ops:clear_avoid", "Clear the list of slow nodes that a node avoids."),
     "completion": ("tui.cli.home_commands:completion", "Print the completion script for your shell."),
     "config": ("tui.cli.config:config", "List the effective settings of hosts, and their sources."),
@@ -49,6 +49,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "Remove copies of chains and files from a node.",
     ),
     "du": ("tui.cli.disks:du", "Show what fills a folder of a host."),
+    "edit": ("tui.cli.edit:edit", "Edit the active spec in your editor, and apply it."),
     "events": ("tui.cli.show:events", "Show what happened in the fleet."),
     "failures": ("tui.cli.lists:failures", "List recent failures on all nodes."),
     "forget": ("tui.cli.forget:forget", "Remove nodes that are gone for good."),
@@ -160,7 +161,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         ),
         *("restart-daemons", "clear-avoid", "drop-replicas", "invalidate-placement"),
     ),
-    "Run and store": ("apply", "specs", "config", "secrets", "put", "get", "append", "tail"),
+    "Run and store": ("apply", "edit", "specs", "config", "secrets", "put", "get", "append", "tail"),
     "Keys and rights": ("operators", "rotate-key", "rekey"),
     "Set up by hand": ("init", "invite", "join", "agent", "spawn"),
 }
@@ -182,7 +183,7 @@ EVERYDAY: dict[str, tuple[str, ...]] = {
         "changes",
         "alerts",
     ),
-    "Act": ("restart", "ssh", "run", "copy", "patch", "reboot", "apply"),
+    "Act": ("restart", "ssh", "run", "copy", "patch", "reboot", "apply", "edit"),
 }
 """The commands in `qd --help`, which has to fit on 45 lines."""
 
@@ -256,7 +257,7 @@ def _unknown(word: str) -> Fail:
 
 
 def _guessed(args: list[str]) -> str | None:
-    """Returns the error for a common guess such as `checks add`. A node may have such a name, so the command comes first."""
+    """Returns the error for a common guess such as `nodes add`. A node may have such a name, so the command comes first."""
     from tui.cli.guesses import hint_for_phrase
 
     hint = hint_for_phrase(args)

@@ -11,6 +11,7 @@ import click
 from agent.core.lists.secrets import SECRETS
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE, VALUE_MAX_BYTES
 from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.completion import secret_names
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
@@ -70,7 +71,7 @@ async def _set(scope: Scope, name: str, value: bytes) -> int:
 
 
 @secrets.command("remove")
-@click.argument("name")
+@click.argument("name", shell_complete=secret_names)
 @scoped("yes", "timeout")
 def remove(scope: Scope, name: str) -> int:
     """Delete the secret NAME on every host. A daemon that needs it keeps running, and can't start again.

@@ -17,7 +17,8 @@ from agent.core.lists.decode_row import decode_row
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from discovery.errors import QuarterdeckError, Refused
-from tui.cli.common import node_names, run, scoped
+from tui.cli.common import run, scoped
+from tui.cli.completion import service_names
 from tui.cli.node_ops import ACTING, OF_A_DAEMON
 from tui.cli.op_forecast import confirm, show_forecast
 from tui.cli.send_op import asks, report, send_op, wait_after
@@ -36,7 +37,7 @@ STEADY_S = 1.5
 WAIT_HELP = "Wait until each is running or stopped; at most as long as --timeout."
 
 names_argument = click.argument(
-    "names", nargs=-1, required=True, metavar="NODE/NAME...", shell_complete=node_names
+    "names", nargs=-1, required=True, metavar="NODE/NAME...", shell_complete=service_names
 )
 
 

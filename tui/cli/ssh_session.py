@@ -53,6 +53,7 @@ ACTING = (
 )
 """Commands that need nothing but an agent: no file, no home, no other program."""
 ACTING_BELOW = {
+    "checks": {"add", "remove", "pause", "resume"},
     "contacts": {"add", "remove"},
     "secrets": {"set", "remove"},
     "jobs": {"pause", "resume", "cancel"},

@@ -16,6 +16,8 @@ UP = frozenset({"starting", "running"})
 def of_service(action: Action, daemon: DaemonRow) -> str:
     """Returns the label for a daemon: a resting one is retried, a running one needs no start, and a daemon without a
     node takes no op."""
+    if action.id == "ignore" and daemon.kind == "daemon":
+        return ""
     if not action.verb:
         return action.label
     if not daemon.state or (action.verb == "start" and daemon.state in UP):

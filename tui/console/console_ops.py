@@ -5,9 +5,9 @@ from __future__ import annotations
 from agent.core.ops.job_args import JobRef
 from agent.core.ops.message import VERBS, Ack, Service, Silence
 from tui.console.context import ConsoleContext
-from tui.console.keymap import Action
+from tui.console.keymap import SETUP_VERBS, Action
 from tui.console.navigator import Navigator
-from tui.console.ops.dispatcher import OpDispatcher, SendOp
+from tui.console.ops.dispatcher import OpDispatcher, SendOp, node_of_mesh
 from tui.console.ops.flow import OpFlow
 from tui.console.ops.run_ops import RunOps
 from tui.console.overlays import Overlays
@@ -31,7 +31,7 @@ class ConsoleOps:
         """Opens the confirmation for the marked rows, or the selected one. Several actions can share a verb."""
         from tui.console.ops import alert_ops, job_ops, node_ops, service_ops
 
-        refusal = self._refusal()
+        refusal = self.refusal()
         if refusal:
             self.ctx.show_status(refusal, "error")
             return
@@ -52,7 +52,7 @@ class ConsoleOps:
         else:
             node_ops.confirm_node_op(flow)
 
-    def _refusal(self) -> str:
+    def refusal(self) -> str:
         """Returns why no operation can be sent now, or an empty string."""
         ctx = self.ctx
         if ctx.options.read_only:
@@ -66,6 +66,8 @@ class ConsoleOps:
     def offers(self, action: Action) -> bool:
         """Returns True if footer, menu, help and palette should list an action."""
         ctx = self.ctx
+        if action.id in SETUP_VERBS:
+            return self._offers_setup(SETUP_VERBS[action.id])
         if not action.verb:
             return action.id != "export" or not ctx.options.visiting
         selected = self._navigator.current.row()
@@ -74,6 +76,15 @@ class ConsoleOps:
         in_own_mesh = selected is None or (agent is not None and agent.mesh == selected.mesh)
         self.rights.look(ctx.session.client, agent if in_own_mesh else selected)
         return not ctx.read_only and self.rights.may(action.verb, selected)
+
+    def _offers_setup(self, verb: str | None) -> bool:
+        ctx = self.ctx
+        if ctx.read_only or ctx.options.visiting:
+            return False
+        mesh = self._navigator.current.mesh_name() or ctx.fleet.mesh
+        node = ctx.fleet.rows.get(node_of_mesh(ctx, mesh) or "")
+        self.rights.look(ctx.session.client, node)
+        return verb is None or self.rights.may(verb, node)
 
     def toggle_read_only(self) -> None:
         """Switches read-only mode, unless the console was started in it."""

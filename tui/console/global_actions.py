@@ -20,7 +20,7 @@ from tui.console.context import ConsoleContext
 from tui.console.custom_commands import CustomCommands
 from tui.console.export import Export, Exporter
 from tui.console.global_search import GlobalSearch
-from tui.console.keymap import Action, row_actions
+from tui.console.keymap import SETUP_VERBS, Action, row_actions
 from tui.console.messages import OpenDialog, OpenPrompt
 from tui.console.navigator import Navigator
 from tui.console.overlays import Overlays
@@ -48,6 +48,7 @@ class GlobalActions:
         self.ctx = ctx
         self._app = app
         self._navigator = navigator
+        self._overlays = overlays
         self._ops = ops
         self._status = status
         self._columns = columns
@@ -85,8 +86,24 @@ class GlobalActions:
         """Returns the action's `do_ID` method. A method of the current view overrides the global one."""
         if action.id in self.custom.handlers:
             return self.custom.handlers[action.id]
+        if action.id in SETUP_VERBS:
+            return partial(self._run_setup, action.id)
         name = f"do_{action.id}"
         return getattr(self._navigator.current, name, None) or getattr(self, name, None)
+
+    def _run_setup(self, action_id: str) -> None:
+        from tui.console.setup.actions import HANDLERS
+        from tui.console.setup.flow import SetupFlow
+
+        refusal = self._ops.refusal()
+        if self.ctx.options.visiting:
+            refusal = "not available in a console over ssh; use the console on your own machine"
+        if refusal:
+            self.ctx.show_status(refusal, "error")
+            return
+        HANDLERS[action_id](
+            SetupFlow(action_id, self.ctx, self._navigator.current, self._overlays, self.specs)
+        )
 
     def do_view_logs(self) -> None:
         """Shows the logs of the marked rows; without marks, reopens the previous logs."""

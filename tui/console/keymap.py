@@ -172,6 +172,25 @@ ACTIONS: tuple[Action, ...] = (
         "Cancel the job: no further host begins",
         "Act", frozenset({"jobs"}), "job_cancel", 22,
     ),
+    Action("add_check", ("a",), "add", "Add a check for a URL or a port", "Act", frozenset({"checks"}), None, 20),
+    Action(
+        "suggest_checks", ("A",), "suggest",
+        "Find ports without a check, and add the checks that you select",
+        "Act", frozenset({"checks"}), None, 22,
+    ),
+    Action("pause_check", ("x",), "pause", "Pause the check, or resume it", "Act", frozenset({"checks"}), None, 21),
+    Action("remove_check", ("X",), "remove", "Remove the check from the spec", "Act", frozenset({"checks"}), None, 37),
+    Action(
+        "ignore", ("I",), "ignore",
+        "Stop alerts for the unit, container or disk, on its host or on all hosts",
+        "Act", frozenset({"daemons", "service", "disks"}), None, 42,
+    ),
+    Action(
+        "add_contact", ("A",), "add contact",
+        "Add a contact that gets alerts, after a test notification",
+        "Act", frozenset({"alerts", "contacts"}), None, 34,
+    ),
+    Action("test_contact", ("t",), "test", "Send the contact a test", "Act", frozenset({"contacts"}), None, 21),
     Action(
         "revive", ("t",), "start",
         "Start a node that is dead or has left; on another host over ssh",
@@ -356,6 +375,16 @@ ACTIONS: tuple[Action, ...] = (
     Action("pause", ("ctrl+z",), "pause", "Suspend the console and return to the shell; `fg` continues it", "Leave"),
     Action("quit", ("q",), "quit", "Quit the console; Ctrl+C twice does the same", "Leave", None, None, 55),
 )  # fmt: skip
+SETUP_VERBS = {
+    "add_check": "apply",
+    "suggest_checks": "apply",
+    "pause_check": "apply",
+    "remove_check": "apply",
+    "ignore": "apply",
+    "add_contact": "add_contact",
+    "test_contact": None,
+}
+"""Actions of `tui.console.setup`, which concern a whole mesh, with the operation that each ends in."""
 NEW_IN_LOGS = frozenset({"menu", "op_restart", "op_stop", "op_start", "shell", "log"})
 """Actions that 0.5.0 lacks in the Logs view. There they give way to the user's own keys."""
 YIELDING = frozenset(
@@ -377,12 +406,14 @@ YIELDING = frozenset(
         "silence",
         "next_tab",
         "previous_tab",
+        *SETUP_VERBS,
     }
 )
 """Actions that 0.2.0 lacks: their keys may be in use in a user's own settings, which keep working."""
 COMMON_ROW_ACTIONS = (
     "op_restart", "op_stop", "op_start", "op_ack", "op_silence", "op_job_pause", "op_job_resume", "op_job_cancel",
     "revive", "log", "shell", "patch", "reboot", "run", "silence", "open", "op_drain",
+    "pause_check", "remove_check", "add_check", "suggest_checks", "ignore",
 )  # fmt: skip
 """The actions that a row's menu lists above "Advanced", in this order."""
 FOR_DAEMONS = ("op_restart_daemons", "op_clear_avoid", "op_drop_replicas", "op_invalidate_placement", "spawn")
@@ -432,7 +463,7 @@ def key_sign(key: str, ascii_only: bool = False) -> str:
 
 def row_actions(actions: Iterable[Action]) -> list[Action]:
     """Returns the actions that apply to the selected row, the common ones first."""
-    by_id = {action.id: action for action in actions if action.id != "menu"}
+    by_id = {action.id: action for action in actions if action.id not in ("menu", "add_contact")}
     common = [by_id.pop(name) for name in COMMON_ROW_ACTIONS if name in by_id]
     return common + [action for action in by_id.values() if action.group == "Act" and action.views]
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
+    from agent.process.home import Home
     from tui.client.client import Client
     from tui.client.spawner import Spawner
     from tui.console.guide import Guide
@@ -46,6 +47,8 @@ class ConsoleOptions:
     """Its modification time is the console's last use; None records nothing."""
     drafts: Path | None = None
     """Folder of edited specs that weren't applied; None discards them."""
+    home: Home | None = None
+    """The operator's folders, which get a copy of each applied spec."""
     export_dir: Path | None = None
     """Folder for exports; None is the current one."""
     spawner: Spawner | None = None

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import shlex
-import shutil
 import tempfile
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -24,35 +21,14 @@ from tui.console.overlays import Overlays
 from tui.console.suspend import Suspend
 from tui.model.op_list import OpEntry
 from tui.model.spec_change import StoppedDaemons, changed_lines, text_lines
+from tui.ops.spec_files import TEMPLATE, editor, save_copy
 
 if TYPE_CHECKING:
+    from tui.model.spec_edits import SpecEdit
     from tui.ops.apply_spec import CurrentSpec, SpecTarget
 
 TIMEOUT_S = 30.0
-EDITORS = ("sensible-editor", "nano", "vim", "vi")
-TEMPLATE = """# Programs that mesh {mesh} runs. An example; examples/fleet.toml has more.
-#
-# [[daemon]]
-# name = "web"
-# command = ["python3", "-m", "http.server", "8080"]
-# on = "kind=compute"
-# count = 2
-"""
-
-
-def editor() -> list[str]:
-    """Returns the command line of the user's editor. Raises LocalError if there is none."""
-    command = os.environ.get("VISUAL") or os.environ.get("EDITOR") or ""
-    try:
-        argv = shlex.split(command)
-    except ValueError as error:
-        raise LocalError(f"EDITOR {command!r}: {error}; set it to a program") from error
-    if argv:
-        return argv
-    for name in EDITORS:
-        if shutil.which(name):
-            return [name]
-    raise LocalError("no editor found; set EDITOR to one")
+CHANGED_MEANWHILE = "The spec has changed. "
 
 
 class SpecEditor:
@@ -69,6 +45,8 @@ class SpecEditor:
         self._folder = ctx.options.drafts
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
+        self._draft_bases: dict[str, str] = {}
+        """Id of the spec from which this console made the draft, by mesh."""
         self.applied = AppliedSpecs(ctx, overlays, self)
 
     def _draft_path(self, mesh: str) -> Path:
@@ -203,6 +181,8 @@ class SpecEditor:
             return
         before = current.text or TEMPLATE.format(mesh=target.mesh)
         draft = self._draft_path(target.mesh)
+        if not draft.exists():
+            self._draft_bases[target.mesh] = current.op_id
         try:
             text = await self._run_editor(target.mesh, before)
         except (LocalError, OSError, ValueError) as error:
@@ -230,6 +210,50 @@ class SpecEditor:
             ctx.post(
                 OpenDialog(Choice("Not a spec yet", f"{clean(str(error))}. It is kept as a draft.", answers))
             )
+
+    def propose(
+        self, mesh: str, title: str, change: SpecEdit, on_error: Callable[[str], None] | None = None
+    ) -> None:
+        """Previews a small change to the active spec, for confirmation. `on_error` reopens the form that made it."""
+        from tui.console.dialogs.base import TextDialog
+
+        # This dialog takes the keys until the preview opens. Closing it cancels the change.
+        loading = TextDialog("Reading the spec…", lambda cells: [[(f"mesh {mesh}", "soft")]], width=40)
+        self.ctx.post(OpenDialog(loading))
+        self.run_in_background(self._propose(mesh, title, change, loading, on_error))
+
+    async def _propose(
+        self,
+        mesh: str,
+        title: str,
+        change: SpecEdit,
+        loading: Overlay,
+        on_error: Callable[[str], None] | None,
+    ) -> None:
+        from tui.model.spec_edits import edited_text
+        from tui.ops.apply_spec import read_current
+
+        def repeat() -> None:
+            self.propose(
+                mesh, f"{CHANGED_MEANWHILE}{title.removeprefix(CHANGED_MEANWHILE)}", change, on_error
+            )
+
+        try:
+            target = await self.find_target(mesh)
+            current = await read_current(target, TIMEOUT_S)
+            if current.spec is None:
+                raise LocalError(str(current.unread))
+            text = edited_text(current.text or "", current.spec, change)
+            if text == current.text:
+                self.ctx.show_status(f"the spec of mesh {mesh} already has this change")
+                return
+            await self._review(target, current, text, title, None, lambda what: loading.is_open, repeat)
+        except QuarterdeckError as error:
+            if on_error is None or not loading.is_open:
+                raise
+            on_error(clean(str(error)))
+        finally:
+            loading.close()
 
     async def confirm_rollback(
         self, mesh: str, text: str, title: str, may_open: Callable[[str], bool]
@@ -275,12 +299,14 @@ class SpecEditor:
         title: str,
         edit: Callable[[], None] | None,
         may_open: Callable[[str], bool] = lambda what: True,
+        repeat: Callable[[], None] | None = None,
     ) -> None:
-        """Previews the changes for confirmation. `edit` returns to the draft that has this text. Raises LocalError for an
-        error in the spec."""
+        """Previews the changes for confirmation. `edit` returns to the draft that has this text. `repeat` proposes a small
+        change again if another change came first. Raises LocalError for an error in the spec."""
         from agent.spec.parser import read_spec
         from tui.console.dialogs.spec_dialogs import SpecChange
         from tui.ops.apply_spec import change_lines, diff_with_current, spec_warnings, why_refused
+        from tui.ops.stale_spec import revert_warnings
 
         ctx = self.ctx
         spec = read_spec(text)
@@ -290,6 +316,9 @@ class SpecEditor:
                 raise LocalError(refusal)
         diff = diff_with_current(current, spec, target.rows)
         preview = change_lines(current, diff, await spec_warnings(target, current, spec, text))
+        is_old_draft = edit is not None and self._draft_bases.get(target.mesh) != current.op_id
+        if is_old_draft:
+            preview += await revert_warnings(target, current, spec, None)
         if not may_open("spec loaded"):
             return
         ctx.post(ClearStatus())
@@ -301,34 +330,53 @@ class SpecEditor:
                     changed_lines(current.text or "", text),
                     StoppedDaemons.from_diff(diff),
                     ctx.options.signer,
-                    lambda: self._send(target, current, text, is_draft=edit is not None),
+                    lambda: self._send(target, current, text, repeat, is_draft=edit is not None),
                     edit,
                 )
             )
         )
 
-    def _send(self, target: SpecTarget, current: CurrentSpec, text: str, *, is_draft: bool) -> None:
+    def _send(
+        self,
+        target: SpecTarget,
+        current: CurrentSpec,
+        text: str,
+        repeat: Callable[[], None] | None,
+        *,
+        is_draft: bool,
+    ) -> None:
         ctx = self.ctx
         key = next(iter(ctx.keymap.by_id("spec").keys), "")
         entry = OpEntry("apply", key, target.target, f"mesh {target.mesh}", ctx.now(), "signing")
         ctx.sent_ops.entries.append(entry)
-        self._start(self._apply(entry, target, current, text, is_draft))
+        self._start(self._apply(entry, target, current, text, is_draft, repeat))
 
     async def _apply(
-        self, entry: OpEntry, target: SpecTarget, current: CurrentSpec, text: str, is_draft: bool
+        self,
+        entry: OpEntry,
+        target: SpecTarget,
+        current: CurrentSpec,
+        text: str,
+        is_draft: bool,
+        repeat: Callable[[], None] | None,
     ) -> None:
-        from tui.ops.apply_spec import blank_apply, send_spec
+        from tui.ops.apply_spec import blank_apply
+        from tui.ops.op_result import TAKEN
+        from tui.ops.spec_coordinator import send_in_order
 
         ctx = self.ctx
         try:
             if ctx.read_only or ctx.options.find_signer is None:
                 raise LocalError("not sent: read-only mode was switched on")
-            result = await send_spec(target, current, text, await ctx.options.find_signer(), TIMEOUT_S)
+            signer = await ctx.options.find_signer()
+            result = await send_in_order(target, current, text, signer, TIMEOUT_S, is_edit=True)
         except QuarterdeckError as error:
             result = {**blank_apply(target, current), "result": "refused", "reason": str(error)}
         except asyncio.CancelledError:
             entry.finish({"result": "unknown", "reason": "the console was closed"}, ctx.now())
             raise
+        if result["result"] in TAKEN:
+            result["reason"] = save_copy(ctx.options.home, target.mesh, text) or result["reason"]
         if result["result"] == "done":
             if is_draft:
                 self._draft_path(target.mesh).unlink(missing_ok=True)
@@ -336,4 +384,7 @@ class SpecEditor:
             missed = f", not yet on {', '.join(nodes['missed'])}" if nodes["missed"] else ""
             result = {**result, "state": f"on {len(nodes['reached'])} nodes{missed}"}
         entry.finish(result, ctx.now())
+        if result["code"] == "superseded" and repeat is not None and self._overlays.current is None:
+            entry.seen = True
+            repeat()
         ctx.request_repaint()

@@ -87,7 +87,7 @@ class UnconfirmedPoll(Poll):
                 ctx.show_status(f"these changes are not yours; `qd confirm {ids}` keeps them", "error")
                 return
             ctx.show_status("confirming…")
-            results = await confirm_changes(client, own_changes, signer)
+            results = await confirm_changes(client, own_changes, signer, home=ctx.options.home)
         except QuarterdeckError as error:
             ctx.show_status(f"not confirmed: {clean(str(error))}", "error")
             return

@@ -86,14 +86,15 @@ async def sign_op(
     *,
     limit: asyncio.Timeout | None = None,
     on_stage: Callable[[str], None] = lambda stage: None,
+    id_bytes: bytes | None = None,
 ) -> SignedOp:
     """Signs an op for the node with this id, dated by the node's clock. Its id has the time of our own clock. `limit` is
-    paused while somebody has to touch the key."""
+    paused while somebody has to touch the key. `id_bytes` replaces the random part of the id."""
     on_stage("asking")
     asked = time.monotonic()
     challenge = await client.challenge(target)
     now_ms, own_ms = challenge["wall_ms"] + round((time.monotonic() - asked) * 500), wall_ms()
-    op_id = new_ulid(own_ms, os.urandom(10))
+    op_id = new_ulid(own_ms, id_bytes or os.urandom(10))
     message = build_op(
         verb,
         mesh=challenge.get("mesh", ""),

@@ -73,12 +73,12 @@ def entry_text(entry: Entry) -> str:
     if entry.off:
         lines.append(f"# {'Commented out' if entry.keys else 'Left out'}: {clean(entry.off)}")
     if entry.keys:
-        table = ["[[check]]", *_pairs({"name": entry.name, **entry.keys})]
+        table = ["[[check]]", *key_lines({"name": entry.name, **entry.keys})]
         lines += [f"# {line}" for line in table] if entry.off else table
     return "".join(f"{line}\n" for line in lines)
 
 
-def _pairs(table: Mapping[str, Value]) -> list[str]:
+def key_lines(table: Mapping[str, Value]) -> list[str]:
     return [
         f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _value(key)} = {_value(value)}"
         for key, value in table.items()
@@ -91,7 +91,7 @@ def _value(value: Value) -> str:
     if isinstance(value, int):
         return str(value).lower()  # also true and false
     if isinstance(value, Mapping):
-        return f"{{ {', '.join(_pairs(value))} }}"
+        return f"{{ {', '.join(key_lines(value))} }}"
     return f"[{', '.join(map(_value, value))}]"
 
 

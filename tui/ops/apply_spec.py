@@ -380,15 +380,20 @@ async def send_spec(
     signer: Signer,
     timeout_s: float,
     condition: Condition | None = None,
+    *,
+    is_edit: bool = False,
 ) -> ApplyResult:
     """Signs the op, sends it with the spec, and returns the result row whatever happens. With a `condition` the mesh goes
-    back to the spec before unless it is confirmed."""
+    back to the spec before unless it is confirmed. `is_edit`: the text comes from the active spec, not from a file."""
+    from tui.ops.edit_marker import edit_id_bytes
     from tui.ops.sender import OpSender
 
-    content, began = text.encode(), time.monotonic()
+    content = text.encode()
+    began = time.monotonic()
+    id_bytes = edit_id_bytes() if is_edit else None
     fields = with_condition({"sha256": hashlib.sha256(content).hexdigest(), "base": now.op_id}, condition)
     sent = await OpSender(goal.client, signer).attempt(
-        "apply", goal.target, fields, timeout_s, content=content
+        "apply", goal.target, fields, timeout_s, content=content, id_bytes=id_bytes
     )
     result = blank_apply(goal, now, sent)
     if result["result"] in TAKEN:

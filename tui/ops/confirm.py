@@ -13,9 +13,11 @@ from agent.core.lists.unconfirmed import UNCONFIRMED, ListedUnconfirmed
 from agent.mesh.network.greeting import AGAIN_S, lockout_text, open_ways
 from discovery.levels import NEW_CONNECTIONS, supports
 from tui.ops.exec_many import ANSWER_S, BEGINNING, exec_on
+from tui.ops.op_result import TAKEN
 from tui.ops.sender import Target
 
 if TYPE_CHECKING:
+    from agent.process.home import Home
     from tui.client.client import Client
     from tui.keys.signers import Fields, Signer
 
@@ -42,20 +44,21 @@ def signed_by(rows: Sequence[Row], signer: Signer) -> list[Row]:
 
 
 async def confirm_changes(
-    client: Client, rows: Sequence[Row], signer: Signer, *, force: bool = False
+    client: Client, rows: Sequence[Row], signer: Signer, *, force: bool = False, home: Home | None = None
 ) -> list[Row]:
     """Confirms these changes on each of their nodes. Returns the rows with `result`, `reason` and `code`. A spec is
-    confirmed on all nodes or on none. Without `force` a host has to take the new connections that it took before."""
+    confirmed on all nodes or on none. Without `force` a host has to take the new connections that it took before.
+    `home` gets a copy of a confirmed spec."""
     confirmed: list[Row] = []
     changes = _decode(rows)
     for mesh in dict.fromkeys(str(change.listed.mesh) for change in changes):
         of_mesh = [change for change in changes if change.listed.mesh == mesh]
-        confirmed += await _confirm_in_mesh(await client.in_mesh(mesh), of_mesh, signer, force)
+        confirmed += await _confirm_in_mesh(await client.in_mesh(mesh), of_mesh, signer, force, home)
     return confirmed
 
 
 async def _confirm_in_mesh(
-    client: Client, changes: Sequence[_Change], signer: Signer, force: bool
+    client: Client, changes: Sequence[_Change], signer: Signer, force: bool, home: Home | None
 ) -> list[Row]:
     specs: list[_Change] = []
     by_node: dict[str, list[_Change]] = {}
@@ -87,14 +90,17 @@ async def _confirm_in_mesh(
         )
 
     done = await asyncio.gather(*(confirm_on(node, there) for node, there in by_node.items()))
-    return [row for found in done for row in found] + await _confirm_spec(client, specs, signer)
+    return [row for found in done for row in found] + await _confirm_spec(client, specs, signer, home)
 
 
-async def _confirm_spec(client: Client, changes: Sequence[_Change], signer: Signer) -> list[Row]:
+async def _confirm_spec(
+    client: Client, changes: Sequence[_Change], signer: Signer, home: Home | None
+) -> list[Row]:
     """Confirms the spec on trial: applies it again, without a condition. So versions that know no trial can read it, too."""
     if not changes:
         return []
     from tui.ops.apply_spec import find_target, read_current, send_spec
+    from tui.ops.spec_files import save_copy
 
     goal = await find_target(client, await client.nodes(client.mesh), client.mesh)
     now = await read_current(goal, ANSWER_S)
@@ -104,6 +110,8 @@ async def _confirm_spec(client: Client, changes: Sequence[_Change], signer: Sign
     else:
         result = await send_spec(goal, now, now.text, signer, ANSWER_S)
         outcome = {"result": result["result"], "reason": result["reason"], "code": result["code"]}
+        if result["result"] in TAKEN:
+            outcome["reason"] = save_copy(home, goal.mesh, now.text) or result["reason"]
     return _with_outcome(changes, outcome)
 
 

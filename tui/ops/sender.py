@@ -162,6 +162,7 @@ class OpSender:
         on_stage: Stage = lambda stage: None,
         *,
         content: bytes | None = None,
+        id_bytes: bytes | None = None,
     ) -> OpResult:
         """Makes one attempt: challenge, signature, answer. `content` is the data that the op names by its hash. Raises none
         of our errors."""
@@ -172,7 +173,14 @@ class OpSender:
                 own_machine = await check_hosts(self._client, verb, target_id)
                 signer = await choose_signer(self._signer, self._client, target_id, verb)
                 op = await sign_op(
-                    self._client, signer, verb, target_id, fields, limit=limit, on_stage=on_stage
+                    self._client,
+                    signer,
+                    verb,
+                    target_id,
+                    fields,
+                    limit=limit,
+                    on_stage=on_stage,
+                    id_bytes=id_bytes,
                 )
                 result |= {"op_id": op.op_id, "skew_ms": op.skew_ms}
                 result |= {"route": op.challenge.get("route"), "name": op.challenge.get("name")}

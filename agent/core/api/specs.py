@@ -7,7 +7,7 @@ from discovery.rpc import Method
 
 class SpecRequest(TypedDict, total=False):
     target: str | None
-    """Id of a node whose mesh is meant; by default the connected node."""
+    """Id of the node to ask; by default the connected node. Before 0.6.0 it only selects the mesh."""
     mesh: str | None
     """The target's mesh. Agents ignore this key."""
 

@@ -105,7 +105,7 @@ def test_first_word_that_is_neither_command_nor_view_is_usage_and_suggests_only_
         ),
         *(("mute", "silence"), ("remove", "undeploy"), ("ls", "nodes"), ("docker", "services --all")),
         *(
-            ("checks add blog http://web-1/", "apply FILE"),
+            ("check add blog http://web-1/", "checks add NAME URL"),
             ("status web-1", "node web-1"),
             ("contacts ls", "contacts"),
         ),

@@ -97,8 +97,9 @@ async def console(
 ) -> AsyncIterator[Console]:
     """Starts a console with a fake agent that first sends `frames` (by default the example fleet).
 
-    `clients`: the results of the connection attempts, one after the other; an exception is raised. `lookout`: the
-    first screen also asks for daemons and failures. `drawn`: every frame is drawn, as for a terminal.
+    `clients`: the results of the connection attempts, one after the other; an exception is raised, and a function is
+    awaited. `lookout`: the first screen also asks for daemons and failures.
+    `drawn`: every frame is drawn, as for a terminal.
     """
     client = FakeClient(*(frames or (first_frame(),)))
     answers = [client] if clients is None else list(clients)
@@ -107,6 +108,8 @@ async def console(
         answer = answers.pop(0) if len(answers) > 1 else answers[0]
         if isinstance(answer, Exception):
             raise answer
+        if callable(answer):
+            return await answer()
         return answer
 
     app = QuarterdeckApp(connect, send, ConsoleOptions(**options))

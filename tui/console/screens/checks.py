@@ -17,6 +17,7 @@ from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.dialogs.base import TextDialog
 from tui.console.fleet_poll import FleetPoll
+from tui.console.keymap import Action
 from tui.console.messages import OpenDialog
 from tui.console.panels.check_history import CheckHistoryPanels
 from tui.console.screens.base_view import ConsoleView
@@ -154,6 +155,14 @@ class ChecksView(ListView[CheckRow]):
             self._selected_poll = FleetPoll(
                 self.ctx, self, self._selected, self._selected.fetch, self.update_details, self.spec.every_s
             )
+
+    def label(self, action: Action) -> str:
+        check = self.table.current
+        if check is None:
+            return "" if action.id in ("pause_check", "remove_check") else super().label(action)
+        if action.id == "pause_check" and check.fields.state == "disabled":
+            return "resume"
+        return super().label(action)
 
     def check_targets(self) -> list[CheckRow]:
         return self.table.targets()

@@ -1,0 +1,85 @@
+"""Shell completion of names that only the mesh knows: checks, contacts and services."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+import click
+import msgspec
+
+from tui.cli.common import node_names
+
+logger = logging.getLogger(__name__)
+
+TIMEOUT_S = 8.0
+_SHELL_SAFE = re.compile(r"\w[\w.@:/+-]*")
+"""Hosts choose these names, and bash inserts a completion without quoting it."""
+
+
+def check_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+    return _matching(_listed_names(ctx, "checks"), incomplete)
+
+
+def contact_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+    return _matching(_listed_names(ctx, "contacts"), incomplete)
+
+
+def secret_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+    return _matching(_listed_names(ctx, "secrets"), incomplete)
+
+
+def service_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+    """Completes NODE/NAME: first the node, and after the slash its services."""
+    node, slash, _ = incomplete.partition("/")
+    if not slash:
+        return node_names(ctx, param, incomplete)
+    names = _listed_names(ctx, "services", "--all", "--", node)
+    return _matching((f"{node}/{name}" for name in names), incomplete)
+
+
+def _matching(names: Iterable[str], incomplete: str) -> list[str]:
+    return sorted({name for name in names if name.startswith(incomplete) and _SHELL_SAFE.fullmatch(name)})
+
+
+class _Named(msgspec.Struct):
+    name: str
+
+
+def _listed_names(ctx: click.Context, command: str, *arguments: str) -> list[str]:
+    """Runs a list command in a process without a terminal, so that no prompt or error can disturb the shell."""
+    import subprocess
+
+    argv = [sys.executable, "-m", "tui.cli", command, "--json", *_connection_options(ctx), *arguments]
+    environment = {name: value for name, value in os.environ.items() if not name.endswith("_COMPLETE")}
+    # Import this installation, never a folder `tui` in the working directory.
+    environment |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(Path(__file__).parents[2])}
+    environment["SSH_ASKPASS_REQUIRE"] = "never"
+    try:
+        done = subprocess.run(
+            argv,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            env=environment,
+            timeout=TIMEOUT_S,
+            start_new_session=True,
+        )
+        return [row.name for row in msgspec.json.decode(done.stdout, type=list[_Named])]
+    except (OSError, subprocess.TimeoutExpired, msgspec.DecodeError) as error:
+        logger.debug("no completion from `qd %s`: %s", command, type(error).__name__)
+        return []
+
+
+def _connection_options(ctx: click.Context) -> list[str]:
+    parent_params = ctx.parent.params if ctx.parent else {}
+    options = []
+    for name in ("home", "via", "mesh", "operator_key"):
+        value = ctx.params.get(name) or parent_params.get(name)
+        if value:
+            options.append(f"--{name.replace('_', '-')}={value}")
+    return options

@@ -1,0 +1,1 @@
+"""Forms for small configuration changes: checks, contacts, and ignored services and disks."""

@@ -1,0 +1,18 @@
+"""The function behind each action of `keymap.SETUP_VERBS`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tui.console.setup import checks, contacts, ignore
+from tui.console.setup.flow import SetupFlow
+
+HANDLERS: dict[str, Callable[[SetupFlow], None]] = {
+    "add_check": checks.add,
+    "suggest_checks": checks.suggest,
+    "pause_check": checks.toggle,
+    "remove_check": checks.remove,
+    "ignore": ignore.ignore,
+    "add_contact": contacts.add,
+    "test_contact": contacts.test,
+}

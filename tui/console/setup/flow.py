@@ -1,0 +1,43 @@
+"""What the configuration forms share: the choice of a mesh, and the way to its spec."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from tui.console.context import ConsoleContext
+from tui.console.dialogs.form import Field
+from tui.console.overlays import Overlays
+from tui.console.screens.base_view import ConsoleView
+from tui.console.spec_editor import SpecEditor
+
+
+def choice_field(name: str, label: str, choices: Sequence[str], value: str) -> Field:
+    """Returns a field that accepts only these values."""
+
+    def validate(text: str) -> None:
+        if text not in choices:
+            raise ValueError(f"choose with Up and Down: {', '.join(choices)}")
+
+    return Field(name, label, value, choices=choices, validate=validate)
+
+
+@dataclass(frozen=True)
+class SetupFlow:
+    """One request for a change, made in a view."""
+
+    action_id: str
+    ctx: ConsoleContext
+    view: ConsoleView
+    overlays: Overlays
+    specs: SpecEditor
+
+    def mesh_fields(self) -> list[Field]:
+        """Returns a field for the mesh if there are several. Its default is the mesh of the selected row or the filter."""
+        meshes = list(self.ctx.fleet.meshes())
+        if len(meshes) < 2:
+            return []
+        return [choice_field("mesh", "Mesh", meshes, self.view.mesh_name() or self.view.locator.mesh or "")]
+
+    def chosen_mesh(self, values: Mapping[str, str]) -> str:
+        return values.get("mesh") or self.ctx.fleet.mesh

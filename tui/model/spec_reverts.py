@@ -1,0 +1,82 @@
+"""Finds the entries that a new spec removes or reverts, and the spec that last changed each of them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias
+
+import msgspec
+
+from agent.spec.spec_file import FleetSpec
+
+Values: TypeAlias = dict[str, set[bytes]]
+"""The values of an entry as JSON, by key. Unnamed entries with the same label are merged."""
+Entries: TypeAlias = dict[str, Values]
+"""The entries of a spec by label, such as `check shop`."""
+
+
+@dataclass(frozen=True)
+class Revert:
+    label: str
+    effect: Literal["removes", "reverts", "restores"]
+    last_change: Literal["added", "changed", "removed"]
+    version: int
+    """Index of the version that made the last change."""
+
+
+def entries_of(spec: FleetSpec) -> Entries:
+    entries: Entries = {}
+    for table, rows in msgspec.to_builtins(spec).items():
+        for row in rows:
+            values = entries.setdefault(_label(table, row), {})
+            for key, value in _flattened(row):
+                values.setdefault(key, set()).add(msgspec.json.encode(value))
+    return entries
+
+
+def _label(table: str, row: dict[str, Any]) -> str:
+    if "name" in row:
+        return f"{table} {row['name']}"
+    if "to" in row:
+        return f"{table} to {', '.join(row['to'])}"
+    return f"{table} entry for {row.get('on') or 'all hosts'}"
+
+
+def _flattened(row: dict[str, Any]) -> Iterator[tuple[str, object]]:
+    for key, value in row.items():
+        if isinstance(value, dict):
+            yield from ((f"{key}.{inner}", item) for inner, item in value.items())
+        elif isinstance(value, list) and "name" not in row:
+            # The lists of unnamed entries are sets, to which several people add.
+            yield from ((f"{key}.{item}", True) for item in value)
+        else:
+            yield key, value
+
+
+def find_reverts(new: Entries, versions: Sequence[Entries]) -> Iterator[Revert]:
+    """Compares a new spec with the history, which starts with the active spec and goes back in time."""
+    active = versions[0]
+    for label in sorted(active.keys() | new.keys()):
+        current = active.get(label)
+        wanted = new.get(label)
+        history = [version.get(label) for version in versions]
+        before = next((index for index, values in enumerate(history) if values != current), None)
+        if wanted == current or before is None:
+            continue
+        if current is None:
+            yield Revert(label, "restores", "removed", before - 1)
+            continue
+        last_change: Literal["added", "changed"] = "added" if history[before] is None else "changed"
+        if wanted is None:
+            yield Revert(label, "removes", last_change, before - 1)
+        elif _has_earlier_value(wanted, current, history[before:]):
+            yield Revert(label, "reverts", last_change, before - 1)
+
+
+def _has_earlier_value(wanted: Values, current: Values, earlier: Sequence[Values | None]) -> bool:
+    """Returns True if a key goes back to a former value. A value that the key never had is a deliberate change."""
+    changed = [key for key in wanted.keys() | current.keys() if wanted.get(key) != current.get(key)]
+    return any(
+        wanted.get(key) == values.get(key) for values in earlier if values is not None for key in changed
+    )

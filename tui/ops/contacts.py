@@ -1,0 +1,39 @@
+"""Requests about contacts that the CLI and the console share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from agent.core.api.alerts import TEST_CONTACT, ContactTestRequest, ContactTestResponse
+from agent.secrets.contact_url import PING_SCHEMES, scheme_of
+from discovery.errors import Refused, RemoteError
+from discovery.levels import if_old
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
+TEST_S = 90.0
+"""Timeout of a test notification. A host gives a service one minute."""
+
+
+def service_of(url: str) -> str:
+    """Returns the scheme of a URL; for a webhook as its service shows it, the scheme that Apprise has for it."""
+    if scheme_of(url) not in PING_SCHEMES:
+        return scheme_of(url)
+    import apprise
+
+    service: Any = apprise.Apprise.instantiate(url)
+    return scheme_of(url if service is None else service.url())
+
+
+async def send_test(client: Client, name: str | None) -> ContactTestResponse:
+    """Has the mesh's alert sender notify one contact, or all of them."""
+    try:
+        response = await client.call(TEST_CONTACT, ContactTestRequest(name=name), TEST_S)
+        return msgspec.convert(response, ContactTestResponse)
+    except Refused as error:
+        raise if_old(error, client.name) from None
+    except msgspec.ValidationError as error:
+        raise RemoteError(f"{client.name} sent an invalid answer; does it run another version?") from error

@@ -1,0 +1,89 @@
+"""Chooses the host that commits changes which must not overwrite each other.
+
+A host compares an `apply` with its own copy of the spec. Two hosts can therefore each accept a change at the same moment,
+and the mesh keeps only one. If all clients use the same host, that host refuses the second change, which can be retried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from agent.views.node_kinds import is_host
+from discovery.errors import QuarterdeckError
+from discovery.levels import SPEC_0_6, supports
+from tui.ops.apply_spec import ApplyResult, CurrentSpec, SpecTarget, send_spec
+
+if TYPE_CHECKING:
+    from agent.core.api.nodes import NodeInfo
+    from tui.keys.signers import Signer
+    from tui.ops.condition import Condition
+
+logger = logging.getLogger(__name__)
+
+HOSTS_TRIED = 2
+TIMEOUT_S = 8.0
+"""Time for a host to respond, and to catch up with the spec that the client has read."""
+POLL_S = 0.1
+FINAL_CODES = ("superseded", "unconfirmed", "bad_spec", "old_build", "signing")
+"""Refusals that another host would repeat."""
+
+
+async def send_in_order(
+    target: SpecTarget,
+    current: CurrentSpec,
+    text: str,
+    signer: Signer,
+    timeout_s: float,
+    condition: Condition | None = None,
+    *,
+    is_edit: bool = False,
+) -> ApplyResult:
+    """Like `send_spec`, but through the coordinator."""
+    coordinator = await _find_coordinator(target, current)
+    result = await send_spec(coordinator, current, text, signer, timeout_s, condition, is_edit=is_edit)
+    is_not_committed = result["result"] in ("refused", "unreachable")
+    if coordinator is not target and is_not_committed and result["code"] not in FINAL_CODES:
+        # For example, that host's disk is full, or the key is restricted to direct connections.
+        logger.debug("the coordinator failed with %s; using the connected node", result["code"])
+        return await send_spec(target, current, text, signer, timeout_s, condition, is_edit=is_edit)
+    return result
+
+
+async def _find_coordinator(target: SpecTarget, current: CurrentSpec) -> SpecTarget:
+    """Returns the responsive host with the lowest id, or `target` if there is none."""
+    hosts = sorted(filter(_is_eligible, target.rows), key=lambda row: row["id"])
+    for host in hosts[:HOSTS_TRIED]:
+        if host["id"] == target.target:
+            break
+        candidate = replace(target, target=host["id"])
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                responder = await _catch_up(candidate, target, current)
+        except (QuarterdeckError, TimeoutError) as error:
+            logger.debug("%s can't commit the spec: %r", host["name"], error)
+            continue
+        if responder == host["name"]:
+            logger.debug("%s commits the spec", responder)
+            return candidate
+        break  # before 0.6.0, an agent answers for itself instead of forwarding the request
+    return target
+
+
+def _is_eligible(row: NodeInfo) -> bool:
+    is_running = row.get("state") in ("alive", "degraded")
+    return is_running and is_host(row) and row.get("max_role") in (None, "admin") and supports(row, SPEC_0_6)
+
+
+async def _catch_up(candidate: SpecTarget, target: SpecTarget, current: CurrentSpec) -> str | None:
+    """Waits until the host has the client's spec, or that spec is outdated. Returns the name of the node that responded."""
+    while True:
+        response = await candidate.request_spec(TIMEOUT_S)
+        if (response["op_id"] or "") == current.op_id:
+            return response.get("name")
+        latest = await target.request_spec(TIMEOUT_S)
+        if (latest["op_id"] or "") != current.op_id:
+            return response.get("name")
+        await asyncio.sleep(POLL_S)

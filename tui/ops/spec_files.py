@@ -1,0 +1,66 @@
+"""Specs on the operator's machine: the backup copy, and the editor for drafts."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import shutil
+from pathlib import Path
+
+from agent.process.home.home import Home, write_private
+from discovery.errors import LocalError
+
+logger = logging.getLogger(__name__)
+
+EDITORS = ("sensible-editor", "nano", "vim", "vi")
+TEMPLATE = """# The spec of mesh {mesh}: its checks, alerts, host settings and programs. For example:
+#
+# [[check]]
+# name = "shop"
+# url = "https://shop.example.org"
+#
+# [[daemon]]
+# name = "web"
+# command = ["python3", "-m", "http.server", "8080"]
+# on = "kind=compute"
+# count = 2
+"""
+
+
+def configured_editor() -> str:
+    return (os.environ.get("VISUAL") or os.environ.get("EDITOR") or "").strip()
+
+
+def editor() -> list[str]:
+    """Returns the command line of the user's editor. Raises LocalError if there is none."""
+    command = configured_editor()
+    try:
+        argv = shlex.split(command)
+    except ValueError as error:
+        raise LocalError(f"EDITOR {command!r}: {error}; set it to a program") from error
+    if argv:
+        return argv
+    for name in EDITORS:
+        if shutil.which(name):
+            return [name]
+    raise LocalError("no editor found; set EDITOR to one")
+
+
+def drafts_folder(home: Home) -> Path:
+    return home.state / "spec.drafts"
+
+
+def save_copy(home: Home | None, mesh: str, text: str) -> str:
+    """Saves an applied spec in the configuration folder. Returns a warning if that fails, else an empty string."""
+    from tui.client import attach
+
+    if home is None or attach.given_client is not None:
+        logger.debug("no copy of the spec: this session has no configuration folder")
+        return ""
+    path = home.config / "specs" / f"{mesh}.toml"
+    try:
+        write_private(path, text.encode())
+    except OSError as error:
+        return f"the spec was applied, but its copy {path} was not saved: {error.strerror or error}"
+    return ""

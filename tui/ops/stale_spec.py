@@ -1,0 +1,111 @@
+"""Protects the active spec from outdated copies: the check of `--base`, and warnings about reverted changes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+from agent.chain.admin.admin_rules import SPECS_KEPT
+from agent.core.formatting import age, date
+from agent.spec.parser import read_spec
+from discovery.errors import QuarterdeckError
+from tui.model.spec_reverts import Entries, entries_of, find_reverts
+from tui.ops.edit_marker import is_edit_id
+from tui.ops.find_by_id import find_id, ids_like
+from tui.ops.spec_history import SpecHistory, read_history
+
+if TYPE_CHECKING:
+    from agent.core.lists.specs import ListedSpec
+    from agent.spec.spec_file import FleetSpec
+    from tui.keys.signers import Signer
+    from tui.ops.apply_spec import CurrentSpec, SpecTarget
+
+logger = logging.getLogger(__name__)
+
+VERSIONS_MAX = 200
+HISTORY_MAX_CHARS = 2_000_000
+"""Limits of the history that is downloaded and parsed for one apply."""
+
+
+async def is_active(target: SpecTarget, current: CurrentSpec, name: str) -> bool:
+    """Returns True if `name` is the active spec's id, or an abbreviation of it. Refused `ambiguous` if the abbreviation
+    also fits an older spec."""
+    if name.upper() == current.op_id:
+        return True
+    if not ids_like(name, [current.op_id]):
+        return False
+    history = await _history(target)
+    ids = [spec.id for spec in history.specs]
+    return find_id(name, ids, f"spec in mesh {target.mesh}", "qd specs") == current.op_id
+
+
+async def revert_warnings(
+    target: SpecTarget,
+    current: CurrentSpec,
+    spec: FleetSpec,
+    find_signer: Callable[[], Awaitable[Signer]] | None,
+) -> list[str]:
+    """Returns a warning for each entry that `spec` removes or reverts, unless the operator's own file changed it last.
+    Without `find_signer`, no change counts as the operator's own."""
+    if not current.op_id or current.spec is None or current.spec == spec:
+        return []
+    try:
+        history = await _history(target)
+    except (QuarterdeckError, TimeoutError) as error:
+        return [f"! the spec history can't be read, so this may revert recent changes: {error}"]
+    listed = [each for each in history.specs if not each.undone]
+    versions = await _read_versions(history, listed)
+    reverts = list(find_reverts(entries_of(spec), versions)) if versions else []
+    if not reverts:
+        return []
+    own_keys = await _fingerprints(find_signer)
+    warnings = []
+    for revert in reverts:
+        author = listed[revert.version]
+        if author.fingerprint in own_keys and not is_edit_id(author.id):
+            logger.debug("no warning for a change in the operator's own file, spec %s", author.id)
+            continue
+        when = f"{age(history.wall_ms - author.at_ms)} ago ({date(author.at_ms)})"
+        warnings.append(
+            f"! warning: this {revert.effect} {revert.label}, which {author.by} {revert.last_change} {when}"
+        )
+    return warnings
+
+
+async def _history(target: SpecTarget) -> SpecHistory:
+    return await read_history(await target.client.in_mesh(target.mesh), target.mesh)
+
+
+async def _read_versions(history: SpecHistory, listed: list[ListedSpec]) -> list[Entries]:
+    """Returns the entries of the listed specs, newest first, up to the limits or the first unreadable spec."""
+    by_hash: dict[str, Entries] = {}
+    versions: list[Entries] = []
+    chars = 0
+    for spec in listed:
+        if spec.sha256 not in by_hash:
+            if len(by_hash) >= VERSIONS_MAX or chars >= HISTORY_MAX_CHARS:
+                logger.debug("history limit reached at spec %s", spec.id)
+                return versions
+            try:
+                text = await history.text(spec)
+                by_hash[spec.sha256] = entries_of(read_spec(text, in_force=True))
+            except (QuarterdeckError, TimeoutError) as error:
+                logger.debug("history ends at spec %s: %s", spec.id, type(error).__name__)
+                return versions
+            chars += len(text)
+        versions.append(by_hash[spec.sha256])
+    if len(history.specs) < SPECS_KEPT:
+        versions.append({})  # no spec has expired, so the oldest one added all of its entries
+    return versions
+
+
+async def _fingerprints(find_signer: Callable[[], Awaitable[Signer]] | None) -> set[str]:
+    if find_signer is None:
+        return set()
+    try:
+        signer = await find_signer()
+    except QuarterdeckError as error:  # a dry run needs no signing key
+        logger.debug("no signing key: %s", error)
+        return set()
+    return {key.fingerprint for key in (signer, *getattr(signer, "others", ()))}
