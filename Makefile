@@ -112,7 +112,7 @@ bench: setup
 	$(BIN)/python -m bench
 
 snapshots: setup
-	QD_UPDATE_SNAPSHOTS=1 $(PYTEST) tests/tui -k snapshot
+	QD_UPDATE_SNAPSHOTS=1 $(PYTEST) tests/tui tests/agent/alerts -k snapshot
 
 screens: setup
 	$(BIN)/python docs/screens.py

@@ -36,7 +36,8 @@ def evaluate_results(
     if not failing:
         return Verdict(UP, _early_failures(counted))
     if 2 * len(failing) > len(counted):
-        return Verdict(DOWN, f"down from {len(failing)} of {len(counted)}: {_details(failing)}")
+        hosts = _names(failing) if len(counted) == 1 else f"{len(failing)} of {len(counted)} hosts"
+        return Verdict(DOWN, f"down from {hosts}: {_details(failing)}")
     return _minority_verdict(counted, failing, by_name=by_name)
 
 

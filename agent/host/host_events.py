@@ -29,6 +29,7 @@ SAME_KILL_MS = 60_000
 """Time in which further kills of a program aren't listed."""
 CLOCK_WAIT_MS = 120_000
 """Time after a boot in which the clock has to be synchronised, for the length of the outage to be known."""
+UNCLEAN_BOOT = "restarted without a clean shutdown: power loss, crash or reset"
 FIRST_WAIT_MS = 180_000
 """Time after a boot in which a host may still find one that has been up for longer."""
 SAME_BOOT_MS = 10_000
@@ -72,7 +73,7 @@ class HostEvents:
         """Notes that the node runs in this boot, and an unplanned reboot if it had never ended in the one before."""
         this_boot, up_ms = boot()
         if self._journal.get(RUNNING_FACT, this_boot) != this_boot:
-            reason = "started again without having shut down: a loss of power, a crash or a reset"
+            reason = UNCLEAN_BOOT
             self._boot = HostEvent(wall_ms() - up_ms, "boot", None, reason, first_up=True)
             self._add(self._boot)
         self._journal.set(RUNNING_FACT, this_boot)

@@ -80,7 +80,7 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
         )
         victim.signal(signal.SIGKILL)
         printed = receiver.wait(f"{victim.name} is dead")
-        assert victim.name in printed["title"] and "its daemons: d0, d1, d2, d3" in printed["message"]
+        assert victim.name in printed["title"] and "Daemons: d0, d1, d2, d3" in printed["message"]
         (row,) = [row for row in alerts(fleet) if (row["node"], row["name"]) == (victim.name, "host down")]
         assert (row["state"], row["by"], row["name"]) == ("firing", first.name, "host down")
 

@@ -203,7 +203,7 @@ def test_its_built_in_alert_rings_after_an_announcement(toys: Toys, fleet: Fleet
         assert done.returncode == 0, done.stderr
         wait_until((tmp_path / "calm").exists, "the sender stops asking", 120)
         (tmp_path / "other").unlink()
-        message = phone.wait("kite on other is broken: its string tore")
+        message = phone.wait("kite on other is broken\nReason: its string tore")
         assert message["title"] == "toy broken: kite on other"
         (tmp_path / "other").touch()
-        phone.wait("kite on other: over after", "over")
+        phone.wait("kite on other: resolved after", "over")

@@ -70,7 +70,7 @@ def test_report_has_the_status_and_tells_once_what_rang(fleet: Fleet, tmp_path: 
         add(fleet, "phone", phone.url, OFTEN, "--no-builtin")
         site.statuses["/shop"] = 502
         apply(fleet, tmp_path, CHECK.format(name="shop", url=site.url))
-        report = phone.wait("Rang:\n- check failed: shop", "info")
+        report = phone.wait("Alerts:\n- check failed: shop", "info")
         assert "shop down" in report["message"] and report["title"].startswith("report: alpha, 2 hosts: ")
         later = reports(phone, 1)[-1]["message"]
         assert "502" in later and "check failed: shop" not in later and reports(phone) == phone.received

@@ -69,10 +69,10 @@ def test_failing_contact_is_reported_to_the_other_and_removals_say_so(fleet: Fle
         shop, blog = (CHECK.format(name=name, url=site.url) for name in ("shop", "blog"))
         apply(fleet, tmp_path, shop + blog + SOON)
         assert set(phone.wait("502")["title"].removeprefix("check failed: ").split(", ")) == {"blog", "shop"}
-        assert "401" not in phone.wait("contact chat is failing: its last delivery failed")["message"]
+        assert "401" not in phone.wait("contact chat is failing\nReason: its last delivery failed")["message"]
         assert "401" in lost(fleet)["chat"]["reason"]
         chat.status = 200
-        phone.wait("contact chat takes messages again", "over")
+        phone.wait("contact chat accepts notifications again", "over")
 
         apply(fleet, tmp_path, shop + SOON)
         assert phone.wait("blog", "over")["title"] == "over: check failed: blog, removed"

@@ -290,7 +290,10 @@ def test_host_of_0_4_0_shares_plain_checks_and_is_refused_newer_keys(
     assert fleet.qd("apply", str(spec), "--yes").returncode == 0
 
     def reasons(via: str) -> set[str]:
-        return {str(row["reason"]).partition(":")[0] for row in fleet.qd_json("checks", "--via", via)}
+        return {
+            str(row["reason"]).partition(":")[0].removesuffix(" hosts")
+            for row in fleet.qd_json("checks", "--via", via)
+        }
 
     wait_until(lambda: reasons("new") == reasons("old") == {"down from 2 of 2"}, "both count both results")
     spec.write_text(spec.read_text() + "failures = 1\n")

@@ -334,7 +334,7 @@ def test_site_that_refuses_is_down_from_all_hosts(user: User, operator: Operator
     )
     user.types("qd apply fleet.toml")
     wait_until(
-        lambda: "down from 3 of 3: connection refused" in user.types("qd checks state:down"), "down", 60
+        lambda: "down from 3 of 3 hosts: connection refused" in user.types("qd checks state:down"), "down", 60
     )
     assert all(name in user.types("qd check shop") for name in HOSTS)
     operator.write("fleet.toml", spec)

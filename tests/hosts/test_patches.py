@@ -163,7 +163,7 @@ def test_window_leaves_out_a_host_without_a_manager_and_reports_one_without_a_so
     window = WINDOW.format(at=time.gmtime(time.time() + 8)).replace("kind=compute", "node=web-1,web-2")
     lab.operator.apply(WEB_SPEC + window)
     _, report = wait_until(lambda: len(got := lab.messages("patch report")) == 2 and got, "the report", 120)
-    assert "not fetched: copy:/srv/apt stable" in report and "web-1 (no known package manager)" in report
+    assert "Not fetched: copy:/srv/apt stable" in report and "web-1 (no known package manager)" in report
     assert (lab.last_job()["state"], lab.last_job()["failed"]) == ("done", 0)
     lab.hosts[0].output("mv /usr/bin/apt-get.away /usr/bin/apt-get")
 

@@ -55,7 +55,7 @@ def test_probers_are_spread_over_networks_or_are_those_that_can_reach_the_target
     assert [probers(world, name) for name in ("router", "nowhere", "local", "unknown", "chosen")] == [
         *(set(HOME), set(SITES), {"office"}, set(SITES), {"vps"})
     ]
-    assert world.rows()["unknown"].reason == "down from 5 of 5: no such name"
+    assert world.rows()["unknown"].reason == "down from 5 of 5 hosts: no such name"
     world.kill("office")
     world.run(25)
     local = world.rows()["local"]

@@ -68,7 +68,7 @@ def contacts(ctx: click.Context, scope: Scope) -> None:
     "--report",
     metavar="SCHEDULE",
     help="Also send it a report at these times, as in a crontab and in this machine's time zone: what `qd status` says, "
-    "and what rang and was patched since the last one.",
+    "and the alerts and patches since the last one.",
 )
 @scoped("yes")
 def add(

@@ -71,9 +71,13 @@ def undo_lines(unconfirmed: Sequence[Row], node_id: str) -> list[str]:
 
 
 def _undo_line(op: object, what: object, by: object, left_ms: float) -> str:
-    when = f"is undone in {span_text(left_ms)}" if left_ms > 0 else "should have been undone by now"
+    when = (
+        f"will be rolled back in {span_text(left_ms)}"
+        if left_ms > 0
+        else "should have been rolled back by now"
+    )
     change = " ".join(filter(None, (clean(op), shorten(clean(what), 80))))
-    return f"Not confirmed: {change} by {by} {when}"
+    return f"Unconfirmed change: {change} by {by} {when}"
 
 
 def kill_lines(failures: Sequence[Row], alert: Alert, now_ms: int) -> list[str]:
@@ -125,7 +129,7 @@ def _log_lines(last_seen: LastSeen, now_ms: int) -> list[str]:
     log = mappings(last_seen.get("lines"))
     if not log or now_ms - (number(log[-1].get("at_ms")) or 0) > LAST_LINE_MS:
         return []
-    return [f"Last line of {log[-1].get('source')}: {log[-1].get('text')}"]
+    return [f"Last log line of {log[-1].get('source')}: {log[-1].get('text')}"]
 
 
 def _rollback_lines(last_seen: LastSeen, now_ms: int) -> list[str]:
@@ -183,7 +187,7 @@ def owned_lines(rows: list[Row], node_id: str) -> list[str]:
     names = [
         f"{row.name} (down)" if row.state == DOWN else row.name for row in found if row.belongs_to(node_id)
     ]
-    lines = [f"Its checks: {some_names(names)}"] if names else []
+    lines = [f"Checks on this host: {some_names(names)}"] if names else []
     pinging = [row.name for row in found if row.fields.ping_host and row.fields.ping_host.node_id == node_id]
     if pinging:
         lines.append(f"Can't receive pings for: {some_names(pinging)}")

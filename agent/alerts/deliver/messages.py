@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from agent.alerts.deliver.notifiers import APPRISE_TYPES, Notification
+from agent.alerts.deliver.summary_lines import summary_lines
 from agent.alerts.evaluate.row_matches import lasted_text
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED
@@ -50,11 +51,13 @@ def alert_title(alert: Alert, kind: str = FIRING) -> str:
 def _sentence(alert: Alert, kind: str) -> str:
     """Returns the first line of a message."""
     if kind == RESOLVED:
-        return strip_colours(alert.end) or f"{alert.title or alert.subject}: over after {lasted_text(alert)}"
+        return (
+            strip_colours(alert.end) or f"{alert.title or alert.subject}: resolved after {lasted_text(alert)}"
+        )
     if alert.is_firing or alert.is_event:
         return strip_colours(alert.text)
-    how = "Removed" if alert.removed else "Over"
-    return f"{how} by now, after {lasted_text(alert)}; this message comes late: {strip_colours(alert.text)}"
+    how = "removed" if alert.removed else "resolved"
+    return f"Delayed notification, already {how} after {lasted_text(alert)}: {strip_colours(alert.text)}"
 
 
 def _short_sentence(alert: Alert, kind: str) -> str:
@@ -64,21 +67,22 @@ def _short_sentence(alert: Alert, kind: str) -> str:
 def as_reminder(alert: Alert, text_now: str, now_ms: int) -> Alert:
     """Returns the alert with a reminder's text: the duration and current state, without the original details."""
     lasting = "a while" if alert.is_untimed else span_text(max(0, now_ms - alert.began_ms))
-    return replace(alert, text=f"Still, after {lasting}: {text_now or alert.text}", details=[])
+    return replace(alert, text=f"Still firing after {lasting}: {text_now or alert.text}", details=[])
 
 
 def _fits(text: str) -> bool:
     return len(text) <= TEXT_CHARS and len(text.encode()) <= TEXT_BYTES
 
 
-def _truncated(lines: list[str], foot: list[str]) -> list[str]:
-    """Drops lines from the end, and then shortens the first line, until the lines and the footer fit in a message."""
+def _truncated(lines: list[str], foot: list[str], keep: int = 1) -> list[str]:
+    """Drops lines after the first `keep`, and then shortens the longest, until lines and footer fit in a message."""
     while not _fits("\n".join([*lines, *foot])):
-        if len(lines) > 1:
+        if len(lines) > keep:
             lines = lines[:-1]
         else:
-            length = len(lines[0])
-            lines = [shorten(lines[0][: length * 3 // 4] + "…", length)]
+            longest = max(lines, key=len)
+            shortened = shorten(longest[: len(longest) * 3 // 4] + "…", len(longest))
+            lines = [shortened if line is longest else line for line in lines]
     return lines
 
 
@@ -91,11 +95,14 @@ def make_notification(
     footer = [f"(mesh {mesh}, alert {alert.id})"]
     if not is_resolved:
         if alert.checks:
-            lines.append(f"Checks on its port: {some_names(alert.checks)}")
+            lines.append(f"Affected checks: {some_names(alert.checks)}")
         lines.extend(map(strip_colours, alert.details))
         if alert.more:
             footer.insert(0, f"More: {alert.more}")
     lines = _truncated(list(map(without_passwords, lines)), footer)
+    # In a batch, each alert keeps its single line.
+    summary = lines[:1] if is_resolved or more else summary_lines(lines[0])
+    phone_lines = _truncated([*summary, *lines[1:]], footer, keep=len(summary))
     title = alert_title(alert, kind)
     state = RESOLVED if is_resolved else FIRING
     apprise_type = "info" if alert.state == REPORT else APPRISE_TYPES[state]
@@ -114,7 +121,7 @@ def make_notification(
     }
     # An alert also resolves if its object or rule is removed, or if the problem merely expires (`lapsed`).
     is_unrecovered = is_resolved and (alert.removed or alert.lapsed)
-    return Notification(title, "\n".join([*lines, *footer]), apprise_type, fields, is_unrecovered)
+    return Notification(title, "\n".join([*phone_lines, *footer]), apprise_type, fields, is_unrecovered)
 
 
 def _make_shared(alerts: Sequence[Alert], kind: str, mesh: str, now_ms: int) -> Notification:
@@ -138,7 +145,7 @@ def _age(alert: Alert, kind: str, now_ms: int) -> str:
     if alert.is_firing:
         return f"for {span_text(now_ms - alert.began_ms)}"
     ago = f"{span_text(now_ms - (alert.began_ms if alert.is_event else alert.over_ms or now_ms))} ago"
-    return ago if kind == RESOLVED or alert.is_event else f"over {ago}"
+    return ago if kind == RESOLVED or alert.is_event else f"resolved {ago}"
 
 
 def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Notification:

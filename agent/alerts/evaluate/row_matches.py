@@ -63,7 +63,7 @@ def end_text(alert: Alert, view: str, problem: Problem | None) -> str:
     after = f"after {lasted_text(alert)}"
     title = alert.title or alert.subject
     if alert.cause == CUT_OFF:
-        return f"{alert.subject} sees its mesh again {after}"
+        return f"{alert.subject} has reconnected to its mesh {after}"
     if alert.removed and view == "meshes":
         return removal_text(alert, "it was forgotten, undeployed or shut down")
     if alert.removed:
@@ -81,25 +81,25 @@ def end_text(alert: Alert, view: str, problem: Problem | None) -> str:
     if problem is not None and problem.end is not None and not is_same_state:
         prefix, suffix = problem.end
         return f"{prefix} {after}{suffix}"
-    return f"{title} no longer fails, {after}" if alert.cause == DAEMON else f"{title}: over {after}"
+    return f"{title} has recovered {after}" if alert.cause == DAEMON else f"{title}: resolved {after}"
 
 
 def return_text(alert: Alert, host: NodeRow | None) -> str:
     """Returns the text of the resolved notification for a host-down alert."""
     after = f"after {lasted_text(alert)}"
     if host is None or not host.present:
-        return f"{alert.subject} is no longer watched, {after}: it was forgotten, or has left the mesh"
+        return f"{alert.subject} is no longer watched {after}: it was forgotten, or has left the mesh"
     up_ms = host.fields.uptime_ms
     lasted_ms = (alert.over_ms or 0) - alert.began_ms
     has_booted = up_ms is not None and up_ms < lasted_ms + NOTICED_MS
-    boot = f"; the host has started again, {span_text(up_ms or 0)} ago" if has_booted else ""
+    boot = f"; it booted {span_text(up_ms or 0)} ago" if has_booted else ""
     return f"{alert.subject} is back {after}{boot}"
 
 
-def removal_text(alert: Alert, why: str = "it was removed, or is ignored now") -> str:
+def removal_text(alert: Alert, why: str = "it was removed or is now ignored") -> str:
     where = place(alert.subject, alert.node)
     what = where if where in alert.title else alert.title or alert.subject
-    return f"{what} is no longer watched, after {lasted_text(alert)}: {why}"
+    return f"{what} is no longer watched after {lasted_text(alert)}: {why}"
 
 
 def lasted_text(alert: Alert) -> str:

@@ -11,6 +11,7 @@ from agent.alerts.evaluate.matchers import RuleMatcher, has_current_state
 from agent.alerts.evaluate.row_matches import problems_of
 from agent.alerts.records.alert_record import AlertKey
 from agent.alerts.records.moment import Now
+from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.problem import Problem
 from agent.host.services.service import CRASH_SHOWN_MS
 from agent.views.meshes import MeshRow
@@ -22,6 +23,8 @@ FIRST_CHECKS_S = 30.0
 """Time that an agent needs after its start to find again that a service is unhealthy or in a crash loop."""
 NEXT_CRASHES_S = 180.0
 """Time that a restarted agent needs to detect a crash loop again. Crashes may be almost a minute apart."""
+RECOVERED_AFTER_MS = 5_000
+"""Time for which a service must run before its alert resolves. A broken program also runs for a moment."""
 START_TIMEOUT_S = 90.0
 """Seconds that a service may take to start, if the spec doesn't say."""
 RowType = TypeVar("RowType", bound=ViewRow)
@@ -84,12 +87,16 @@ class ViewRows(Generic[RowType]):
         return wait_s > 0
 
     def may_not_know_yet(self, name: str, row: ViewRow, sink: MatchSink, now: Now) -> bool:
-        """Returns True if a failing service may only appear healthy, because its agent has just restarted."""
-        if name not in self._asking_health or isinstance(row, NodeRow | MeshRow):
-            return False
-        age_ms = row.figure("agent_age_ms")
+        """Returns True if a failing service may only appear healthy, because it or its agent has just restarted."""
         key = name, row.id
-        if age_ms is None or not sink.is_firing(key):
+        if isinstance(row, NodeRow | MeshRow) or not sink.is_firing(key):
+            return False
+        is_running = self.view == DAEMONS.name and row.text("state") == "running"
+        run_ms = row.figure("age_ms") if is_running else None
+        if run_ms is not None and run_ms < RECOVERED_AFTER_MS:
+            return True
+        age_ms = row.figure("agent_age_ms") if name in self._asking_health else None
+        if age_ms is None:
             return False
         has_crashed = row.figure("restarts") and (row.figure("age_ms") or 0) < CRASH_SHOWN_MS
         if age_ms / 1000 >= (NEXT_CRASHES_S if has_crashed else FIRST_CHECKS_S):

@@ -44,7 +44,7 @@ def make_report(fleet: Fleet, found: MeshLists, tally: Tally, timezone: str) -> 
     sections = [
         Section("Problems:", problems),
         Section("Notes:", [*_waiting(found.lists.get(PATCHES.name, Listing())), *notes, *gap_notes(fleet)]),
-        Section("Rang:", fired),
+        Section("Alerts:", fired),
         Section("Patched:", patched),
     ]
     state = shorten(verdict(fleet, findings), LINE_CHARS)
@@ -67,7 +67,9 @@ def _waiting(patches: Listing) -> Iterator[str]:
     fixes = Counter({row.node: (row.security or 0) + len(row.kept_fixes or ()) for row in rows})
     unknown = [str(row.node) for row in rows if row.manager and row.security is None]
     hosts = {
-        "security fixes wait on": [f"{node} ({count})" for node, count in fixes.most_common() if count],
+        "security fixes are pending on": [
+            f"{node} ({count})" for node, count in fixes.most_common() if count
+        ],
         "a reboot is needed on": [str(row.node) for row in rows if row.reboot_needed],
         "security fixes are unknown on": [*unknown, *sorted(patches.missing.names)],
     }
@@ -86,10 +88,10 @@ def _period_heading(start: str, has_alerts: bool, has_patches: bool) -> str:
     if has_alerts and has_patches:
         return f"Since {start}:"
     if has_alerts:
-        return f"Since {start} (nothing was patched):"
+        return f"Since {start} (no patches):"
     if has_patches:
-        return f"Since {start} (nothing rang):"
-    return f"Since {start} nothing rang or was patched."
+        return f"Since {start} (no alerts):"
+    return f"Since {start}: no alerts, no patches."
 
 
 def _fitted_lines(sections: list[Section], state: str, period_heading: str, footer: str) -> list[str]:

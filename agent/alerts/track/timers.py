@@ -224,7 +224,7 @@ class AlertTimers:
     def renew(self, alert: Alert, now: Now, quiet: Callable[[AlertKey, Problem], bool]) -> list[Alert]:
         """Returns the alert as resolved, and a new alert for the same row's new cause. The caller must store both."""
         pending = PendingMatch(self._new_id(alert.key, now.ms), now.ms, now.s)
-        end = f"{alert.text}: now it is another trouble: {self.matches[alert.key].text}"
+        end = f"{alert.text}: replaced by a different problem: {self.matches[alert.key].text}"
         over = msgspec.structs.replace(alert, over_ms=now.ms, end=end[:1024])
         return [over, self._new_alert(alert.key, pending, now, quiet)]
 

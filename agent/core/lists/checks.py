@@ -343,7 +343,7 @@ def _certificate_problem(check: ListedCheck, base: Problem) -> Problem:
         reason=expiry,
         text=f"{_display_name(check)}: {expiry}",
         state=EXPIRING,
-        end=(f"{check.name}: over", f"; {expiry}"),
+        end=(f"{check.name}: resolved", f"; {expiry}"),
         causes=_certificate_causes(check),
         answers_ms=inf,
         columns=("expiring", "cert_left", "cert_expires"),
@@ -422,7 +422,7 @@ def _same_port(check: ListedCheck) -> tuple[tuple[str, ...], tuple[str, ...]]:
     names = ", ".join(others)
     if more > 0:
         names += f" and {more} more"
-    line = shorten(f"Also at {fault.address}, with no message of their own: {names}", 1000)
+    line = shorten(f"Also at {fault.address}, not notified separately: {names}", 1000)
     return (same_row("checks", fault.address, fault.on),), (line,) if others else ()
 
 
@@ -435,8 +435,8 @@ def _uplink_rows(more: ListExtras) -> list[Row]:
         return []
     hosts = some_names((host.node for host in line.hosts), 3)
     reason = (
-        f"all checks of public addresses fail on {hosts} ({line.detail}), so the line is probably down. "
-        f"No verdict from there on {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
+        f"the internet line is probably down: all checks of public addresses fail on {hosts} ({line.detail}); "
+        f"this affects {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
     )
     row = {
         "id": LINE,
@@ -465,7 +465,7 @@ CHECKS = ListSpec(
         ),
         ends={
             LINE_STATE: "the {subject} is back {after}",
-            PINGS_LOST: "{title}: pings can be received again {after}",
+            PINGS_LOST: "{title} can report again {after}",
         },
         more_rows=_uplink_rows,
         ends_unlisted=lambda state: state in (LINE_STATE, PINGS_LOST),

@@ -31,12 +31,10 @@ _WORDS = {READ_ONLY: "read-only", FILLING: "filling up"}
 _TITLES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: " hangs"}
 """Words for the states that the name of the built-in alert doesn't say."""
 _FAILING = (FULL, READ_ONLY, HANGING, MISSING)
-_ALWAYS_FULL = (
-    "If it is always this full: raise disk_full in a [[host]] (`qd edit`), or `qd ack` it until it gets worse"
-)
+_ALWAYS_FULL = "If this is normal: `qd ack` it, or raise disk_full in a [[host]] (`qd edit`)"
 WANTED_BY_FSTAB = "fstab wants it mounted; what is written there now fills the disk below"
 """The reason of a missing file system that is no pool."""
-_ON_PURPOSE = "If you have unmounted it on purpose: add noauto to its line in /etc/fstab"
+_ON_PURPOSE = "If that is intended: add noauto to its line in /etc/fstab"
 NO_ROOM_BYTES = 1 << 30
 """With less than this and less than 1 % left, a full file system is worse. `agent.host.disks.space` says when it is full."""
 ENTRY_KINDS = FOLDER, FILE, DELETED = ("folder", "file", "deleted")
@@ -131,10 +129,10 @@ DISKS = ListSpec(
         disk_problems,
         (BuiltinAlert("disk full", f"disks state:{','.join(_FAILING)}", "1m"),),
         ends={
-            FULL: "{subject} on {node} is no longer full, {after}",
-            FILLING: "{subject} on {node} is no longer filling up, {after}",
-            READ_ONLY: "{subject} on {node} is no longer read-only, {after}",
-            HANGING: "{subject} on {node} no longer hangs, {after}",
+            FULL: "{subject} on {node} is no longer full {after}",
+            FILLING: "{subject} on {node} is no longer filling up {after}",
+            READ_ONLY: "{subject} on {node} is no longer read-only {after}",
+            HANGING: "{subject} on {node} no longer hangs {after}",
             MISSING: "{subject} on {node} is back {after}",
         },
     ),

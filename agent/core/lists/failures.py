@@ -83,7 +83,7 @@ EVENT_SOURCES = ("boot", "oom", "unconfirmed")
 """Sources of failures that happen once and have no end: an unplanned reboot, a kill for want of memory, a failed undo."""
 FAILED = "failed"
 """`Problem.state` of a unit or container."""
-KILLED = "the kernel killed a process for want of memory"
+KILLED = "the kernel killed a process because memory ran out"
 LISTED_MS = 7_000
 """Time after which a crash is known to alerts on daemons, too. These say more, and end when all is well."""
 
@@ -132,7 +132,7 @@ def _of_boot(row: AnyFailure, found: Problem) -> Problem:
         return found._replace(subject=names[0], text=text, more=f"qd changes {row.node}")
     text = f"All hosts were down{lasted}. {some_names(names)} {reason}"
     if not lasted:
-        text += ". How long is not known, because no clock was synchronised"
+        text += ". The duration is unknown, because no clock was synchronised"
     title = f"all hosts were down ({some_names(names, 3)})"
     return found._replace(
         subject=some_names(names), node=None, node_id=None, title=title, text=text, more="qd nodes"
@@ -156,7 +156,7 @@ FAILURES = ListSpec(
             BuiltinAlert("out of memory", "failures source:oom"),
             BuiltinAlert("undo failed", "failures source:unconfirmed"),
         ),
-        ends={FAILED: "{subject} on {node} is well again {after}"},
+        ends={FAILED: "{subject} on {node} has recovered {after}"},
         row=AnyFailure,
         ends_unlisted=lambda state: True,
         is_shown=False,

@@ -85,6 +85,6 @@ HARDWARE = ListSpec(
         device_problems,
         (BuiltinAlert("hardware failing", "hardware state:failing", "1m"),),
         "devices",
-        {FAILING: "{title} is no longer failing, {after}"},
+        {FAILING: "{title} is no longer failing {after}"},
     ),
 )

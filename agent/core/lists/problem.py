@@ -235,7 +235,7 @@ def ignore_advice(setting: str, name: str, node: str | None) -> str:
     """Returns a hint on how to ignore a probably harmless problem. JSON string quoting is also valid TOML."""
     assignment = f"{setting} = [{json.dumps(name, ensure_ascii=False)}]"
     selector = f'on = "node={node}"'
-    return f"If it doesn't matter: {assignment} in a [[host]] with {selector} (`qd edit`)"
+    return f"To ignore it: {assignment} in a [[host]] with {selector} (`qd edit`)"
 
 
 def last_lines(head: str, lines: list[str]) -> tuple[str, ...]:

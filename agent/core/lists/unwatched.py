@@ -112,7 +112,7 @@ UNWATCHED = ListSpec(
         "things",
         {
             **dict.fromkeys((SOURCE, CHECK), "{title} is watched again {after}"),
-            CONTACT: "{title} takes messages again {after}",
+            CONTACT: "{title} accepts notifications again {after}",
             TWINS: "only one host has the key of {subject} now, {after}",
         },
         ends_unlisted=lambda state: state == TWINS,

@@ -250,9 +250,9 @@ class Mesh:
         return [f"{name}: {each.title}" for name, each in self.notifications(seconds)]
 
     def messages(self, seconds: int = 20) -> list[tuple[str, str, str]]:
-        """Returns the same as `notifications`, as receiver, state and first line."""
+        """Returns the same as `notifications`, as receiver, state and one-line summary."""
         found = self.notifications(seconds)
-        return [(name, each.fields["state"], each.text.partition("\n")[0]) for name, each in found]
+        return [(name, each.fields["state"], each.fields["text"].partition("\n")[0]) for name, each in found]
 
 
 def about(node: int) -> dict[str, str]:

@@ -39,8 +39,9 @@ def test_check_that_is_down_is_one_message_that_only_a_verdict_ends() -> None:
     mesh.checks = [check("down"), check("partial", "other")]
     ((_, message),) = mesh.notifications(2)
     assert message.title == "check failed: shop"
-    assert message.text.splitlines()[:2] == [
-        "shop (https://shop/) is down from 3 of 3: 502",
+    assert message.text.splitlines()[:3] == [
+        "shop (https://shop/) is down from 3 of 3",
+        "Reason: 502",
         "More: qd check shop",
     ]
     for state in ("unknown", "pending", "down"):
@@ -100,7 +101,7 @@ def test_check_of_a_host_that_dies_and_returns_is_part_of_its_messages() -> None
     mesh.change("dead", 2)
     assert mesh.titles(60) == ["a: host down: n2"]
     assert owned_lines([check("up", "api", hosts=on(2)), *mesh.checks, check("up", "far")], id_text(2)) == [
-        "Its checks: shop (down), api"
+        "Checks on this host: shop (down), api"
     ]
     mesh.change("alive", 2)
     assert mesh.titles(30) == ["a: over: host down: n2"]
@@ -146,7 +147,7 @@ def test_checks_of_a_closed_port_give_one_message_though_each_probes_at_its_own_
     mesh = watched()
     mesh.checks = [refused("shop"), check("up", "api")]
     ((_, message),) = mesh.notifications(55)
-    assert "Also at 10.0.0.5:443, with no message of their own: api" in message.text
+    assert "Also at 10.0.0.5:443, not notified separately: api" in message.text
     mesh.checks = [refused("shop"), refused("api"), refused("mail", "10.0.0.5:25"), check("down", "wiki")]
     assert mesh.titles(600) == ["a: check failed: mail", "a: check failed: wiki"]
     mesh.checks[0] = check("up")

@@ -39,13 +39,14 @@ def test_full_disk_is_one_message_after_a_minute_and_one_for_its_end() -> None:
     assert mesh.titles(55) == []
     ((_, message),) = mesh.notifications()
     assert message.title == "disk full: /srv on n2"
-    assert message.text.splitlines()[:3] == [
-        "/srv on n2 (ext4, /dev/sdb) is full: 97% used, 3.0G of 100.0G free",
-        "If it is always this full: raise disk_full in a [[host]] (`qd edit`), or `qd ack` it until it gets worse",
+    assert message.text.splitlines()[:4] == [
+        "/srv on n2 (ext4, /dev/sdb) is full",
+        "Reason: 97% used, 3.0G of 100.0G free",
+        "If this is normal: `qd ack` it, or raise disk_full in a [[host]] (`qd edit`)",
         "More: qd du n2:/srv",
     ]
     mesh.disks = [disk(2, state="ok")]
-    assert mesh.messages(400) == [("a", "over", "/srv on n2 is no longer full, after 75 s")]
+    assert mesh.messages(400) == [("a", "over", "/srv on n2 is no longer full after 75 s")]
 
 
 def test_acknowledged_disk_still_rings_when_it_has_nothing_left_turns_read_only_or_goes_missing() -> None:
@@ -75,7 +76,7 @@ def test_end_names_the_state_once() -> None:
     mesh.disks = [disk(2, "/a", "hanging"), disk(2, "/b", "read_only")]
     assert len(mesh.titles(70)) == 2
     mesh.disks = [disk(2, "/a", "ok"), disk(2, "/b", "ok")]
-    ends = sorted(text.partition(",")[0] for _, _, text in mesh.messages(400))
+    ends = sorted(text.partition(" after")[0] for _, _, text in mesh.messages(400))
     assert ends == ["/a on n2 no longer hangs", "/b on n2 is no longer read-only"]
 
 

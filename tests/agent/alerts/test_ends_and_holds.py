@@ -22,7 +22,8 @@ FULL, NO_ROOM = (disk(2, free_bytes=free, size_bytes=100 * GIB) for free in (3 *
 
 
 def unit(state="failed", **more):
-    row = {"name": "nginx.service", "kind": "unit", "state": state, "failing": state == "failed", "age_ms": 0}
+    row = {"name": "nginx.service", "kind": "unit", "state": state, "failing": state == "failed"}
+    row["age_ms"] = 6000 if state == "running" else 0
     return row | about(2) | more
 
 
@@ -153,7 +154,7 @@ def test_agent_that_has_just_started_has_not_seen_a_crash_loop_yet(agent_age_s, 
     mesh.titles(70)
     mesh.restart()
     mesh.tracker.put_fleet([mesh._row(node) for node in mesh.states], (), set(), mesh.now)
-    between_crashes = unit("running", restarts=40, age_ms=2000, agent_age_ms=agent_age_s * 1000)
+    between_crashes = unit("running", restarts=40, age_ms=6000, agent_age_ms=agent_age_s * 1000)
     whole = WholeList(VIEWS["daemons"].items([between_crashes], mesh.now_s))
     mesh.tracker.put_rows(mesh.tracker.views["daemons"], [], (), mesh.now, whole)
     assert len(mesh.tracker.due_changes(mesh.tracker.rules, mesh.now)) == is_over
@@ -264,9 +265,7 @@ def test_check_is_named_in_the_message_of_the_service_on_its_port_until_that_is_
     mesh.run(4)
     mesh.daemons = [unit(ports=[443], age_ms=5000)]
     ((_, message),) = mesh.notifications(200)
-    assert (
-        message.title == "service failed: nginx.service on n2" and "Checks on its port: shop" in message.text
-    )
+    assert message.title == "service failed: nginx.service on n2" and "Affected checks: shop" in message.text
     mesh.daemons = [unit("running")]
     assert mesh.titles(60) == ["a: over: service failed: nginx.service on n2", "a: check failed: shop"]
 

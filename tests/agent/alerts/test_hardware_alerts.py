@@ -25,14 +25,14 @@ def test_failing_drive_is_one_message_with_its_cause_and_a_warning_is_none() -> 
     assert mesh.titles(55) == []
     ((_, message),) = mesh.notifications()
     assert message.title.startswith("hardware failing: drive /dev/sda on n")
-    assert "is failing: the drive itself reports a failure (Disk 4000, serial S1)" in message.text
+    assert "is failing\nReason: the drive itself reports a failure (Disk 4000, serial S1)" in message.text
     assert "More: qd hardware n" in message.text
     assert "doesn't matter" not in message.text
     mesh.hardware = [about(2) | drive | {"name": "/dev/sdb"}]  # as after a boot
     assert mesh.titles(400) == []
     mesh.hardware = [about(2) | drive | {"state": "ok"}]
     ((_, state, text),) = mesh.messages(400)
-    assert state == "over" and "is no longer failing, after " in text
+    assert state == "over" and "is no longer failing after " in text
 
 
 def test_renamed_array_keeps_its_alert_and_an_end_by_time_alone_is_unrecovered() -> None:

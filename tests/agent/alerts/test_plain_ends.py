@@ -16,11 +16,11 @@ DEATH = Alert(id="a", name="host down", row="8", subject="web-8", began_ms=0, ov
     [
         (
             {"state": "alive", "uptime_ms": 20_000},
-            "web-8 is back after 74 s; the host has started again, 20 s ago",
+            "web-8 is back after 74 s; it booted 20 s ago",
         ),
         ({"state": "alive", "uptime_ms": 86_400_000}, "web-8 is back after 74 s"),
         ({"state": "alive"}, "web-8 is back after 74 s"),
-        (None, "web-8 is no longer watched, after 74 s: it was forgotten, or has left the mesh"),
+        (None, "web-8 is no longer watched after 74 s: it was forgotten, or has left the mesh"),
     ],
 )
 def test_end_of_a_death_says_if_the_host_has_started_again(row, text):
@@ -34,4 +34,4 @@ def test_reminder_has_the_present_text_and_no_details_of_the_beginning():
     )  # fmt: skip
     now_ms = 4 * 3_600_000
     sent = make_notification(as_reminder(first, "shop is down from 3 of 3", now_ms), "firing", "lab", now_ms)
-    assert sent.fields["text"] == "Still, after 4 h: shop is down from 3 of 3"
+    assert sent.fields["text"] == "Still firing after 4 h: shop is down from 3 of 3"

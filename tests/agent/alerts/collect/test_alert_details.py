@@ -55,11 +55,14 @@ def sources(log="", failing=(), **lists):
         ({"log": "api failed"}, []),
         ({"failures": [KILL | {"reason": "earlier"}, KILL]}, ["Out of memory: killed"]),
         ({"failures": [KILL | {"target": "db"}, KILL | {"node_id": "3"}, KILL | {"age_ms": 190_000}]}, []),
-        ({"unconfirmed": [UNDO]}, ["Not confirmed: run nft flush by ann should have been undone by now"]),
+        (
+            {"unconfirmed": [UNDO]},
+            ["Unconfirmed change: run nft flush by ann should have been rolled back by now"],
+        ),
         ({"unconfirmed": [UNDO | {"node_id": "3"}]}, []),
         (
             {"unconfirmed": [UNDO | {"node_id": "3", "op": "apply", "what": "", "left_ms": 9000}]},
-            ["Not confirmed: apply by ann is undone in 9 s"],
+            ["Unconfirmed change: apply by ann will be rolled back in 9 s"],
         ),
     ],
 )
@@ -87,7 +90,7 @@ async def test_dead_host_names_its_checks_and_those_that_pass_a_new_probe():
     )
     assert alert.details[:2] == [
         "Its checks still answer, so only its agent may be gone: a",
-        "Its checks: c (down), a, b",
+        "Checks on this host: c (down), a, b",
     ]
 
 
@@ -168,9 +171,9 @@ async def test_check_without_a_successful_probe_is_no_sign_of_life(every_ms, fai
         check("up", "local", away=on(2, absent=True)),
     ]
     alert = await with_details(
-        replace(DEATH, details=["Its checks: shop"]), sources(checks=checks, failing=failing)
+        replace(DEATH, details=["Checks on this host: shop"]), sources(checks=checks, failing=failing)
     )
-    assert alert.details == ["Its checks: shop", "No other host can probe: local"]
+    assert alert.details == ["Checks on this host: shop", "No other host can probe: local"]
 
 
 @pytest.mark.parametrize("source", ["unit", "daemon", "health check"])

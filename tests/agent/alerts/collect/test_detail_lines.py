@@ -63,12 +63,12 @@ def test_one_unconfirmed_change_is_named():
         ({"mem": 0.8, "processes": [{"service": "db", "command": "postgres"}]}, "Largest process: db"),
         (
             {"lines": [{"at_ms": 1}, {"at_ms": 100_000, "source": "db", "text": "bye"}]},
-            "Last line of db: bye",
+            "Last log line of db: bye",
         ),
         ({"mem": 0.1, "lines": [{"at_ms": 99_999}]}, "Last report"),
         (
             {"commands": [{"undo_at_ms": 1}, {"undo_at_ms": 820_000, "text": "nft"}, {"text": "ls"}]},
-            "Not confirmed: nft",
+            "Unconfirmed change: nft",
         ),
         ({"mem": 0.1, "commands": [{"undo_at_ms": 819_999}]}, "Last report"),
     ],

@@ -87,7 +87,7 @@ def test_receiver_that_was_down_hears_of_the_last_failure_only() -> None:
         mesh.run(400)
     mesh.failing.clear()
     (_, _, late), (_, state, _) = mesh.messages(60)
-    assert "comes late" in late and state == "over"
+    assert "Delayed notification" in late and state == "over"
 
 
 def test_receiver_that_asks_for_a_pause_gets_it_and_then_one_message() -> None:

@@ -57,7 +57,7 @@ def test_digest_lists_the_most_urgent_alert_first_and_each_with_its_age():
         ({"cause": DEAD, "began_ms": 5000}, "firing", f"r: api (for {span_text(4000)})"),
         ({"cause": CUT_OFF, "began_ms": 6000}, "firing", f"r: api (for {span_text(3000)})"),
         ({"began_ms": 4000}, "firing", f"r: api (for {span_text(5000)})"),
-        ({"began_ms": 2000, "over_ms": 8000}, "firing", f"r: api (over {span_text(1000)} ago)"),
+        ({"began_ms": 2000, "over_ms": 8000}, "firing", f"r: api (resolved {span_text(1000)} ago)"),
         ({"began_ms": 3000, "over_ms": 8000, "is_event": True}, "firing", f"r: api ({span_text(6000)} ago)"),
         ({"over_ms": 7000}, "over", f"over: r: api ({span_text(2000)} ago)"),
     ]
@@ -103,7 +103,7 @@ def test_removal_or_expiry_is_no_recovery(count, fields):
     late = make_digest([(alert, "firing")] * count, "alpha", 5000)
     assert not late.is_unrecovered
     assert "removed" not in late.title
-    assert ("Removed by now" in late.text) == alert.removed
+    assert ("already removed" in late.text) == alert.removed
 
 
 @pytest.mark.parametrize("text", ["x" * 1000, "\U0001d400" * 1000], ids=["characters", "bytes"])
@@ -134,10 +134,11 @@ def test_long_title_keeps_the_host(cause):
 
 def test_reminder_has_the_current_text_and_no_details():
     assert as_reminder(ALERT, "now", 5000) == replace(
-        ALERT, text=f"Still, after {span_text(4000)}: now", details=[]
+        ALERT, text=f"Still firing after {span_text(4000)}: now", details=[]
     )
     assert (
-        as_reminder(replace(ALERT, is_untimed=True), "", 5000).text == f"Still, after a while: {ALERT.text}"
+        as_reminder(replace(ALERT, is_untimed=True), "", 5000).text
+        == f"Still firing after a while: {ALERT.text}"
     )
 
 

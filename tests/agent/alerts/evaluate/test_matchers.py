@@ -229,7 +229,7 @@ def test_failed_service_and_its_end_are_told_by_name() -> None:
         over_ms=30_000,
     )
     node = NodeRow({"id": "n1", "name": "web-1", "mesh": "alpha", "state": "alive"}, 0.0)
-    assert speaks.end_text(over, node, 0.0) == "nginx.service on web-1 is well again after 30 s"
+    assert speaks.end_text(over, node, 0.0) == "nginx.service on web-1 has recovered after 30 s"
 
 
 def test_silence_for_an_alert_named_like_a_filter_matches_it() -> None:
@@ -388,7 +388,7 @@ def test_text_says_why_a_node_matches(when, state, text) -> None:
     [
         ({}, "web-1: disk 50% after 9 s"),
         ({"removed": True}, "no longer watched"),
-        ({"cause": CUT_OFF}, "sees its mesh again"),
+        ({"cause": CUT_OFF}, "has reconnected to its mesh"),
     ],
 )
 def test_only_a_recovery_quotes_the_current_metric(fields, text) -> None:

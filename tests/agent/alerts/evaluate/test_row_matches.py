@@ -95,8 +95,9 @@ def test_service_failed_says_what_is_wrong(fields: dict[str, Any], text: str | N
 def test_message_about_a_unit_that_systemd_restarts_has_the_count_and_no_colours(state: str) -> None:
     row = {**UNIT, "state": state, "failing": True, "restarts": 7, "reason": r"\x1b[31mERROR\x1b[0m no queue"}
     alert = alert_of("service failed", match_of("service failed", DaemonRow(row, 0.0)))
-    assert make_notification(alert, "firing", "lab", 0).text.splitlines()[:2] == [
-        "shop.service on web-1 is in a crash loop: ERROR no queue",
+    assert make_notification(alert, "firing", "lab", 0).text.splitlines()[:3] == [
+        "shop.service on web-1 is in a crash loop",
+        "Reason: ERROR no queue",
         "It was restarted 7 times",
     ]
 
@@ -139,13 +140,14 @@ def test_message_about_a_unit_has_place_cause_and_command() -> None:
     message = make_notification(alert, "firing", "lab", 0)
     assert message.title == message.fields["title"] == "service failed: shop.service on web-1"
     assert message.text.splitlines() == [
-        "shop.service on web-1 has failed: exit status 1: no disk",
+        "shop.service on web-1 has failed",
+        "Reason: exit status 1: no disk",
         "More: qd logs web-1/shop.service",
         "(mesh lab, alert k3)",
     ]
     over = alert_of("service failed", match_of("service failed", DaemonRow(UNIT, 0.0)), over_ms=1_180_000)
     end = RuleMatcher(BUILTIN["service failed"], "lab").end_text(over, None, 0.0)
-    assert end == "shop.service on web-1 no longer fails, after 3 min"
+    assert end == "shop.service on web-1 has recovered after 3 min"
 
 
 def test_message_about_a_job_has_the_last_lines_of_the_host_but_its_row_has_not() -> None:
@@ -203,7 +205,7 @@ def test_message_about_several_alerts_begins_with_the_host_that_is_still_down() 
     assert message.text.splitlines()[:9:3] == [
         "host down: web-2 (for 2 min)",
         "service failed: shop.service on web-1 (for 7 min)",
-        "host down: web-3 (over 18 min ago)",
+        "host down: web-3 (resolved 18 min ago)",
     ]
 
 
@@ -375,7 +377,7 @@ def test_details_name_the_last_report_the_change_before_and_the_kill() -> None:
     assert report_lines(last_seen, 1_000_000) == [
         "Last report, 40 s ago: memory 97%",
         "Largest process: java, 1.0G",
-        "Not confirmed: run nft flush by ops is undone in 4 min",
+        "Unconfirmed change: run nft flush by ops will be rolled back in 4 min",
     ]
 
 
@@ -409,7 +411,7 @@ def resolved(over_ms: int = 209_000, **fields: Any) -> Alert:
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        ({"uptime_ms": 38_000}, "is back after 9 s; the host has started again, 38 s ago"),
+        ({"uptime_ms": 38_000}, "is back after 9 s; it booted 38 s ago"),
         ({"uptime_ms": 39_000}, "is back after 9 s"),
         ({}, "is back after 9 s"),
         ({"state": "leaving"}, "has left the mesh"),
@@ -428,14 +430,14 @@ def test_duration_is_never_negative(over_ms, text) -> None:
     ("view", "fields", "text"),
     [
         ("fleet", {"state": "degraded"}, "fine after 9 s!"),
-        ("fleet", {"state": "alive"}, "api: over after 9 s"),
-        ("fleet", {"title": "shop"}, "shop: over after 9 s"),
+        ("fleet", {"state": "alive"}, "api: resolved after 9 s"),
+        ("fleet", {"title": "shop"}, "shop: resolved after 9 s"),
         ("meshes", {}, "fine after 9 s!"),
-        ("meshes", {"removed": True}, "api is no longer watched, after 9 s: it was forgotten"),
+        ("meshes", {"removed": True}, "api is no longer watched after 9 s: it was forgotten"),
         (
             "fleet",
             {"removed": True, "title": "api on n2 fails"},
-            "api on n2 is no longer watched, after 9 s: it was removed",
+            "api on n2 is no longer watched after 9 s: it was removed",
         ),
     ],
 )

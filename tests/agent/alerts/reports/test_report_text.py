@@ -39,7 +39,7 @@ def patches(node: str, security: int | None, **more: Any) -> dict[str, Any]:
 def test_quiet_week_takes_three_lines() -> None:
     report = make_report(fleet_of({}, {}), MeshLists({}, []), Tally(SINCE_MS, NOW_MS), "Europe/Berlin")
     assert (report.title, report.type) == ("report: lab, 2 hosts: all is well", "info")
-    assert report.text.splitlines()[1] == "Since Mon 2026-03-02 08:00 CET nothing rang or was patched."
+    assert report.text.splitlines()[1] == "Since Mon 2026-03-02 08:00 CET: no alerts, no patches."
 
 
 def test_report_names_what_waits_and_what_was_patched_and_what_nobody_knows() -> None:
@@ -59,7 +59,7 @@ def test_report_names_what_waits_and_what_was_patched_and_what_nobody_knows() ->
     tally = Tally(SINCE_MS, NOW_MS, {"check failed: shop": 2})
     lines = make_report(fleet_of({}, {}, {}), MeshLists(lists, []), tally, "UTC").text.splitlines()
     assert [line[2:] for line in lines if line.startswith("- ")] == [
-        "security fixes wait on web-2 (3)",
+        "security fixes are pending on web-2 (3)",
         "a reboot is needed on web-1",
         "security fixes are unknown on web-3",
         "check failed: shop (2 times)",
@@ -79,7 +79,7 @@ def test_report_of_a_bad_week_fits_and_has_every_section() -> None:
     report = make_report(fleet, MeshLists(lists, []), tally, "UTC")
     lines = report.text.splitlines()
     assert len(lines) <= LINES_MAX and len(report.text) <= TEXT_CHARS and "40 problems" in report.title
-    for head in ("Problems:", "Notes:", "Rang:", "Patched:"):
+    for head in ("Problems:", "Notes:", "Alerts:", "Patched:"):
         assert not lines[lines.index(head) + 1].startswith("- and ")
     patched = lines[lines.index("Patched:") + 1 : -1]
     assert patched[-1] == f"- and {200 - len(patched[:-1])} more"
@@ -110,7 +110,7 @@ def report_lines(rang=None, others=0, **lists):
 )
 def test_only_a_package_upgrade_in_the_period_counts_as_patched(fields):
     heading = report_lines(changes=Listing([upgrade("web-1", "sudo") | fields]))[1]
-    assert heading.endswith("nothing rang or was patched." if fields else "(nothing rang):")
+    assert heading.endswith("no alerts, no patches." if fields else "(no alerts):")
 
 
 def test_jobs_that_end_in_the_period_add_up_and_their_changes_are_not_counted_twice():
@@ -135,7 +135,7 @@ def test_jobs_that_end_in_the_period_add_up_and_their_changes_are_not_counted_tw
 
 def test_alerts_are_listed_by_frequency_without_passwords():
     lines = report_lines({"rare": 1, "postgres://app:hunter2@db": 2}, others=3)
-    assert lines[1].endswith("(nothing was patched):")
+    assert lines[1].endswith("(no patches):")
     assert "hunter2" not in lines[3]
     assert lines[4:6] == ["- rare", "- 3 other alerts"]
     assert len(report_lines(dict.fromkeys(map(str, range(30)), 1))) == LINES_MAX
@@ -144,5 +144,5 @@ def test_alerts_are_listed_by_frequency_without_passwords():
 def test_security_fixes_are_unknown_on_a_silent_host_but_not_without_a_package_manager():
     rows = [patches("a", 1), patches("b", 2), patches("c", None, manager=None)]
     lines = report_lines(patches=Listing(rows, Unanswered({"d"})))
-    assert "- security fixes wait on b (2), a (1)" in lines
+    assert "- security fixes are pending on b (2), a (1)" in lines
     assert "- security fixes are unknown on d" in lines

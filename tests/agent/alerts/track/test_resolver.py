@@ -79,7 +79,7 @@ def test_empty_list_resolves_an_alert_about_a_host_only_if_the_host_is_back(fiel
 def test_row_in_the_unfiltered_list_decides_how_an_alert_resolves(row_id, fields, removed_and_lapsed):
     mesh = make_mesh()
     mesh.known_alerts.put(ALERT)
-    whole = [SimpleNamespace(id=row_id, problems=[MATCH._replace(**fields)])]
+    whole = [SimpleNamespace(id=row_id, problems=[MATCH._replace(**fields)], text=lambda key: "")]
     resolved = poll(mesh, whole) or poll(mesh, whole, after_s=4)
     assert [(alert.removed, alert.lapsed) for alert in resolved] == removed_and_lapsed
 

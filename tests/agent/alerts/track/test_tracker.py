@@ -175,7 +175,7 @@ def test_node_without_a_network_reports_only_itself() -> None:
         mesh.change("alive", node)
         mesh.run(1)
     ((_, state, text),) = mesh.messages()
-    assert state == "over" and text.startswith("n1 sees its mesh again after ")
+    assert state == "over" and text.startswith("n1 has reconnected to its mesh after ")
 
 
 @pytest.mark.parametrize("sent_by_others", [True, False])
@@ -197,7 +197,7 @@ def test_end_that_others_are_sending_is_not_sent_again_by_a_node_that_was_cut_of
     if sent_by_others:
         mesh.known_alerts.put(msgspec.structs.replace(dead, over_ms=2, told_over_ms=3, by="n3"))
     ends = [text.partition(" after ")[0] for _, _, text in mesh.messages()]
-    assert sorted(ends) == ["n1 sees its mesh again", "n2 is back"][: 2 - sent_by_others]
+    assert sorted(ends) == ["n1 has reconnected to its mesh", "n2 is back"][: 2 - sent_by_others]
 
 
 @pytest.mark.parametrize("size", [2, 5])

@@ -169,7 +169,7 @@ async def test_slow_receiver_gets_no_duplicate_and_the_recovery_afterwards(clust
 async def test_only_the_reminder_says_still(cluster):
     await cluster.start(rule("disk", "disks state:full", again="1m"))
     cluster.rows["disks"] = [disk(3)]
-    assert [each.text.startswith("Still, after") for _, each in await cluster.notifications(90)] == [
+    assert [each.text.startswith("Still firing after") for _, each in await cluster.notifications(90)] == [
         False,
         True,
     ]
