@@ -31,6 +31,11 @@ NOISY_UNITS = (
     "[0-9a-f]" * 64 + "*",  # a health check of Podman, whose container is reported itself
 )
 """Units that fail on hosts that are well, as patterns for `matches_any`."""
+NOISY_USER_UNITS = (
+    *("app-*", "dbus", "dbus-*", "xdg-*", "gnome-*", "org.gnome.*", "plasma-*", "gvfs-*", "tracker-*"),
+    *("pulseaudio*", "pipewire*", "wireplumber", "filter-chain", "snap.*", "podman"),
+)
+"""Units of a lingering user that belong to a desktop session or run on demand. Many fail without a display."""
 
 
 def matches_any(name: str, patterns: Iterable[str]) -> bool:

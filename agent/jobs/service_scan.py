@@ -12,9 +12,10 @@ from agent.host.services.failing import STABLE_RUN_MS
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
 from agent.host.services.process_table import Process, process_tree, scan_processes
-from agent.host.services.service import EXITED, Service
-from agent.host.services.systemd_dbus import find_buses, open_systemd
+from agent.host.services.service import EXITED, USER_SEPARATOR, Service
+from agent.host.services.systemd_dbus import open_systemd
 from agent.host.services.unit_lifetime import Lifetime, is_idle, read_lifetime
+from agent.host.services.user_units import find_named_buses
 from agent.jobs.gate_conditions import SeenService, UnmetCondition, has_settled
 from discovery.errors import Refused, Unreachable
 
@@ -53,12 +54,13 @@ async def read_lifetimes(units: Collection[str]) -> dict[str, Lifetime]:
     lifetimes: dict[str, Lifetime] = {}
     if not units:
         return lifetimes
-    for bus in await find_buses():
+    for prefix, bus in await find_named_buses():
         try:
             async with open_systemd(bus) as manager:
                 for unit in await manager.services("active", "reloading", "refreshing"):
-                    if unit.name in units and unit.name not in lifetimes:
-                        lifetimes[unit.name] = await read_lifetime(manager, unit.name, unit.path)
+                    name = prefix + unit.name
+                    if name in units and name not in lifetimes:
+                        lifetimes[name] = await read_lifetime(manager, unit.name, unit.path)
         except Unreachable as error:
             # A user's bus can leave its socket behind. If the bus does have units, they are missing below.
             logger.debug("no unit lifetimes from %s: %s", bus.address, error)
@@ -74,11 +76,12 @@ async def find_idle_units(stopped_units: Collection[str]) -> set[str]:
     idle: set[str] = set()
     if not stopped_units:
         return idle
-    for bus in await find_buses():
+    for prefix, bus in await find_named_buses():
         try:
             async with open_systemd(bus) as manager:
                 for name in stopped_units:
-                    if await is_idle(manager, name):
+                    unit = name.rpartition(USER_SEPARATOR)[2]
+                    if name == prefix + unit and await is_idle(manager, unit):
                         idle.add(name)
         except (Refused, Unreachable) as error:
             logger.debug("triggers are unknown, so stopped units count as down: %s", error)

@@ -26,6 +26,7 @@ from agent.host.services.expectations import EXPECTED, Expectations, Stored
 from agent.host.services.host_services import HostServices
 from agent.host.services.journalctl import read_host_journal
 from agent.mesh.federation.fanout import checked_rows
+from agent.process.log_masking import mask_known_secrets
 from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.programs.assignments import Assignments
 from agent.programs.engine import Engine
@@ -126,7 +127,9 @@ class ServiceMethods:
             async with contextlib.aclosing(self._forwarder.stream(member, SERVICE_LOG, request)) as received:
                 async for message in received:
                     last += checked_rows(message.get("lines")) or [message]
-        return cause_line((number(line.get("at_ms")), str(line.get("line") or "")) for line in last)
+        return cause_line(
+            (number(line.get("at_ms")), mask_known_secrets(str(line.get("line") or ""))) for line in last
+        )
 
     async def _command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
         me = self._context

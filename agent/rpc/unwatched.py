@@ -55,7 +55,7 @@ FIRST_READINGS_S = 90.0
 """Time after a start by which each source has answered or failed."""
 UNANSWERED_MS = 60_000
 """Time for which a message may wait without a failed attempt."""
-AS_USER = "it doesn't run as root, so it can't ask drives, fetch lists of packages, or see containers of root"
+AS_USER = "it doesn't run as root, so it can't ask drives, fetch lists of packages, or see other users' units and containers"
 OF_MESH: Final = "of_mesh"
 """Key of the rows in a host's response that are not about that host."""
 

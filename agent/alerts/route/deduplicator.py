@@ -26,6 +26,10 @@ SERVICE_KNOWN_MS = 10_000
 """Time after a check goes down by which a failed service on the checked port has been detected."""
 SERVICE_WAIT_MS = 65_000
 """Longest time that a check's notification waits for the alert of a failed service on the checked port."""
+DEPENDENCY_LAG_MS = 90_000
+"""Longest wait for the alert of a container's failing dependency, and the container's time to recover after it."""
+DEPENDENCY_TOGETHER_MS = 300_000
+"""A container that fails within this time of its dependency has the same cause. Health checks take minutes."""
 BLIND_SPOT_LAG_MS = 30_000
 """Longest delay between the recoveries of two monitoring gaps that have the same cause."""
 
@@ -60,7 +64,7 @@ class Deduplicator:
 
     def hold_for(self, alert: Alert, receiver: Receiver) -> Hold | None:
         """Returns a reason not to notify if other alerts have reported all of the alert's causes, or are about to."""
-        hold = self._hold_for_service(alert, receiver)
+        hold = self._hold_for_service(alert, receiver) or self._hold_for_dependency(alert, receiver)
         if hold is not None:
             return hold
         causes = causes_of(alert)
@@ -158,6 +162,38 @@ class Deduplicator:
         if services is None or not self._routes_to([rule.name for rule in services.alerts], receiver, alert):
             return False
         return not self._deadlines.has_passed(alert.began_ms + SERVICE_KNOWN_MS)
+
+    def _hold_for_dependency(self, alert: Alert, receiver: Receiver) -> Hold | None:
+        """Returns a reason not to notify about a container if a container that it needs has failed too."""
+        needed = set(self._tracker.match_of(alert).depends_on)
+        if not needed:
+            return None
+        dependencies = self._failed_dependencies(alert)
+        if any(self._router.was_notified(each, receiver) for each in dependencies):
+            return holds.COVERED
+        if any((receiver.target, each.id) in self._due for each in dependencies):
+            return holds.OTHER_ALERT_DUE
+        deadline_ms = (alert.owed_ms or alert.began_ms) + DEPENDENCY_LAG_MS
+        deadline_s = self._now.s + (deadline_ms - self._now.ms) / 1000
+        rules = self._tracker.pending_rules_about(needed, deadline_s, self._now)
+        for each in dependencies:
+            if each.is_firing and each.owed and not each.quiet and each.id not in self._tracker.state.acks:
+                rules.append(each.name)
+        if self._routes_to(rules, receiver, alert) and not self._deadlines.has_passed(deadline_ms):
+            return holds.DEPENDENCY_ALERT_DUE
+        return None
+
+    def _failed_dependencies(self, alert: Alert) -> list[Alert]:
+        """Returns the alerts about a container's dependencies that still explain the container's failure."""
+        needed = set(self._tracker.match_of(alert).depends_on)
+        found = []
+        for other in self._known.alerts.values() if needed else ():
+            failed_together = abs(other.began_ms - alert.began_ms) <= DEPENDENCY_TOGETHER_MS
+            if not failed_together or needed.isdisjoint(causes_of(other)) or self.is_momentary(other):
+                continue
+            if other.over_ms is None or not self._deadlines.has_passed(other.over_ms + DEPENDENCY_LAG_MS):
+                found.append(other)
+        return found
 
     def _is_partition_reported(self, alert: Alert, receiver: Receiver) -> bool:
         """Returns True if another node on this side of a network partition has reported the same unreachable nodes."""
@@ -262,7 +298,7 @@ class Deduplicator:
             check = self._tracker.match_of(alert)
             services = self._services_by_check.get(alert.subject, ())
             others += [service for service in services if self._failed_together(service, alert, check)]
-        return others
+        return others + self._failed_dependencies(alert)
 
     # --- later notifications
 

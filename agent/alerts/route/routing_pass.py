@@ -88,11 +88,12 @@ class RoutingPass:
         rules = self._tracker.rules
         positions = {name: position for position, name in enumerate(rules)}
 
-        def priority(alert: Alert) -> tuple[int, bool, int, int]:
+        def priority(alert: Alert) -> tuple[int, bool, int, int, int]:
             return (
                 self._tracker.rank(alert.name),
                 alert.cause == PAUSED,
                 positions.get(alert.name, 0),
+                len(self._tracker.match_of(alert).depends_on),  # a container comes after those that it needs
                 alert.began_ms,
             )
 

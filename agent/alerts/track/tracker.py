@@ -459,6 +459,10 @@ class AlertTracker:
         ports = set(check.needs)
         return self._pending_rules(until_s, now, lambda match: not ports.isdisjoint(match.serves))
 
+    def pending_rules_about(self, causes: set[str], until_s: float, now: Now) -> list[str]:
+        """Returns the rules that will fire by `until_s` for one of these deduplication keys."""
+        return self._pending_rules(until_s, now, lambda match: not causes.isdisjoint(causes_of(match)))
+
     def pending_better_rules(self, alert: Alert, now: Now) -> list[str]:
         """Returns the higher-priority rules that will soon fire for one of the alert's causes."""
         causes = causes_of(alert)

@@ -215,7 +215,8 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
     if last_error and not is_unhealthy and not row.is_failing:
         errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"
         found = found._replace(status="logs errors", reason=errors, since_ms=None)
-    elif words == LOOPING and row.state != "crash_looping":  # its age is only that of its last start
+    elif row.note == PAUSED_REASON or (words == LOOPING and row.state != "crash_looping"):
+        # The row's age is only that of the last start.
         found = found._replace(since_ms=None)
     if found.missing or not row.node_id:
         yield found

@@ -7,10 +7,12 @@ import time
 from collections.abc import Sequence
 from math import inf
 
+import msgspec
+
 from agent.host.changes import host_parts
 from agent.host.services.container_exit_causes import ended_by_itself
 from agent.host.services.container_inspection import Container, age_ms
-from agent.host.services.container_state import FIRST_CLEANUP_MS, parse_time_ms
+from agent.host.services.container_state import FIRST_CLEANUP_MS, PODMAN_CLEANUP_MS, parse_time_ms
 from agent.host.services.container_units import BootRules, ended_with_engine, is_host_stopping
 from agent.host.services.expectations import (
     BOOT_GRACE_MS,
@@ -21,10 +23,13 @@ from agent.host.services.expectations import (
     Observation,
     with_verdict,
 )
+from agent.host.services.restart_loops import LOOP_REASON, RestartLoops, Run
 from agent.host.services.service import Service
 
 logger = logging.getLogger(__name__)
 
+RESTART_DELAY_MAX_MS = 60_000
+"""Limit of Docker's backoff between restarts."""
 LOST_STATUS = 255
 """Exit status that Docker records for a container that was running when the host lost power."""
 
@@ -35,6 +40,7 @@ class ExpectedContainers:
     def __init__(self, source: str, expectations: Expectations) -> None:
         self._source = source
         self._expectations = expectations
+        self._loops = RestartLoops()
         self.due_s = inf
         """Monotonic time at which a verdict can change although no container does."""
 
@@ -44,7 +50,12 @@ class ExpectedContainers:
         self.due_s = inf
         observations = {row.name: await self._observe(each, row, rules, boot) for each, row in listed}
         verdicts = self._expectations.update(self._source, boot, observations)
-        return [with_verdict(row, verdicts.get(row.name)) for _, row in listed]
+        runs = {row.name: _latest_run(each, row) for each, row in listed}
+        looping = self._loops.update({name: run for name, run in runs.items() if run is not None})
+        if self._loops.suspects():
+            self.due_s = time.monotonic()
+        rows = [_as_looping(row) if row.name in looping else row for _, row in listed]
+        return [with_verdict(row, verdicts.get(row.name)) for row in rows]
 
     def release(self, name: str) -> None:
         self._expectations.release(self._source, name)
@@ -99,6 +110,29 @@ class ExpectedContainers:
         if await ended_by_itself(container):
             return Observation("ended", reason="exited without a stop request, and was not restarted")
         return Observation("released")
+
+
+def _latest_run(container: Container, row: Service) -> Run | None:
+    """Returns the latest run of a container that its engine keeps restarting; None for any other container."""
+    started_ms = parse_time_ms(container.state.get("StartedAt"))
+    ended_ms = parse_time_ms(container.state.get("FinishedAt"))
+    if not row.restarts or row.wanted_as is not None or started_ms is None or ended_ms is None:
+        return None
+    if row.state == "running":
+        return Run(row.restarts, started_ms, row.since_ms or 0, delay_ms=max(0, started_ms - ended_ms))
+    # Podman has no state `restarting`: between two runs, a container has simply exited.
+    is_between_runs = container.engine.is_libpod and (row.since_ms or 0) < PODMAN_CLEANUP_MS
+    if row.state == "restarting" or is_between_runs:
+        return Run(row.restarts, started_ms, ended_ms - started_ms, delay_ms=RESTART_DELAY_MAX_MS)
+    return None
+
+
+def _as_looping(row: Service) -> Service:
+    """Marks a container in a restart loop. A container that crashes keeps its exit status as the reason."""
+    if row.bad and row.reason != "ended":
+        return row
+    state = row.state if row.state == "running" else "restarting"
+    return msgspec.structs.replace(row, state=state, reason=LOOP_REASON, bad=True, is_looping=True)
 
 
 def _after_boot(container: Container, rules: BootRules, boot: Boot) -> Observation:

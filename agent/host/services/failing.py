@@ -11,8 +11,9 @@ from collections.abc import Container, Iterable
 
 import msgspec
 
-from agent.core.noisy_units import NOISY_UNITS, matches_any
-from agent.host.services.service import CRASH_SHOWN_MS, KINDS, Service, is_only_noted
+from agent.core.noisy_units import NOISY_UNITS, NOISY_USER_UNITS, matches_any
+from agent.host.services.restart_loops import SHORT_RUN_MS
+from agent.host.services.service import CRASH_SHOWN_MS, KINDS, USER_SEPARATOR, Service, is_only_noted
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +87,9 @@ class FailingServices:
         is_failing = self._is_failing(row, now_s)
         crashes = self._crashes.get((row.kind, row.name))
         is_crash_overdue = crashes is not None and crashes.run_ms > crashes.longest_ms + OVERDUE_MS
-        is_recovering = is_failing and is_crash_overdue and row.health != "unhealthy" and not row.is_looping
+        if row.is_looping and row.state == "running":
+            is_crash_overdue = (row.since_ms or 0) > SHORT_RUN_MS
+        is_recovering = is_failing and is_crash_overdue and row.health != "unhealthy"
         return msgspec.structs.replace(row, failing=is_failing, recovering=is_recovering)
 
     def _is_failing(self, row: Service, now_s: float) -> bool:
@@ -99,6 +102,9 @@ class FailingServices:
 
     def is_ignored_by_name(self, row: Service) -> bool:
         """Returns True if `ignore_services` or the built-in list of noisy units matches a service."""
+        user, _, unit = row.name.rpartition(USER_SEPARATOR)
+        if user and matches_any(unit, (*NOISY_UNITS, *NOISY_USER_UNITS, *self.ignored)):
+            return True
         noisy = NOISY_UNITS if row.kind == "unit" else ()
         return matches_any(row.name, (*noisy, *self.ignored))
 

@@ -43,6 +43,7 @@ from agent.host.services.process_table import (
 from agent.host.services.service import (
     DAEMON_STATES,
     INTERNAL_FIELDS,
+    USER_SEPARATOR,
     FoundService,
     Outcome,
     Service,
@@ -54,6 +55,7 @@ from agent.host.services.service import (
 )
 from agent.host.services.systemd_services import SystemdServices, user_bus_notes
 from agent.host.services.unit_control import check_controllable, find_unit
+from agent.host.services.user_units import UserUnits
 from agent.process.machine import machine
 from agent.process.process_id import boot_id
 from agent.process.system.os_info import host_name
@@ -99,6 +101,7 @@ class HostServices:
         self._stopped_by = stopped_by
         self._adopted = adopted
         self._units = SystemdServices(lambda: self._adopted_names("unit"), self._expectations)
+        self._users = UserUnits(self._expectations)
         self._containers = Containers(
             lambda: self._adopted_names("container"),
             lambda name: stopped_by(f"container:{name}"),
@@ -140,7 +143,10 @@ class HostServices:
     ) -> Report[Service]:
         """Lists the host's daemons, units and containers as `Service` objects, with fields that clients don't receive."""
         # `every` is `--all`. `names` limits which units are read; None means no selection by name.
-        unit_request = self._units.rows(every) if names is None else self._units.named(names)
+        if names is None:
+            unit_request = self._users.rows(self._units.rows(every), every)
+        else:
+            unit_request = self._users.named(self._units.named(names), names)
         units, containers = await asyncio.gather(unit_request, self._containers.rows())
         daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
         reasons = {daemon.name: daemon.reason for daemon in daemons}
@@ -174,7 +180,9 @@ class HostServices:
 
     async def states(self) -> Report[Row]:
         """Lists the loaded units and the containers with little more than their states, which is enough to count them."""
-        units, containers = await asyncio.gather(self._units.states(), self._containers.rows())
+        units, containers = await asyncio.gather(
+            self._users.states(self._units.states()), self._containers.rows()
+        )
         rows = self._rows([*units.rows, *containers.rows])
         return Report(rows, unread=[*units.unread, *containers.unread])
 
@@ -225,8 +233,9 @@ class HostServices:
 
     async def failed_units(self, *, is_unchanged: bool = False) -> list[Service]:
         """Returns the failed or recently crashed units. `is_unchanged`: no unit started or stopped since the last call."""
+        system = self._units.failed(is_unchanged=is_unchanged)
         return self._failing.evaluate(
-            await self._units.failed(is_unchanged=is_unchanged), time.monotonic(), ("unit",)
+            await self._users.failed(system, is_unchanged=is_unchanged), time.monotonic(), ("unit",)
         )
 
     async def failed_containers(self) -> list[Service]:
@@ -235,11 +244,11 @@ class HostServices:
 
     def unread(self, request: str | None = "failed") -> list[Unread]:
         """Returns the systemd instances and engines that failed their latest request of this kind (None: any kind)."""
-        return [*self._units.unread(request), *self._containers.unread()]
+        return [*self._units.unread(request), *self._users.unread(request), *self._containers.unread()]
 
     def sources(self) -> list[str]:
         """Returns the names of the systemd instances and container engines that have responded at least once."""
-        return [*self._units.sources(), *self._containers.sources()]
+        return [*self._units.sources(), *self._users.sources(), *self._containers.sources()]
 
     async def has_unresponsive_engine(self) -> bool:
         return await self._containers.has_unresponsive_engine()
@@ -285,7 +294,7 @@ class HostServices:
 
     @property
     def are_units_due(self) -> bool:
-        return self._units.is_due
+        return self._units.is_due or self._users.is_due
 
     @property
     def is_unsettled(self) -> bool:
@@ -299,6 +308,10 @@ class HostServices:
         """
         kind = args.kind if ":" in args.name else ""
         name = args.name.rpartition(":")[2]
+        user = self._users.manager_of(name) if kind in ("", "unit") else None
+        user_unit = await user.find(name) if user is not None else None
+        if user_unit is not None:
+            return user_unit
         units: dict[str, str] = {}
         systemd_error = None
         if kind in ("", "unit"):
@@ -340,6 +353,9 @@ class HostServices:
 
     async def check(self, found: FoundService) -> None:
         """Raises Refused if a service is protected from starts and stops, or the agent's user may not control it."""
+        user = self._users.manager_of(found.name)
+        if user is not None:
+            raise user.control_refusal(found.name, self._node)
         if found.kind == "unit":
             await check_controllable(found.name, own_unit(), self._node)
         elif (container := await self._containers.find(found.name)) is not None:
@@ -372,7 +388,8 @@ class HostServices:
     async def read_log(self, found: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the log lines of a unit or container that match `query`, oldest first."""
         if found.kind == "unit":
-            lines = self._units.read_log(found.name, query)
+            manager = self._users.manager_of(found.name) or self._units
+            lines = manager.read_log(found.name, query)
         else:
             # Line numbers count from the oldest line, so a query by number has to read the log from its start.
             since_ms = query.since_ms if query.from_line is None else None
@@ -466,8 +483,11 @@ class ProcessOwners:
                 manager, _, unit = process.unit.rpartition("/")
                 if manager == own_manager:
                     self._add(("unit", unit), process)
-                elif manager:  # another user's services are listed as one
+                elif manager:  # another user's process counts for that user's manager, and for its own unit
                     self._add(("unit", manager), process)
+                    uid = manager.removeprefix("user@").removesuffix(".service")
+                    if uid.isdecimal():
+                        self._add(("unit", user_of(int(uid)) + USER_SEPARATOR + unit), process)
                 else:
                     self._add(("system unit", unit), process)
                 self._names[process.pid] = unit

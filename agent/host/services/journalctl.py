@@ -17,6 +17,7 @@ from agent.host.services.process_table import user_of
 from agent.host.services.service import KILLED_UNWARNED, START_FAILED
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
+from agent.process.log_masking import mask_known_secrets
 from agent.process.run_program import open_output
 from agent.process.system.cause_line import LINES_READ, cause_line, names_a_fault
 from agent.process.system.path_calls import call_on_path
@@ -48,17 +49,21 @@ class JournalLine(NamedTuple):
 
 
 async def read_journal(
-    name: str, query: LogQuery, *, own: bool, namespace: str = ""
+    name: str, query: LogQuery, *, own: bool, namespace: str = "", uid: int | None = None
 ) -> AsyncGenerator[JournalLine, None]:
     """Yields the lines of a unit's journal that match `query`, oldest first, reading no more than necessary.
 
     `own` selects a `systemctl --user` unit. `namespace` is the unit's `LogNamespace=`, read along with the default journal.
+    `uid` selects the unit of another user.
     """
     if not await may_read_journal(own=own):
         raise Refused("not_permitted", f"{name}: {no_permission()}")
     # The last N lines are cheapest to find by reading from the end.
     backwards = query.limit is not None and not (query.follow or query.oldest)
     options = [f"--{'user-' if own else ''}unit={name}", *_options(query, backwards)]
+    if uid is not None:  # --user-unit always means the caller's own units
+        output = [f"_SYSTEMD_USER_UNIT={name}", f"_SYSTEMD_OWNER_UID={uid}"]
+        options[:1] = [*output, "+", f"USER_UNIT={name}", f"_UID={uid}"]
     if namespace:
         options.append(f"--namespace=+{namespace}")
     newest: list[JournalLine] = []
@@ -268,8 +273,9 @@ def failure_line(lines: list[JournalLine]) -> str:
     """Returns the journal line that best explains why a unit's last run failed; empty if there is none."""
     from agent.core.safe_text import elide  # imported here because an agent needs it only after a failure
 
-    messages = _last_run_output(lines)
-    return elide(cause_line((line.at_ms, line.line) for line in messages), MESSAGE_MAX_CELLS)
+    # Shortening first could leave half a secret.
+    masked = ((line.at_ms, mask_known_secrets(line.line)) for line in _last_run_output(lines))
+    return elide(cause_line(masked), MESSAGE_MAX_CELLS)
 
 
 def _last_run_output(lines: list[JournalLine]) -> list[JournalLine]:
@@ -319,7 +325,8 @@ def with_message(reason: str | None, message: str) -> str:
 class FailureMessages:
     """Cache of the units' failure messages. Each failure is looked up once."""
 
-    def __init__(self) -> None:
+    def __init__(self, uid: int | None = None) -> None:
+        self._uid = uid
         self._messages: dict[tuple[str, int], str] = {}
 
     async def message_of(self, name: str, failed_at: int, *, own: bool) -> str:
@@ -329,6 +336,9 @@ class FailureMessages:
             lines: list[JournalLine] = []
             with contextlib.suppress(Refused, TimeoutError):
                 async with asyncio.timeout(MESSAGE_TIMEOUT_S):
-                    lines = [line async for line in read_journal(name, LogQuery(LINES_READ), own=own)]
+                    lines = [
+                        line
+                        async for line in read_journal(name, LogQuery(LINES_READ), own=own, uid=self._uid)
+                    ]
             self._messages = dict(list(self._messages.items())[-MESSAGES_KEPT:]) | {key: failure_line(lines)}
         return self._messages[key]

@@ -29,6 +29,8 @@ DAEMON_STATES: Mapping[str, State] = {
     "crash_looping": "failed",
 }
 """Maps the state of a Quarterdeck daemon to the state shown in the service list."""
+USER_SEPARATOR = "+"
+"""Separates a lingering user from a unit, as in `ann+sync.service`. No unit or container name can contain it."""
 CRASH_SHOWN_MS = 60_000
 """Time for which a crash is still shown after systemd or the container engine has restarted the service."""
 START_CHECK_S = 1.0

@@ -54,7 +54,9 @@ class Bus(NamedTuple):
 
     address: str
     own: bool
-    """True for this user's manager, False for the system's."""
+    """True for a user's manager, False for the system's."""
+    uid: int | None = None
+    """The lingering user whose manager a root agent reads through its private socket; None for a real bus."""
 
     @property
     def path(self) -> Path | None:
@@ -274,6 +276,10 @@ async def connect(bus: Bus, timeout_s: float | None = None) -> SystemdConnection
     try:
         message_bus = await asyncio.to_thread(_load_message_bus)
         async with asyncio.timeout(timeout_s or CONNECT_TIMEOUT_S):
+            if bus.uid is not None and bus.path is not None:
+                from agent.host.services.user_connection import connect_to_user
+
+                return SystemdConnection(bus, await connect_to_user(bus.path, bus.uid))
             connection = await message_bus(bus_address=bus.address).connect()
     except ImportError as error:
         raise Unreachable("systemd: the package dbus-fast is not installed here") from error

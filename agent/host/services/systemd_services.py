@@ -52,11 +52,14 @@ class SystemdServices:
     """systemd services of this host. A non-root agent lists system and user services, but controls only the user's."""
 
     def __init__(
-        self, wanted_as: Callable[[], dict[str, str]], expectations: Expectations | None = None
+        self,
+        wanted_as: Callable[[], dict[str, str]],
+        expectations: Expectations | None = None,
+        uid: int | None = None,
     ) -> None:
         self._wanted_as = wanted_as
         """Returns a map from unit name to the daemon in the spec that manages the unit."""
-        failure_messages = FailureMessages()
+        failure_messages = FailureMessages(uid)
         self._describer = UnitDescriber(failure_messages)
         self._control = UnitControl(failure_messages)
         self._crashes = UnitCrashes()
@@ -104,7 +107,7 @@ class SystemdServices:
 
         own = manager.bus.own
         if own not in self._watches:
-            self._watches[own] = UnitWatch(_source(own=own), self._expectations, self._describer)
+            self._watches[own] = UnitWatch(self._source(own=own), self._expectations, self._describer)
         started = self._crashes.started(manager.bus)
         return await self._watches[own].apply(manager, rows, started, with_notes=with_notes)
 
@@ -145,6 +148,21 @@ class SystemdServices:
     def _all_readings(self) -> list[Reading[list[Service]]]:
         return [reading for by_bus in self._readings.values() for reading in by_bus.values()]
 
+    def _source(self, *, own: bool) -> str:
+        return "systemd --user" if own else "systemd"
+
+    def _instances(self) -> tuple[bool, ...]:
+        """Returns `own` for each instance to read. A user unit comes first, and hides a system unit of the same name."""
+        return (True, False) if os.geteuid() else (False,)
+
+    async def _refresh(
+        self, reading: Reading[list[Service]], list_units: ListUnits, wait_s: float, *, own: bool
+    ) -> None:
+        await reading.refresh(partial(_query_manager, reading, list_units, own=own), wait_s)
+        # Removing dbus-user-session leaves a dead socket until the next boot, which needs the same advice.
+        if own and reading.is_absent:
+            reading.reason = _no_user_bus()
+
     async def _read(
         self, request: str, list_units: ListUnits, wait_s: float | None = None
     ) -> Report[Service]:
@@ -152,15 +170,9 @@ class SystemdServices:
         found: dict[str, Service] = {}
         unread: list[Unread] = []
         readings = self._readings.setdefault(request, {})
-        # A non-root agent reads the user's instance first, so a user unit hides a system unit of the same name.
-        for own in (True, False) if os.geteuid() else (False,):
-            reading = readings.setdefault(own, Reading(_source(own=own), []))
-            await reading.refresh(
-                partial(_query_manager, reading, list_units, own=own), wait_s or LIST_TIMEOUT_S
-            )
-            # Removing dbus-user-session leaves a dead socket until the next boot, which needs the same advice.
-            if own and reading.is_absent:
-                reading.reason = _no_user_bus()
+        for own in self._instances():
+            reading = readings.setdefault(own, Reading(self._source(own=own), []))
+            await self._refresh(reading, list_units, wait_s or LIST_TIMEOUT_S, own=own)
             failed = self._readings.get("failed", {}).get(own, reading)
             for row in _freshest_rows(reading, failed):
                 found.setdefault(row.name, row)
@@ -209,7 +221,7 @@ class SystemdServices:
 
     async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:
         """Starts, stops or restarts a unit. Raises Refused if the command is not allowed or fails."""
-        source = _source(own=os.geteuid() != 0)
+        source = self._source(own=os.geteuid() != 0)
         verdict = self._expectations.verdicts(source).get(name)
         if verb == "start" and verdict is not None and verdict.is_missing and await _has_no_processes(name):
             verb = "restart"  # systemd ignores the start of an init script that it still considers active
@@ -239,10 +251,6 @@ class SystemdServices:
             async for line in lines:
                 row: SentLine = {"at_ms": line.at_ms, "line": line.line}
                 yield row if query.from_line is None else {**row, "number": line.number}
-
-
-def _source(*, own: bool) -> str:
-    return "systemd --user" if own else "systemd"
 
 
 async def _has_no_processes(name: str) -> bool:

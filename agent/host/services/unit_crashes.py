@@ -83,6 +83,8 @@ def recent_starts(bus: Bus) -> list[tuple[str, int]]:
     """Returns the name and start time (Unix ms) of each service that started within the last minute. systemd writes a link
     at each start; reading these links is much cheaper than a D-Bus call for every service. Blocks."""
     folder = _units_folder(own=bus.own)
+    if bus.uid is not None and bus.path is not None:
+        folder = bus.path.with_name("units")
     now_ms = wall_ms()
     found = []
     with contextlib.suppress(OSError), os.scandir(folder) as links:
@@ -101,18 +103,20 @@ async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) 
     with contextlib.suppress(Refused):
         (restarts,) = await manager.get_all(await manager.load_unit(name), "Service.NRestarts")
         if restarts:
-            return await last_crash(name, started_ms - CRASH_SHOWN_MS, own=manager.bus.own)
+            return await last_crash(
+                name, started_ms - CRASH_SHOWN_MS, own=manager.bus.own, uid=manager.bus.uid
+            )
     return None
 
 
-async def last_crash(name: str, since_ms: int, *, own: bool) -> str | None:
+async def last_crash(name: str, since_ms: int, *, own: bool, uid: int | None = None) -> str | None:
     """Returns the reason of a service's last crash since `since_ms`.
 
     Returns None if the journal shows no crash or may not be read. Raises TimeoutError if the journal is slow.
     """
 
     async def read(query: LogQuery) -> list[JournalLine]:
-        return [line async for line in read_journal(name, query, own=own)]
+        return [line async for line in read_journal(name, query, own=own, uid=uid)]
 
     with contextlib.suppress(Refused):
         async with asyncio.timeout(MESSAGE_TIMEOUT_S):

@@ -108,6 +108,8 @@ class UnitObserver:
         # CUPS and libvirtd start at boot, but exit when idle.
         if await active_triggers(manager, name):
             return False
+        if manager.bus.uid is not None:  # a direct connection can't ask the user's bus what it activates
+            return not bus_name
         return not (bus_name and bus_name in await manager.activatable_names())
 
     async def _not_started(self, path: str) -> Observation:

@@ -7,7 +7,6 @@ import json
 import re
 from collections.abc import Iterable
 
-from agent.process.log_masking import mask_known_secrets
 from agent.process.system.log_levels import level_of
 from agent.process.system.textfiles import strip_colours
 
@@ -40,7 +39,7 @@ _NO_CAUSE = re.compile(r"^\s|^[^a-zA-Z]*$|^Traceback \(|^(?:The above exception|
 
 def cause_line(lines: Iterable[tuple[float | None, str]]) -> str:
     """Returns the first of the lines that say most about a fault, or else the last line. Each comes with its time.
-    Passwords and stored secrets in it are masked."""
+    Passwords in it are masked."""
     from agent.process.system.passwords import without_passwords  # late: an idle agent has no failure
 
     texts = [(at_ms, _message(line)) for at_ms, line in lines]
@@ -68,8 +67,7 @@ def _message(line: str) -> str:
     with contextlib.suppress(ValueError, RecursionError):
         if line.startswith("{") and "msg" in (fields := json.loads(line)):
             line = ": ".join(str(fields[key]) for key in ("level", "msg", "error", "err") if fields.get(key))
-    # Truncating first could leave half a secret.
-    return _TIME.sub("", mask_known_secrets(line)[:CAUSE_CHARS])
+    return _TIME.sub("", line[:CAUSE_CHARS])
 
 
 def _weight(text: str) -> int:

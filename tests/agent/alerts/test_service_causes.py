@@ -34,3 +34,44 @@ def test_engine_that_only_waits_for_a_frozen_bus_has_no_alert_of_its_own(since_m
     assert mesh.titles() == ["a: not watched: systemd on n2"]
     lose(Unread("systemd", "no answer", 920_000), Unread("podman", "no answer in time", since_ms))
     assert mesh.titles(930) == titles
+
+
+DATABASE = container("db", needed_by=["app", "web"])
+DEPENDENTS = [
+    container("web", depends_on=["app", "db"]),
+    container("app", depends_on=["db"], health="unhealthy"),
+]
+
+
+def recovered(*rows):
+    return [container(row["name"], failing=False) for row in rows]
+
+
+@pytest.mark.parametrize("noticed_after_s", [0, 20, 55])
+def test_crashed_database_is_the_only_notification_of_its_project(noticed_after_s):
+    mesh = Mesh(contacts="a")
+    mesh.daemons = DEPENDENTS
+    mesh.run(noticed_after_s)
+    mesh.daemons = [*DEPENDENTS, DATABASE]
+    ((_, message),) = mesh.notifications(300)
+    assert message.title == "service failed: db on n2" and "Needed by: app, web" in message.text
+    mesh.daemons = [*DEPENDENTS, *recovered(DATABASE)]
+    assert mesh.titles(60) == ["a: over: service failed: db on n2"]
+    mesh.daemons = recovered(DATABASE, *DEPENDENTS)
+    assert mesh.titles(120) == []
+
+
+def test_container_that_stays_down_after_its_database_recovered_notifies():
+    mesh = Mesh(contacts="a")
+    mesh.daemons = [*DEPENDENTS, DATABASE]
+    mesh.titles(300)
+    mesh.daemons = [*DEPENDENTS, *recovered(DATABASE)]
+    assert mesh.titles(120) == ["a: over: service failed: db on n2", "a: service failed: app on n2"]
+
+
+def test_dependency_that_has_long_been_failing_hides_no_new_failure():
+    mesh = Mesh(contacts="a")
+    mesh.daemons = [DATABASE]
+    mesh.titles(400)
+    mesh.daemons = [*DEPENDENTS, DATABASE]
+    assert mesh.titles(65) == ["a: service failed: app on n2"]

@@ -362,7 +362,9 @@ def test_first_bus_that_has_a_unit_decides_and_a_failed_bus_is_skipped(monkeypat
         bus_with("may_exit"),
         bus_with("temporary"),
     ]
-    monkeypatch.setattr(service_scan, "find_buses", AsyncMock(return_value=buses))
+    monkeypatch.setattr(
+        service_scan, "find_named_buses", AsyncMock(return_value=[("", bus) for bus in buses])
+    )
     monkeypatch.setattr(service_scan, "open_systemd", contextlib.nullcontext)
     monkeypatch.setattr(service_scan, "read_lifetime", AsyncMock(side_effect=lambda bus, name, path: path))
     assert asyncio.run(service_scan.read_lifetimes({"app"})) == {"app": "may_exit"}

@@ -243,3 +243,15 @@ def test_unhealthy_container_is_dated_from_its_first_failed_probe(failures, minu
     probes = [{"Start": f"2026-01-01T00:{each}:00Z"} for each in range(10, 15)]
     state = {"Health": {"Status": "unhealthy", "FailingStreak": failures, "Log": probes}}
     assert failing_since_ms(state) == parse_time_ms(f"2026-01-01T00:{minute:02}:00Z")
+
+
+@pytest.mark.parametrize(("run_s", "is_loop"), [(5, True), (20, False)])
+def test_container_that_keeps_exiting_with_status_0_is_in_a_loop(host, run_s, is_loop):
+    for restarts in (1, 5, 9):
+        host.engine.restarts = restarts
+        # Times in the future keep the current run at 0 s, however slowly this test runs.
+        host.engine.state["StartedAt"] = host.engine.state["FinishedAt"] = (
+            f"2099-01-01T00:0{restarts * run_s // 60}:{restarts * run_s % 60:02}Z"
+        )
+        problems = host.problems()
+    assert problems == ([("alert", "exits within seconds of each start")] if is_loop else [])

@@ -58,7 +58,7 @@ def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
 ) -> None:
     reads = []
 
-    async def read_journal(name: str, query: LogQuery, *, own: bool) -> AsyncIterator[JournalLine]:
+    async def read_journal(name: str, query: LogQuery, *, own: bool, uid: None) -> AsyncIterator[JournalLine]:
         reads.append(name)
         for line in journal_of_run("code=exited, status=3", "exit-code") if name != "worker.service" else ():
             if query.text in line.line:

@@ -8,8 +8,8 @@ import pytest
 
 from agent.core.lists.changes import RelatedChange
 from agent.core.lists.decode_row import decode_row
-from agent.host.changes import unit_sources
 from agent.host.changes.hint import likely_cause
+from agent.host.services import unit_sources
 
 FILES = ["/etc/init.d/mariadb", "/etc/mysql/mariadb.conf.d/50-server.cnf"]
 OUTPUTS = {

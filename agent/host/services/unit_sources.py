@@ -66,7 +66,9 @@ class FailedUnitSources:
         sources = {name: task.result() for name, task in tasks.items() if task.done()}
         rows = []
         for row in changes:
-            affects = [name for name, each in sources.items() if each.includes(row["kind"], row["subject"])]
+            affects = [
+                name for name, each in sources.items() if each.includes(str(row["kind"]), str(row["subject"]))
+            ]
             rows.append({**row, "affects": affects} if affects else row)
         return rows
 

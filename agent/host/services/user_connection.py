@@ -1,0 +1,83 @@
+"""Direct D-Bus connection from a root agent to another user's systemd.
+
+A user's message bus refuses root, and servers often have none. systemd's private socket accepts root.
+dbus-fast can only connect to a bus, so this module uses just its codec. The user controls the other end, so responses are
+bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import socket
+import struct
+from pathlib import Path
+
+from dbus_fast import Message
+from dbus_fast._private.unmarshaller import Unmarshaller
+
+HEADER_BYTES = 16
+MESSAGE_MAX_BYTES = 1 << 20
+SIGNAL = 4
+
+
+class UserConnection:
+    """The part of dbus-fast's `MessageBus` that queries need. One call is in flight at a time."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._lock = asyncio.Lock()
+        self._serial = 0
+
+    async def call(self, message: Message) -> Message:
+        """Returns the response to a method call. Raises EOFError or OSError."""
+        async with self._lock:
+            if self._writer.is_closing():
+                raise EOFError
+            self._serial += 1
+            message.serial = self._serial
+            self._writer.write(message._marshall(False))
+            try:
+                while True:
+                    response = await self._receive()
+                    if response is not None and response.reply_serial == message.serial:
+                        return response
+            except BaseException:
+                self.disconnect()  # half a message may be left in the stream
+                raise
+
+    async def _receive(self) -> Message | None:
+        """Reads one message. Returns None for a signal, which systemd sends to direct connections unasked."""
+        header = await self._reader.readexactly(HEADER_BYTES)
+        byte_order = "<" if header.startswith(b"l") else ">"
+        body_bytes, _serial, field_bytes = struct.unpack_from(f"{byte_order}III", header, 4)
+        size = field_bytes + -field_bytes % 8 + body_bytes
+        if size > MESSAGE_MAX_BYTES:
+            raise ConnectionError("the response is too long")
+        rest = await self._reader.readexactly(size)
+        if header[1] == SIGNAL:
+            return None
+        return Unmarshaller(io.BufferedRWPair(io.BytesIO(header + rest), io.BytesIO())).unmarshall()
+
+    def disconnect(self) -> None:
+        self._writer.close()
+
+
+async def connect_to_user(path: Path, uid: int) -> UserConnection:
+    """Connects to the private socket of a user's systemd. Raises EOFError, OSError or ValueError."""
+    reader, writer = await asyncio.open_unix_connection(path)
+    try:
+        credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        _pid, peer_uid, _gid = struct.unpack("iII", credentials)
+        if peer_uid != uid:
+            raise PermissionError("another user listens on the socket")
+        identity = str(os.geteuid()).encode().hex()
+        writer.write(f"\0AUTH EXTERNAL {identity}\r\nBEGIN\r\n".encode())
+        if not (await reader.readline()).startswith(b"OK "):
+            raise PermissionError("systemd refused the connection")
+    except BaseException:
+        writer.close()
+        raise
+    return UserConnection(reader, writer)
