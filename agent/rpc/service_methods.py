@@ -25,6 +25,7 @@ from agent.host.services.container_ends import ENDS, WatchedEnds
 from agent.host.services.expectations import EXPECTED, Expectations, Stored
 from agent.host.services.host_services import HostServices
 from agent.host.services.journalctl import read_host_journal
+from agent.host.services.run_history import FAILED_RUNS, RunHistory, StoredRuns
 from agent.mesh.federation.fanout import checked_rows
 from agent.process.log_masking import mask_known_secrets
 from agent.process.system.cause_line import LINES_READ, cause_line
@@ -160,5 +161,6 @@ def make_host_services(
         stopped_by=lambda name: wanted.stopped_daemons().get(name, {}).get(me.id),
         ignored=("*",) if me.settings.workstation else me.settings.ignore_services,
         ends=WatchedEnds(me.journal.get(ENDS, [], list[str]), partial(me.journal.set, ENDS)),
+        runs=RunHistory(me.journal.get(FAILED_RUNS, None, StoredRuns), partial(me.journal.set, FAILED_RUNS)),
         expectations=Expectations(me.journal.get(EXPECTED, {}, Stored), partial(me.journal.set, EXPECTED)),
     )

@@ -61,7 +61,11 @@ def _sentence(alert: Alert, kind: str) -> str:
 
 
 def _short_sentence(alert: Alert, kind: str) -> str:
-    return shorten(without_passwords(_sentence(alert, kind)), LINE_CHARS)
+    sentence = _sentence(alert, kind)
+    is_delayed = kind != RESOLVED and not alert.is_firing and not alert.is_event
+    if is_delayed and not alert.removed:  # Its heading in the digest says when it resolved.
+        sentence = f"Lasted {lasted_text(alert)}: {strip_colours(alert.text)}"
+    return shorten(without_passwords(sentence), LINE_CHARS)
 
 
 def as_reminder(alert: Alert, text_now: str, now_ms: int) -> Alert:

@@ -133,6 +133,7 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
     container: str | None = None
     """Name of the container that this daemon adopts."""
     note: str | None = None
+    last_run: str | None = None
     depends_on: list[str] | None = None
     needed_by: list[str] | None = None
     indirect_ports: list[int] | None = None
@@ -193,11 +194,7 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
         more="qd daemons",
         plural="do not run" if row.wanted is not None else "",
         retry_ms=row.until_ms if row.state in WAITING_STATES else None,
-        end=(f"{title} runs again", "")
-        if row.state == "running" and row.health != "unhealthy"
-        else (f"{title} is stopped now,", "")
-        if row.state == "stopped"
-        else None,
+        end=_recovery_text(row, title),
         causes=(same_row("daemons", f"{row.mesh}/{row.name}"),),
         missing=(row.node_id or "",) if is_lost else tuple(row.absent_nodes or ()),
         is_current=not is_lost and row.state not in ("starting", "restarting"),  # it may fail again
@@ -224,6 +221,8 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
     details = []
     if row.is_failing and row.restarts and row.health != "unhealthy":
         details.append(f"It was restarted {counted(row.restarts, 'time')}")
+    if row.last_run == "failed":
+        details.append("This alert resolves when a run succeeds")
     if row.needed_by:
         details.append(f"Needed by: {some_names(row.needed_by)}")
     runs_well = row.state == "running" and not is_unhealthy and not row.is_failing
@@ -234,6 +233,16 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
         cause=DAEMON,
         daemons=() if runs_well else (failing(row.name, is_unhealthy and row.kind == "daemon"),),
     )
+
+
+def _recovery_text(row: AnyService, title: str) -> tuple[str, str] | None:
+    if row.last_run == "succeeded":
+        return f"{title} has run successfully", ""
+    if row.state == "running" and row.health != "unhealthy":
+        return f"{title} runs again", ""
+    if row.state == "stopped":
+        return f"{title} no longer counts as failed", "; it is stopped"
+    return None
 
 
 def _rank(row: AnyService, is_ailing: bool) -> Rank:
@@ -258,6 +267,8 @@ def _words(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
     if row.wanted is not None:
         share = f"{row.placed or 0} of {row.wanted} nodes"
         return f"runs on {share}", f"runs on only {share}" if row.placed else "runs nowhere"
+    if row.last_run == "succeeded" and not row.is_failing:
+        return "recovered", "has recovered"
     if row.note == PAUSED_REASON:
         return "paused", "is paused"
     if is_unhealthy and not (row.is_failing and row.health != "unhealthy"):

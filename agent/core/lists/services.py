@@ -72,6 +72,10 @@ class ListedService(Listed, frozen=True, kw_only=True):
     unhealthy_ms: Annotated[int | None, Doc("time for which a container's health check has failed")] = None
     recovering: Annotated[bool, Doc("true if it was in a crash loop, and the next crash is overdue")] = False
     note: Annotated[str | None, Doc("a remark that raises no alert, such as a failed reload")] = None
+    last_run: Annotated[
+        str | None,
+        Doc("for a timer job with a recent failure: how its last run ended", words=("failed", "succeeded")),
+    ] = None
 
 
 SERVICES = ListSpec(

@@ -40,6 +40,7 @@ from agent.host.services.process_table import (
     process_tree,
     user_of,
 )
+from agent.host.services.run_history import RunHistory
 from agent.host.services.service import (
     DAEMON_STATES,
     INTERNAL_FIELDS,
@@ -91,6 +92,7 @@ class HostServices:
         ignored: Iterable[str] = (),
         ends: WatchedEnds | None = None,
         expectations: Expectations | None = None,
+        runs: RunHistory | None = None,
     ) -> None:
         self._expectations = expectations or Expectations()
         hostname = who["node"] if machine().is_simulated else host_name()
@@ -100,8 +102,8 @@ class HostServices:
         self._daemons = daemons
         self._stopped_by = stopped_by
         self._adopted = adopted
-        self._units = SystemdServices(lambda: self._adopted_names("unit"), self._expectations)
-        self._users = UserUnits(self._expectations)
+        self._units = SystemdServices(lambda: self._adopted_names("unit"), self._expectations, runs=runs)
+        self._users = UserUnits(self._expectations, runs)
         self._containers = Containers(
             lambda: self._adopted_names("container"),
             lambda name: stopped_by(f"container:{name}"),

@@ -106,6 +106,8 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     """True if the service still counts as crash-looping, but its next crash is overdue."""
     note: str | None = None
     """Remark for `qd status` and reports, such as a failed reload. A noted service alerts only if it is also `bad`."""
+    last_run: str | None = None
+    """`failed` or `succeeded` for a timer job with a remembered failure."""
     is_looping: bool = False
     """True if the service keeps exiting right after its start, although with status 0."""
 

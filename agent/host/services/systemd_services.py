@@ -18,6 +18,7 @@ from agent.host.log_query import LogQuery
 from agent.host.services.expectations import Expectations
 from agent.host.services.journalctl import FailureMessages, may_read_journal, no_permission, read_journal
 from agent.host.services.process_table import user_of
+from agent.host.services.run_history import RunHistory
 from agent.host.services.service import CRASHED, Outcome, Service, aged, unit_state, with_crash
 from agent.host.services.systemd_dbus import (
     SystemdConnection,
@@ -35,6 +36,7 @@ from agent.spec.unit_names import OTHER_SUFFIXES, SUFFIX
 from discovery.errors import Refused, Unreachable
 
 if TYPE_CHECKING:
+    from agent.host.services.timer_runs import TimerRuns
     from agent.host.services.unit_watch import UnitWatch
 
 LIST_TIMEOUT_S = 4.5
@@ -56,6 +58,7 @@ class SystemdServices:
         wanted_as: Callable[[], dict[str, str]],
         expectations: Expectations | None = None,
         uid: int | None = None,
+        runs: RunHistory | None = None,
     ) -> None:
         self._wanted_as = wanted_as
         """Returns a map from unit name to the daemon in the spec that manages the unit."""
@@ -65,6 +68,8 @@ class SystemdServices:
         self._crashes = UnitCrashes()
         self._expectations = expectations or Expectations()
         self._watches: dict[bool, UnitWatch] = {}
+        self._run_history = runs or RunHistory()
+        self._timer_runs: dict[bool, TimerRuns] = {}
         self._readings: dict[str, dict[bool, Reading[list[Service]]]] = {}
         """Last result of each kind of request, for the user's systemd (key True) and the system's (key False)."""
 
@@ -97,7 +102,23 @@ class SystemdServices:
                 unit = UnitRow(name, load, active, sub, path)
                 rows.append(await self._describer.describe(manager, unit, self._wanted_as().get(name)))
         wanted = {row.name for row in rows}
-        return [row for row in await self._watch(manager, rows) if row.name in wanted] if rows else []
+        if not rows:
+            return []
+        rows = await self._with_failed_runs(manager, await self._watch(manager, rows), has_all_failures=False)
+        return [row for row in rows if row.name in wanted]
+
+    async def _with_failed_runs(
+        self, manager: SystemdConnection, rows: list[Service], *, has_all_failures: bool = True
+    ) -> list[Service]:
+        """Returns `rows` with the remembered failures of timer jobs marked or added."""
+        from agent.host.services.timer_runs import TimerRuns  # a host without systemd doesn't need it
+
+        own = manager.bus.own
+        if own not in self._timer_runs:
+            self._timer_runs[own] = TimerRuns(self._source(own=own), self._run_history)
+        if has_all_failures:
+            await self._timer_runs[own].update(manager, rows)
+        return self._timer_runs[own].apply(rows, self._wanted_as())
 
     async def _watch(
         self, manager: SystemdConnection, rows: list[Service], *, with_notes: bool = False
@@ -195,7 +216,7 @@ class SystemdServices:
             cached = _old_failures(last)  # again, so that the ages include the time of the calls above
             rows += [cached[unit.name] for unit in units if unit.name in cached]
         rows = [with_crash(row, crashes.get(row.name)) for row in rows]
-        rows = await self._watch(manager, rows)
+        rows = await self._with_failed_runs(manager, await self._watch(manager, rows))
         return [row for row in rows if row.bad]
 
     async def _rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
@@ -217,7 +238,7 @@ class SystemdServices:
         rows += await asyncio.gather(*(describe(unit, None) for unit in others))
         if every:
             rows = await with_installed_services(manager, rows, loaded)
-        return await self._watch(manager, rows, with_notes=True)
+        return await self._with_failed_runs(manager, await self._watch(manager, rows, with_notes=True))
 
     async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:
         """Starts, stops or restarts a unit. Raises Refused if the command is not allowed or fails."""

@@ -79,12 +79,23 @@ def units_changed_ns() -> int | None:
     return None
 
 
+def manager_changed_ns(bus: Bus) -> int | None:
+    """Returns the same as `units_changed_ns`, for one systemd instance."""
+    with contextlib.suppress(OSError):
+        return _folder_of(bus).stat().st_mtime_ns
+    return None
+
+
+def _folder_of(bus: Bus) -> Path:
+    if bus.uid is not None and bus.path is not None:
+        return bus.path.with_name("units")
+    return _units_folder(own=bus.own)
+
+
 def recent_starts(bus: Bus) -> list[tuple[str, int]]:
     """Returns the name and start time (Unix ms) of each service that started within the last minute. systemd writes a link
     at each start; reading these links is much cheaper than a D-Bus call for every service. Blocks."""
-    folder = _units_folder(own=bus.own)
-    if bus.uid is not None and bus.path is not None:
-        folder = bus.path.with_name("units")
+    folder = _folder_of(bus)
     now_ms = wall_ms()
     found = []
     with contextlib.suppress(OSError), os.scandir(folder) as links:

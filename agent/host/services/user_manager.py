@@ -12,6 +12,7 @@ from agent.core.reading import Reading
 from agent.host.log_query import LogQuery
 from agent.host.services.expectations import Expectations
 from agent.host.services.journalctl import read_journal
+from agent.host.services.run_history import RunHistory
 from agent.host.services.service import USER_SEPARATOR, FoundService, Service, not_looked_up
 from agent.host.services.systemd_dbus import Bus, find_bus, open_systemd
 from agent.host.services.systemd_services import LIST_TIMEOUT_S, ListUnits, SystemdServices
@@ -24,8 +25,10 @@ logger = logging.getLogger(__name__)
 class UserManager(SystemdServices):
     """Services of one user. Lists use systemd's own unit names; the methods about one unit take `USER+UNIT`."""
 
-    def __init__(self, user: str, bus: Bus, source: str, expectations: Expectations) -> None:
-        super().__init__(dict, expectations, uid=bus.uid)
+    def __init__(
+        self, user: str, bus: Bus, source: str, expectations: Expectations, runs: RunHistory | None = None
+    ) -> None:
+        super().__init__(dict, expectations, uid=bus.uid, runs=runs)
         self._user = user
         self._name = source
         self.bus = bus

@@ -16,6 +16,7 @@ from agent.core.reading import Reading
 from agent.host.services.container_units import LINGER
 from agent.host.services.engine_sockets import USER_FOLDERS
 from agent.host.services.expectations import Expectations
+from agent.host.services.run_history import RunHistory
 from agent.host.services.service import USER_SEPARATOR, Service
 from agent.host.services.systemd_dbus import Bus, find_buses
 from agent.host.services.systemd_services import SystemdServices
@@ -35,7 +36,8 @@ USER_SOURCE = "systemd of "
 class UserUnits:
     """Units of all lingering users. Each method extends the result of the same query to the system's manager."""
 
-    def __init__(self, expectations: Expectations) -> None:
+    def __init__(self, expectations: Expectations, runs: RunHistory | None = None) -> None:
+        self._runs = runs
         self._expectations = expectations
         self._managers: dict[str, UserManager] = {}
         self._search = Reading[None]("lingering users", None)
@@ -106,7 +108,9 @@ class UserUnits:
             )
 
             logger.debug("watching the units of the lingering user %s", user)
-            self._managers[user] = UserManager(user, buses[user], USER_SOURCE + user, self._expectations)
+            self._managers[user] = UserManager(
+                user, buses[user], USER_SOURCE + user, self._expectations, self._runs
+            )
         for source in self._expectations.sources():
             if source.startswith(USER_SOURCE) and source.removeprefix(USER_SOURCE) not in buses:
                 self._expectations.forget(source)

@@ -16,6 +16,7 @@ from agent.alerts.collect import detail_lines
 from agent.alerts.collect.mesh_problems import AlertMeshRow
 from agent.alerts.deliver.messages import as_reminder, make_notification, make_test_notification
 from agent.alerts.deliver.notifiers import Notification, contact_test
+from agent.alerts.deliver.summary import make_summary
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.reports.report_record import Tally
 from agent.alerts.reports.report_text import make_report
@@ -141,6 +142,13 @@ def service_cases() -> Iterator[Case]:
     yield "unit fails", played("daemons", FAILED_UNIT, UNIT)
     yield "failed unit is stopped", played("daemons", FAILED_UNIT, {**UNIT, "state": "stopped"})[1:]
     yield "failed unit is removed", played("daemons", FAILED_UNIT, [])[1:]
+    timer_job = {**FAILED_UNIT, "name": "backup.service", "last_run": "failed"}
+    succeeded = {**timer_job, "state": "stopped", "failing": False, "last_run": "succeeded"}
+    yield "timer job fails", played("daemons", timer_job, succeeded)
+    yield (
+        "container that others need",
+        played("daemons", {**FAILED_UNIT, "name": "db", "kind": "container", "needed_by": ["app"]}),
+    )
     yield "crash loop", played("daemons", {**FAILED_UNIT, "state": "restarting", "restarts": 7})
     unhealthy = {**CONTAINER, "health": "unhealthy", "failing": True, "reason": "its health check fails"}
     yield "container is unhealthy", played("daemons", unhealthy)
@@ -247,6 +255,8 @@ def detail_cases() -> Iterator[Case]:
     largest = detail_lines.largest_lines([{"path": "/srv/logs", "size_bytes": 80 * GIB, "kind": "folder"}])
     yield "full disk with details", rendered(alerts["disk full"], details=largest)
     yield "service with checks", rendered(alerts["service failed"], checks=["shop"])
+    resolved = [msgspec.structs.replace(alert, over_ms=now_ms) for alert in alerts.values()]
+    yield "summary after quiet hours", [make_summary(resolved[:2], "alpha", now_ms + 3_600_000)]
     yield "reminder", rendered(as_reminder(alerts["service failed"], "", now_ms + 4 * 3_600_000))
 
 

@@ -17,7 +17,7 @@ from dbus_fast.aio import MessageBus
 
 from agent.host.services.systemd_dbus import MANAGER, NAME, PROPERTIES, ROOT
 
-TYPES = {str: "s", int: "u", bool: "b", list: "as"}
+TYPES = {str: "s", int: "u", bool: "b", list: "as", bytes: "ay"}
 SIGNATURES = {
     "Job": "(uo)",
     "Conditions": "a(sbbsi)",
@@ -65,6 +65,7 @@ class FakeSystemd:
                for key, value in {"TimestampMonotonic": 1, "Result": True, "s": []}.items()},
             "StopWhenUnneeded": False, "InactiveEnterTimestamp": 0, "Accept": False,
             "ReloadResult": "success", "RemainAfterExit": False, "RestartUSec": 100_000,
+            "InvocationID": b"", "Restart": "no", "StateChangeTimestamp": 0,
             "Requires": [], "Requisite": [], "BindsTo": [], "PartOf": [],
             **{f"{event}TimestampMonotonic": 0
                for event in ("InactiveExit", "ActiveEnter", "ActiveExit", "InactiveEnter", "ExecMainExit")},

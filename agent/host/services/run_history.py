@@ -1,0 +1,120 @@
+"""Remembers the failed runs of timer jobs, and decides which of them alert. Does no I/O.
+
+systemd forgets a failure at a boot, at `reset-failed`, and when the next run starts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.host.services.timer_jobs import EARLY_MS, TimerJob
+
+FAILED_RUNS = "failed timer runs"
+"""Key of the history in the agent's journal."""
+RETRY_MS = 300_000
+"""A first failure is only a note if the job is due again within this time."""
+RETRY_WAIT_MS = RETRY_MS + 60_000
+"""Longest wait for that run to succeed. By default, systemd may start a timer a minute late."""
+REPEATED_MS = 3_600_000
+"""A second failure within this time alerts, even if runs have succeeded in between."""
+SHOWN_MS = 80_000
+"""Time for which a repeated failure outlasts a success, so that it exceeds the `for` of `service failed`."""
+NOTICED_MS = 30_000
+"""Time that the alert sender gets to see a failure that was found late."""
+NOTE_MS = 86_400_000
+
+
+class Run(NamedTuple):
+    """A finished run. `id` is systemd's invocation id, and `at_ms` the Unix time of its end."""
+
+    id: str
+    at_ms: int
+    ok: bool
+
+
+class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The latest failed run of a job. Times are Unix milliseconds."""
+
+    run_id: str
+    at_ms: int
+    since_ms: int
+    """End of the first of the consecutive failed runs."""
+    reason: str
+    awaits_retry: bool = False
+    is_repeated: bool = False
+    shown_until_ms: int = 0
+    """Time until which the job counts as failed despite a later success."""
+    succeeded_ms: int | None = None
+    unscheduled_ms: int | None = None
+    """Time since which no timer is active for the job."""
+
+    def should_alert(self, now_ms: int) -> bool:
+        # The ranges have two bounds, so that a clock that is set back prolongs nothing.
+        if self.unscheduled_ms is not None:
+            return False
+        if self.succeeded_ms is not None:
+            return 0 < self.shown_until_ms - now_ms <= SHOWN_MS
+        return not (self.awaits_retry and abs(now_ms - self.at_ms) < RETRY_WAIT_MS)
+
+    def has_expired(self, now_ms: int) -> bool:
+        ended_ms = self.succeeded_ms or self.unscheduled_ms
+        return ended_ms is not None and abs(now_ms - ended_ms) > NOTE_MS
+
+
+def after_failure(last: Failure | None, run: Run, reason: str, job: TimerJob, now_ms: int) -> Failure:
+    """Returns a job's record after a further failed run."""
+    is_consecutive = last is not None and last.succeeded_ms is None
+    if last is None or (not is_consecutive and run.at_ms - last.at_ms > REPEATED_MS):
+        is_due_soon = job.due_ms is not None and job.due_ms <= run.at_ms + RETRY_MS + EARLY_MS
+        return Failure(run.id, run.at_ms, run.at_ms, reason, awaits_retry=is_due_soon or job.is_running)
+    is_still_shown = run.at_ms < last.shown_until_ms
+    since_ms = last.since_ms if is_consecutive or is_still_shown else run.at_ms
+    shown_until_ms = max(since_ms + SHOWN_MS, now_ms + NOTICED_MS)
+    if is_consecutive and last.is_repeated:
+        shown_until_ms = last.shown_until_ms  # The alert fires already, and should resolve promptly.
+    return Failure(run.id, run.at_ms, since_ms, reason, is_repeated=True, shown_until_ms=shown_until_ms)
+
+
+def after_success(last: Failure, run: Run) -> Failure:
+    return last if last.succeeded_ms is not None else replace(last, succeeded_ms=run.at_ms)
+
+
+class StoredRuns(msgspec.Struct, frozen=True):
+    since_ms: int = 0
+    """Unix time at which this host began to record runs. Earlier entries of systemd's journal are ignored."""
+    failures: dict[str, dict[str, Failure]] = {}
+    """By systemd instance and unit name."""
+
+
+class RunHistory:
+    """Failed runs of one host. `store` persists them, and the next agent process gets them back as `stored`."""
+
+    def __init__(
+        self, stored: StoredRuns | None = None, store: Callable[[StoredRuns], object] = lambda stored: None
+    ) -> None:
+        self._stored = stored or StoredRuns()
+        self._store = store
+
+    def recorded_since_ms(self, now_ms: int) -> int:
+        """Returns the time from which runs matter. The first call on a host starts the recording."""
+        if not 0 < self._stored.since_ms <= now_ms:
+            self._save(replace(self._stored, since_ms=now_ms))
+        return max(self._stored.since_ms, now_ms - NOTE_MS)
+
+    def failures(self, source: str) -> Mapping[str, Failure]:
+        return self._stored.failures.get(source, {})
+
+    def put(self, source: str, name: str, failure: Failure | None) -> None:
+        failures = dict(self.failures(source))
+        if failures.pop(name, None) == failure:
+            return
+        if failure is not None:
+            failures[name] = failure
+        self._save(replace(self._stored, failures={**self._stored.failures, source: failures}))
+
+    def _save(self, stored: StoredRuns) -> None:
+        self._stored = stored
+        self._store(stored)
