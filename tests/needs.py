@@ -19,7 +19,9 @@ from pathlib import Path
 
 import pytest
 
+PLUGINS = "/usr/lib/nagios/plugins"
 PACKAGES = {
+    f"{PLUGINS}/check_dummy": "monitoring-plugins-basic",
     "chattr": "e2fsprogs",
     "curl": "curl",
     "dbus-daemon": "dbus-daemon",

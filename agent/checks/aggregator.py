@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from math import inf
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -15,14 +15,20 @@ from agent.checks.heartbeat_verdict import HeartbeatHistory, evaluate_heartbeat
 from agent.checks.history import CONCLUSIVE_STATES, History
 from agent.checks.pauses import PauseSpan, pause_at
 from agent.checks.probers import Roster, Target
-from agent.checks.reports import Probed, Runs, Verdict
+from agent.checks.removed_checks import RemovedChecks
+from agent.checks.reports import CommandResult, Probed, Runs, Verdict
 from agent.checks.verdict import FRESH_PERIODS, evaluate_results
-from agent.core.lists.checks import DOWN, PARTIAL, PENDING, UNKNOWN, UP
-from agent.spec.check_rules import COUNT
+from agent.core.lists.checks import COMMAND, DISABLED, DOWN, PARTIAL, PENDING, UNKNOWN, UP
+from agent.core.ops.endpoint import parse_check_url
+from agent.spec.check_rules import COUNT, masked_url
 from agent.spec.spec_file import CheckSpec
 from discovery.wording import some_names
 
+if TYPE_CHECKING:
+    from agent.checks.command_verdict import HostState
+
 logger = logging.getLogger(__name__)
+Report = TypeVar("Report")
 
 SETTLE_S = 5.0
 """Time that a new or reconnected aggregator waits for the reports of all hosts before it trusts incomplete data."""
@@ -56,7 +62,7 @@ class CheckStatus:
 
     check: CheckSpec
     target: Target | None
-    """The parsed URL to probe; None for a heartbeat."""
+    """The parsed URL to probe; None for a heartbeat, a command, and a disabled check."""
     history: History
     since_s: float
     """Monotonic time at which the check entered its current state."""
@@ -84,10 +90,16 @@ class CheckStatus:
     awaited: tuple[str, ...] = ()
     """Ids of the hosts that saw the check fail and have sent no new result. While there are any, an apparent recovery
     is unconfirmed."""
+    host_states: Sequence[HostState] = ()
+    """The state of a command check on each online host, worst first."""
 
     @property
     def kind(self) -> str:
-        return "heartbeat" if self.target is None else self.target.endpoint.kind
+        if self.target is not None:
+            return self.target.endpoint.kind
+        if self.check.url is not None:
+            return parse_check_url(self.check.url).kind
+        return COMMAND if self.check.command else "heartbeat"
 
     @property
     def good_hosts(self) -> set[str]:
@@ -95,7 +107,9 @@ class CheckStatus:
 
     @property
     def target_text(self) -> str:
-        return self.check.url or str(self.check.heartbeat)
+        if self.check.command:
+            return self.check.command[0]  # Plug-ins take passwords in too many forms to mask their arguments.
+        return masked_url(self.check.url) if self.check.url else str(self.check.heartbeat)
 
 
 class Aggregator:
@@ -109,6 +123,8 @@ class Aggregator:
         self.runs: dict[str, dict[str, Runs]] = {}
         """Reported job runs, by heartbeat name and then by host id."""
         self._results: dict[str, dict[str, TimedResult]] = {}
+        self._commands: dict[str, dict[str, tuple[CommandResult, float]]] = {}
+        self.removed = RemovedChecks()
         self._early_histories: dict[str, History] = {}
         """Histories that arrived before the spec that defines their checks, by check name."""
         self.unsaved: set[str] = set()
@@ -127,17 +143,46 @@ class Aggregator:
             if old is not None and old.check == check:
                 self.statuses[check.name] = old
                 continue
+            if old is not None and not check.enabled:
+                self.count_time(old, now)
+            if old is not None and not old.check.enabled:
+                self._results.pop(check.name, None)
+                self._commands.pop(check.name, None)
             history = _history_for(check, old, now)
-            target = None if check.url is None else Target.of(check)
+            target = Target.of(check) if check.url and check.enabled else None
             self.statuses[check.name] = CheckStatus(check, target, history, now.s, now.s)
             self._note_change(check.name)
         for name in before.keys() - self.statuses.keys():
-            self.runs.pop(name, None)
-            self._results.pop(name, None)
+            self._remove(before[name], now)
+        self._adopt_histories(now)
+
+    def _remove(self, status: CheckStatus, now: Now) -> None:
+        """Drops the reports of a check that has left the spec, and sets its history aside."""
+        name = status.check.name
+        self.runs.pop(name, None)
+        self._results.pop(name, None)
+        self._commands.pop(name, None)
+        if status.history.changes:
+            self.count_time(status, now)
+            status.history.record(DISABLED, "removed from the spec", now.ms, 0)
+            self.removed.add(name, status.history, now.ms)
+            self._note_change(name)
+
+    def _adopt_histories(self, now: Now) -> None:
+        """Gives checks the histories that were loaded or received before the spec, or kept since their removal."""
         early = self._early_histories
         self._early_histories = {}
-        for name in early.keys() & self.statuses.keys():
-            self.put_history(name, early[name], now)
+        for name, history in early.items():
+            if name in self.statuses and not history.removed_ms:
+                self.put_history(name, history, now)
+            else:
+                self.removed.add(name, history, now.ms)
+                self.unsaved.add(name)
+        self.removed.expire(now.ms)
+        for name in self.removed.histories.keys() & self.statuses.keys():
+            logger.debug("check %s was added again, and keeps its history", name)
+            self.put_history(name, self.removed.histories.pop(name), now)
+            _resume(self.statuses[name].history, self.statuses[name].check, now)
 
     def start_settling(self, now: Now, *, is_gap: bool) -> None:
         """Starts a short wait for missing reports, during which incomplete data changes no check's state.
@@ -156,6 +201,7 @@ class Aggregator:
             self.count_time(status, now)
             status.verdict = Verdict(PENDING)
             status.results = []
+            status.host_states = ()
             status.since_s = now.s
             status.awaited = ()
 
@@ -163,6 +209,10 @@ class Aggregator:
 
     def put_result(self, name: str, timed: TimedResult) -> None:
         self._results.setdefault(name, {})[timed.host] = timed
+        self._mark_due(name)
+
+    def put_command_result(self, name: str, host: str, result: CommandResult, at_s: float) -> None:
+        self._commands.setdefault(name, {})[host] = (result, at_s)
         self._mark_due(name)
 
     def put_runs(self, name: str, host: str, runs: Runs, *, first_hand: bool) -> bool:
@@ -201,6 +251,7 @@ class Aggregator:
         A heartbeat's latest report by ping URL is kept even if the host that received it was removed."""
         self._early_histories.clear()
         hosts = self.roster.hosts.keys()
+        _prune(self._commands, dict.fromkeys(self.statuses, hosts))
         _prune(self._results, dict.fromkeys(self.statuses, hosts))
         _prune(
             self.runs,
@@ -223,7 +274,8 @@ class Aggregator:
         passed_ms = max(1, int(min(now.s - status.counted_s, 2 * SWEEP_S) * 1000))
         status.counted_s = now.s
         if not status.pause.is_on:
-            status.history.spend(status.verdict.state, passed_ms, status.took_ms, len(status.results), now.ms)
+            hosts = len(status.results or status.host_states)
+            status.history.spend(status.verdict.state, passed_ms, status.took_ms, hosts, now.ms)
 
     def _evaluate(self, status: CheckStatus, now: Now) -> None:
         """Recomputes a check's state, records it in the history, and schedules the next evaluation."""
@@ -235,7 +287,11 @@ class Aggregator:
             status.due_s = (now.s // SWEEP_S + 1) * SWEEP_S
         if status.check.pause is not None:
             self._follow_pause(status, now)
-        if target is None:
+        if not status.check.enabled:
+            verdict = Verdict(DISABLED, hosts=status.owners)
+        elif status.check.command:
+            verdict = self._evaluate_command(status, now)
+        elif target is None:
             verdict = self._evaluate_runs(status, now)
         else:
             verdict = self._evaluate_probes(status, target, now)
@@ -261,6 +317,24 @@ class Aggregator:
     def _note_change(self, name: str) -> None:
         self.unsaved.add(name)
         self.changes += 1
+
+    def _evaluate_command(self, status: CheckStatus, now: Now) -> Verdict:
+        """Returns the state of a command check, and stores the state on each of its hosts."""
+        from agent.checks import command_verdict  # late: only a mesh with command checks needs it
+
+        check = status.check
+        results = self._commands.get(check.name, {})
+        states = command_verdict.host_states(check, self.roster, results, status.host_states, now.s)
+        status.host_states = states
+        status.due_s = min([status.due_s, *(each.expires_s for each in states)])
+        status.took_ms = _median([each.result.took_ms for each in states if each.result and each.result.ok])
+        if not states and now.s < self.settled_s:
+            return Verdict(PENDING)  # This node may not have met the hosts yet.
+        failed = command_verdict.unrecovered_hosts(status.history.failed, status.owners, states)
+        if failed != status.history.failed:
+            status.history.failed = failed
+            self._note_change(check.name)
+        return command_verdict.command_verdict(check, self.roster, states)
 
     def _evaluate_probes(self, status: CheckStatus, target: Target, now: Now) -> Verdict:
         """Returns the state of a URL check, computed from its recent probe results."""
@@ -458,7 +532,17 @@ def _history_for(check: CheckSpec, old: CheckStatus | None, now: Now) -> History
         history.failed = []  # the hosts that saw the outage may never probe that target again
     if check.url is None and _schedule_checksum(old.check) != _schedule_checksum(check):
         history.moves = {_schedule_checksum(check): now.ms}
+    if check.enabled and not old.check.enabled:
+        _resume(history, check, now)
     return history
+
+
+def _resume(history: History, check: CheckSpec, now: Now) -> None:
+    """Drops what is outdated after a check was disabled or removed. A heartbeat's next run is due from now."""
+    history.failed = []
+    history.certificate = None
+    if check.heartbeat is not None:
+        history.moves = {_schedule_checksum(check): now.ms}
 
 
 def _update_metrics(status: CheckStatus) -> None:
@@ -488,7 +572,7 @@ def _schedule_checksum(check: CheckSpec) -> int:
 
 
 def _prune(
-    reports: dict[str, dict[str, Runs]] | dict[str, dict[str, TimedResult]],
+    reports: dict[str, dict[str, Report]],
     kept: Mapping[str, Set[str]],
 ) -> None:
     """Deletes all reports except those in `kept`, which maps a check name to the ids of the hosts to keep."""

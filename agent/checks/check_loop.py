@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -30,14 +31,17 @@ from agent.mesh.network.clock_skew import has_wrong_clock
 from agent.process.event_log import wall_ms
 from agent.process.system.interfaces import interface_networks
 from agent.process.tasks import Tasks
-from agent.spec.check_rules import NEWER_KEYS, REDIRECTS, given_keys, timeout_ms
+from agent.spec.check_rules import NEWER_KEYS, REDIRECTS, given_keys, http_statuses, needs_0_6, timeout_ms
 from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
-from discovery.levels import CHECKS, NEWER_CONDITIONS, supports
+from discovery.levels import CHECKS, NEWER_CONDITIONS, SPEC_0_6, supports
 from discovery.lifecycle import State
 from discovery.member import Member, Record
 from discovery.nat import is_public, public_hosts
 from discovery.swim import Swim
+
+if TYPE_CHECKING:
+    from agent.checks.command_tasks import CommandTasks
 
 logger = logging.getLogger(__name__)
 
@@ -81,6 +85,7 @@ class CheckLoop:
         self.node = CheckNode(self.me, context.start_ms)
         self.files = CheckFiles(context.place.path / "checks")
         self._tasks = Tasks("checks")
+        self._commands: CommandTasks | None = None
         self._wake = asyncio.Event()
         self.has_met_aggregator = asyncio.Event()
         self._started_s = time.monotonic()
@@ -101,6 +106,8 @@ class CheckLoop:
     def set_checks(self, checks: Sequence[CheckSpec]) -> None:
         self.node.set_checks(checks, now())
         level = NEWER_CONDITIONS if any(given_keys(check, NEWER_KEYS) for check in checks) else CHECKS
+        if any(map(needs_0_6, checks)):
+            level = SPEC_0_6
         if level != self._spec_level:
             self._spec_level = level
             self._present = {}
@@ -134,6 +141,14 @@ class CheckLoop:
 
     async def close(self) -> None:
         await self._tasks.close()
+
+    def save_removed(self) -> None:
+        """Saves the histories after the last check was removed, or deletes the files if there are none."""
+        self.node.set_checks((), now())
+        if self.node.aggregator.removed.histories:
+            self.write_all()
+        else:
+            self.files.remove()
 
     def write_all(self) -> None:
         self._whole_due_s = time.monotonic() + WHOLE_EVERY_S
@@ -194,6 +209,7 @@ class CheckLoop:
         work = node.turn(moment)
         for target in work.probes:
             self._tasks.spawn(self._probe_due(target))
+        self._run_commands(work.commands)
         if work.names is not None:
             self._tasks.spawn(self._refresh_view(work.names))
         if work.witness:
@@ -222,6 +238,9 @@ class CheckLoop:
         # After a restart the inventory gives hosts time to return before it lists them as away.
         # Add the hosts with saved reports, so that those reports aren't pruned meanwhile.
         reported = {*self.node.views, *(key for runs in self.node.aggregator.runs.values() for key in runs)}
+        for status in self.node.aggregator.statuses.values():
+            if status.check.command:
+                reported.update(status.history.failed)
         entries = [*inventory.away(), *filter(None, (inventory.entry(int(key, 16)) for key in reported))]
         offline = {entry.id: entry.record for entry in entries if entry.id not in self._present}
         return [
@@ -236,6 +255,14 @@ class CheckLoop:
         return [member for member in found if member is not None]
 
     # --- work
+
+    def _run_commands(self, due: Sequence[CheckSpec]) -> None:
+        if due and self._commands is None:
+            from agent.checks.command_tasks import CommandTasks  # late: most hosts run no command
+
+            self._commands = CommandTasks(self.node, self._tasks, self._wake.set)
+        if self._commands is not None:
+            self._commands.update(due)
 
     async def probe(self, target: Target) -> ProbeResult:
         from agent.mesh.network.probe import probe  # late: only hosts that probe need it
@@ -252,7 +279,7 @@ class CheckLoop:
                 return ProbeResult(result="unable", detail=detail)
             headers.append((header, value))
         expected = Expectation(
-            statuses=tuple(check.status or ()),
+            statuses=http_statuses(check),
             contains=check.contains or "",
             absent=check.absent or "",
             method=check.method or "GET",

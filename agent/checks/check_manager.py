@@ -25,7 +25,7 @@ from agent.core.api.checks import (
     ProbeRequest,
     ProbeResponse,
 )
-from agent.core.lists.checks import CHECKS, NO_AGGREGATOR, UP, ListedCheck
+from agent.core.lists.checks import CHECKS, COMMAND, NO_AGGREGATOR, UP, ListedCheck
 from agent.core.lists.listing import Listing, Note, Query, Unread
 from agent.core.ops.endpoint import means_own_host, parse_check_url
 from agent.mesh.federation.fanout import Fanout
@@ -86,11 +86,13 @@ class CheckManager:
         elif self._running is not None:  # the last check was removed
             loop = self._running.loop
             self._running = None
-            loop.files.remove()
+            loop.save_removed()
             self._tasks.spawn(loop.close())
         self._checks = checks
         self.ports.clear()
-        self.ports.update(parse_check_url(check.url).port for check in spec.check if check.url)
+        self.ports.update(
+            parse_check_url(check.url).port for check in spec.check if check.url and check.enabled
+        )
         self._follow_heartbeats()
         self._follow_tokens()
 
@@ -222,7 +224,7 @@ class CheckManager:
 
     async def up_urls(self) -> list[str] | None:
         """Returns the names of the URL checks that are up; None if no aggregator responds."""
-        rows = [row for row in await self.rows() if row.kind != "heartbeat"]
+        rows = [row for row in await self.rows() if row.kind not in ("heartbeat", COMMAND)]
         if any(row.reason == NO_AGGREGATOR for row in rows):
             return None
         return [row.name for row in rows if row.state == UP]

@@ -91,6 +91,7 @@ class CheckMethods:
             [name for name, each in certificates.items() if each and now_ms >= each.expiring_at_ms],
             [runs.failure for by_host in aggregator.runs.values() for runs in by_host.values()],
             self.loop.node.excused_checks(now()),
+            self.loop.node.command_states(now()),
             line_down(aggregator) is None,
         )
 

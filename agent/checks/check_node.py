@@ -8,7 +8,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, partial
 from math import inf
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -22,9 +22,12 @@ from agent.checks.probers import Host, Owners, Roster, Target
 from agent.checks.reports import HostView, Runs
 from agent.core.lists.checks import DOWN, ListedCheck
 from agent.core.lists.listing import Query
-from agent.spec.check_rules import COUNT
+from agent.spec.check_rules import COUNT, every_ms
 from agent.spec.spec_file import CheckSpec
 from discovery.bounded_dict import BoundedDict
+
+if TYPE_CHECKING:
+    from agent.checks.own_commands import Outcome, OwnCommands
 
 logger = logging.getLogger(__name__)
 
@@ -65,6 +68,8 @@ class Work(NamedTuple):
     """True if the uplink must be tested now, by contacting nodes that have a public address."""
     messages: list[tuple[str, Outbox, Update]]
     next_s: float
+    commands: list[CheckSpec]
+    """Command checks to run, each followed by `CheckNode.finish_command`."""
 
 
 class CheckNode:
@@ -77,6 +82,8 @@ class CheckNode:
         self._start_ms = start_ms
         self.aggregator = Aggregator()
         self.own = OwnProbes()
+        self.commands: OwnCommands | None = None
+        """None until this host has a command check to run."""
         self.views: dict[str, HostView] = {}
         self.is_aggregator = False
         self.has_wrong_clock = False
@@ -139,9 +146,18 @@ class CheckNode:
         """Returns the membership data that decides what this host probes. Comparing it avoids most replanning in a
         large mesh."""
         selections = sorted({(target.check.on, target.check.count or COUNT) for target in self._targets()})
-        return [
+        pools = [
             roster.candidates(*each) if roster.may_probe(self._me, *each) else None for each in selections
         ]
+        return [*pools, *self._own_commands(roster)]
+
+    def _own_commands(self, roster: Roster) -> list[CheckSpec]:
+        """Returns the command checks that this host must run."""
+        if self._me not in roster.hosts:
+            return []
+        only_me = Roster([roster.hosts[self._me]])
+        checks = (status.check for status in self.aggregator.statuses.values())
+        return [check for check in checks if check.command and check.enabled and only_me.runners(check.on)]
 
     def _plan_again(self, now_s: float) -> None:
         self._plan_due_s = now_s
@@ -182,6 +198,8 @@ class CheckNode:
         if for_aggregator:
             aggregator = self.aggregator
             items += [("result", name, "") for name in self.own.results]
+            if self.commands is not None:
+                items += [("command", name, "") for name in self.commands.results]
             items += [("runs", name, host) for name, runs in aggregator.runs.items() for host in runs]
             items += [
                 ("history", name, "")
@@ -201,6 +219,8 @@ class CheckNode:
             self._plan_due_s = now.s
         for name, (result, age_ms) in update.results.items():
             self.aggregator.put_result(name, TimedResult(sender, result, now.s - age_ms / 1000))
+        for name, (command_result, age_ms) in update.commands.items():
+            self.aggregator.put_command_result(name, sender, command_result, now.s - age_ms / 1000)
         for name, host, runs in update.runs:
             first_hand = host == sender and name in update.reported
             self.has_unsaved_runs |= self.aggregator.put_runs(name, host, runs, first_hand=first_hand)
@@ -216,6 +236,16 @@ class CheckNode:
             self._reported.add(name)
         self.aggregator.put_runs(name, self._me, runs, first_hand=True)
         self._queue_for_aggregators(("runs", name, self._me), now.s)
+
+    def finish_command(self, check: CheckSpec, outcome: Outcome | None, now_s: float) -> None:
+        """Records a command's run, and queues the result for the aggregators. An unchanged state is batched."""
+        assert self.commands is not None
+        result = self.commands.finish(check.name, outcome, now_s)
+        if result is None:
+            return
+        self.aggregator.put_command_result(check.name, self._me, result, now_s)
+        wait_s = min(SEND_WITHIN_S, every_ms(check) / 1000 / 4) if result.since_ms else 0.0
+        self._queue_for_aggregators(("command", check.name, ""), now_s + wait_s)
 
     def _queue_for_aggregators(self, item: Item, due_s: float) -> None:
         for outbox in self._outboxes.values():
@@ -276,8 +306,10 @@ class CheckNode:
         """Advances the state machine to `now`, and returns the I/O to start."""
         if self._prune_due_s <= now.s:
             self._prune(now.s)
+            self.aggregator.removed.expire(now.ms)
         if self._plan_due_s <= now.s:
             self._plan(now.s)
+            self._plan_commands(now.s)
         self._queue_own_results(now.s)
         probes = self.own.start_due(now.s)
         names = self._start_lookup(now.s)
@@ -293,7 +325,11 @@ class CheckNode:
         if not self._is_lookup_running:
             due_times.append(self._lookup_due_s)
         due_times += [self.own.next_s(now.s), self._plan_due_s, self._prune_due_s]
-        return Work(probes, names, witness, messages, min(due_times))
+        commands = []
+        if self.commands is not None:
+            commands = self.commands.start_due(now.s)
+            due_times.append(self.commands.next_s(now.s))
+        return Work(probes, names, witness, messages, min(due_times), commands)
 
     def _prune(self, now_s: float) -> None:
         """Drops the data of checks and hosts that no longer exist."""
@@ -324,6 +360,7 @@ class CheckNode:
             is_relevant = self.is_aggregator or name in eligible
             if target is None or not is_relevant:
                 status.probers = ()
+                status.owners = () if owners is None else _unprobed_owners(status.check, roster, owners)
                 continue
             status.is_planned = has_wait_expired or not roster.is_missing_views(target, self.views)
             if status.is_planned:
@@ -337,6 +374,15 @@ class CheckNode:
         logger.debug("this host probes %s of %s checks", len(assigned), len(self.aggregator.statuses))
         self.own.assign(assigned, self.views.get(self._me, HostView()), now_s)
 
+    def _plan_commands(self, now_s: float) -> None:
+        checks = self._own_commands(self.aggregator.roster)
+        if checks and self.commands is None:
+            from agent.checks.own_commands import OwnCommands  # late: most hosts run no command
+
+            self.commands = OwnCommands()
+        if self.commands is not None:
+            self.commands.assign(checks, now_s)
+
     def _build_update(self, items: Iterable[Item], now: Now) -> Update:
         """Returns an update with the current value of each queued item. Items that no longer exist are skipped."""
         self._sent += 1
@@ -348,6 +394,9 @@ class CheckNode:
             elif kind == "result" and name in self.own.results:
                 result, at_s = self.own.results[name]
                 update.results[name] = result, round((now.s - at_s) * 1000)
+            elif kind == "command" and self.commands is not None and name in self.commands.results:
+                command_result, at_s = self.commands.results[name]
+                update.commands[name] = command_result, round((now.s - at_s) * 1000)
             elif kind == "runs" and host in aggregator.runs.get(name, ()):
                 update.runs.append((name, host, aggregator.runs[name][host]))
                 if host == self._me and name in self._reported:
@@ -380,6 +429,8 @@ class CheckNode:
         """Returns True if a host's own outage may explain a failing check: the host is unresponsive or has only just
         returned."""
         wait_s = SETTLE_S if status.target is None else STARTUP_GRACE_S + status.target.every_s
+        if status.check.command:
+            wait_s = STARTUP_GRACE_S + min(every_ms(status.check) / 1000, CONFIRM_S)
         back_s = self._back_s.get(host, self._restarted_s)
         was_offline = host in self._back_s or host == self._me
         if host == status.verdict.ping_host and was_offline and now.s < back_s + PING_GRACE_MAX_S:
@@ -399,6 +450,14 @@ class CheckNode:
             and all(self._is_absent(host, status, now) for host in _needed_hosts(status))
         ]
 
+    def command_states(self, now: Now) -> list[tuple[str, str, bool]]:
+        """Returns (host id, state, is the host excused) for each host of each command check."""
+        return [
+            (each.host.key, each.state, each.state == DOWN and self._is_absent(each.host.key, status, now))
+            for status in self.aggregator.statuses.values()
+            for each in status.host_states
+        ]
+
     def rows(self, query: Query, now: Now) -> list[ListedCheck]:
         """Returns the up-to-date rows of `qd checks`. Valid only on an aggregator."""
         self.aggregator.evaluate_due(now)
@@ -407,7 +466,7 @@ class CheckNode:
     # --- files
 
     def restore(self, stored: Stored, now: Now) -> None:
-        if stored.histories:
+        if any(not history.removed_ms for history in stored.histories.values()):
             self._restarted_s = now.s
         for name, history in stored.histories.items():
             self.aggregator.put_history(name, history, now)
@@ -424,6 +483,9 @@ class CheckNode:
         for name in names:
             aggregator.count_time(aggregator.statuses[name], now)
         histories = {name: aggregator.statuses[name].history for name in names}
+        for name, history in aggregator.removed.histories.items():
+            if whole or name in aggregator.unsaved:
+                histories[name] = history
         return Stored(histories, aggregator.runs, self.views if whole else {})
 
 
@@ -431,3 +493,10 @@ def _needed_hosts(status: CheckStatus) -> tuple[str, ...]:
     """Returns the ids of the hosts whose outage would explain why a check is down."""
     verdict = status.verdict
     return (verdict.ping_host,) if verdict.ping_host else verdict.hosts
+
+
+def _unprobed_owners(check: CheckSpec, roster: Roster, owners: Owners) -> tuple[str, ...]:
+    """Returns the ids of the hosts that a command check or a disabled URL check belongs to."""
+    if check.command:
+        return tuple(host.key for host in roster.runners(check.on))
+    return owners.of(Target.of(check)) if check.url else ()

@@ -13,6 +13,7 @@ from agent.checks.heartbeat_rows import recent_failure, with_failure, with_ping_
 from agent.checks.probers import Host
 from agent.core.lists.checks import (
     CONNECT,
+    DISABLED,
     DOWN,
     NAME,
     NO_AGGREGATOR,
@@ -56,7 +57,11 @@ def check_rows(
             continue
         row = _base_row(aggregator, status, results, away, _hosts(aggregator, status, is_absent), now)
         row = _with_certificate(row, status, now)
-        if status.verdict.state == DOWN:
+        if status.check.command and status.check.enabled:
+            from agent.checks.command_rows import with_command_results  # late: few meshes need it
+
+            row = with_command_results(row, status, aggregator.roster, is_absent, now)
+        elif status.verdict.state == DOWN:
             row = _with_outage(row, status, _fault(status, names_at), now)
         if row.group:
             row = replace(row, group_size=group_sizes()[row.group])
@@ -80,7 +85,8 @@ def _is_expiring(status: CheckStatus, now: Now) -> bool:
 
 def _is_steadily_healthy(status: CheckStatus, now: Now) -> bool:
     """Returns True if a check is up without any warning, and has not just recovered."""
-    if status.verdict.state != UP or status.verdict.reason or _is_expiring(status, now):
+    has_note = bool(status.history.failed if status.check.command else status.verdict.reason)
+    if status.verdict.state != UP or has_note or _is_expiring(status, now):
         return False
     return now.s - status.since_s > RECENT_RECOVERY_S
 
@@ -127,7 +133,7 @@ def _base_row(
 
 def _with_certificate(row: ListedCheck, status: CheckStatus, now: Now) -> ListedCheck:
     certificate = status.history.certificate
-    if certificate is None:
+    if certificate is None or not status.check.enabled:
         return row
     return replace(
         row,
@@ -236,18 +242,19 @@ def _fault(status: CheckStatus, names_at: Callable[[], dict[Place | None, list[s
 
 def unknown_rows(aggregator: Aggregator, query: Query) -> list[ListedCheck]:
     """Returns a row in the state unknown for each selected check. Used when no aggregator responds."""
-    return [
-        ListedCheck(
-            name=name,
-            kind=status.kind,
-            target=status.target_text,
-            state=UNKNOWN,
-            reason=NO_AGGREGATOR,
-            lost=True,
-        )
-        for name, status in aggregator.statuses.items()
-        if query.name in (None, name)
-    ]
+    rows = []
+    for name, status in aggregator.statuses.items():
+        if query.name not in (None, name):
+            continue
+        row = ListedCheck(name=name, kind=status.kind, target=status.target_text, state=DISABLED)
+        if status.check.enabled:
+            row = replace(row, state=UNKNOWN, reason=NO_AGGREGATOR, lost=True)
+        if status.check.command:
+            # Without its hosts, the check's per-host alerts would end as removed.
+            runners = aggregator.roster.runners(status.check.on)
+            row = replace(row, hosts=[CheckHost(host.name, host.key, not host.present) for host in runners])
+        rows.append(row)
+    return rows
 
 
 def _hosts(
@@ -268,6 +275,8 @@ def _hosts(
 
 def _results(aggregator: Aggregator, status: CheckStatus, now: Now) -> list[HostResult]:
     """Returns each host's latest probe result or job run for a check, sorted by host name."""
+    if not status.check.enabled:
+        return []
     if status.target is None:
         found = _run_results(aggregator, status, now)
     else:

@@ -18,13 +18,17 @@ FAILURE_SHOWN_MS = 12 * 3_600_000
 
 def recent_failure(aggregator: Aggregator, check: CheckSpec, now: Now) -> tuple[Host, FailedRun] | None:
     """Returns a heartbeat's latest failed run with the reporting host, unless the run is old or ended in a pause."""
+    if not check.enabled:
+        return None
+    # Resuming a disabled check restarts its schedule. Earlier failures were not to be reported.
+    resumed_ms = max(aggregator.statuses[check.name].history.moves.values(), default=0)
     failures = []
     for key, runs in aggregator.runs.get(check.name, {}).items():
         host = aggregator.roster.hosts.get(key)
         run = runs.failure
         if host is None or run is None or abs(now.ms - run.ended_at_ms) > FAILURE_SHOWN_MS:
             continue
-        if not pause_at(check, run.ended_at_ms).is_on:
+        if run.ended_at_ms >= resumed_ms and not pause_at(check, run.ended_at_ms).is_on:
             failures.append((host, run))
     return max(failures, key=lambda failure: failure[1].ended_at_ms, default=None)
 

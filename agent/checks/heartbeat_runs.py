@@ -15,7 +15,7 @@ from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
 _COLOURS = re.compile(r"\x1b\[[0-9;?]*[a-zA-Z]")
 
 
-def _sanitize_line(line: str) -> str:
+def sanitize_line(line: str) -> str:
     """Returns an output line without colours and passwords, safe for notifications and for every role.
 
     The line is truncated last, because half a password would not be recognised."""
@@ -54,7 +54,7 @@ def with_report(
     if is_good:
         runs = replace(runs, good_at_ms=newest(runs.good_at_ms, report.ended_at_ms))
     ended_at_ms = min(report.ended_at_ms, now_ms)
-    lines = tuple(filter(None, map(_sanitize_line, report.lines)))[-LINES_MAX:] if with_lines else ()
+    lines = tuple(filter(None, map(sanitize_line, report.lines)))[-LINES_MAX:] if with_lines else ()
     if outcome:
         detail = outcome
     elif report.status >= 0:

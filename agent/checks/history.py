@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.checks.reports import Certificate, UnixMs
-from agent.core.lists.checks import DOWN, PARTIAL, UP, CheckHistory, Period, StateChange
+from agent.core.lists.checks import DISABLED, DOWN, PARTIAL, UP, WARNING, CheckHistory, Period, StateChange
 
 HALF_HOUR_MS = 1_800_000
 DAY_MS = 86_400_000
@@ -21,8 +21,9 @@ RECENT = 24
 """Number of half hours shown in a check's uptime bar."""
 CHANGES_MAX = 60
 REASON_CHARS = 200
-CONCLUSIVE_STATES = (UP, PARTIAL, DOWN)
-"""The check states that the history records. Time spent pending or unknown doesn't count towards uptime."""
+CONCLUSIVE_STATES = (UP, WARNING, PARTIAL, DOWN)
+"""The check states whose time counts towards uptime."""
+RECORDED_STATES = (*CONCLUSIVE_STATES, DISABLED)
 _PACKED = struct.Struct("<IIIff")
 
 
@@ -92,6 +93,8 @@ class History(msgspec.Struct, omit_defaults=True):
     """Unix time at which a heartbeat's schedule or hosts were edited, keyed by a checksum of the new settings."""
     failed: list[str] = []
     """Ids of the hosts whose probes failed during the check's current outage. Cleared once recovery is confirmed."""
+    removed_ms: UnixMs = 0
+    """Unix time at which the check was removed from the spec; 0 while it is in the spec."""
 
     @property
     def state(self) -> str:
@@ -111,7 +114,7 @@ class History(msgspec.Struct, omit_defaults=True):
         Hosts notice an outage or recovery one after the other, so a `partial` state between up and down is dropped if
         it lasted less than `passing_ms`."""
         changes = self.changes
-        if state not in CONCLUSIVE_STATES or state == self.state:
+        if state not in RECORDED_STATES or state == self.state:
             return False
         is_between = len(changes) > 1 and self.state == PARTIAL and changes[-2].state != state
         if is_between and now_ms - changes[-1].at_ms < passing_ms:
@@ -135,7 +138,7 @@ class History(msgspec.Struct, omit_defaults=True):
             number = now_ms // period_ms
             old = summaries.get(number)
             times = {UP: old.up_ms, PARTIAL: old.partial_ms, DOWN: old.down_ms}
-            times[state] += ms
+            times[UP if state == WARNING else state] += ms
             up_ms, partial_ms, down_ms = (min(DAY_MS, each) for each in times.values())
             # A running mean, weighted by the time in which the check wasn't down.
             share = ms / (ms + old.up_ms + old.partial_ms) if old.took_ms else 1.0
@@ -162,7 +165,7 @@ class History(msgspec.Struct, omit_defaults=True):
         theirs = (
             each
             for each in other.changes
-            if each.at_ms <= now_ms + HALF_HOUR_MS and each.state in CONCLUSIVE_STATES
+            if each.at_ms <= now_ms + HALF_HOUR_MS and each.state in RECORDED_STATES
         )
         for change in sorted([*self.changes, *theirs], key=lambda each: (each.at_ms, each.state)):
             if not merged or merged[-1].state != change.state:

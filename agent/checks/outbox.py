@@ -10,12 +10,12 @@ from typing import Literal
 import msgspec
 
 from agent.checks.history import History
-from agent.checks.reports import HostView, NodeId, Probed, Runs, UnixMs
+from agent.checks.reports import CommandResult, HostView, NodeId, Probed, Runs, UnixMs
 
-Item = tuple[Literal["view", "result", "runs", "history"], str, str]
+Item = tuple[Literal["view", "result", "command", "runs", "history"], str, str]
 """Key of a queued value: its kind, the check name, and for runs the host id. The value is read when it is sent."""
 VIEW: Item = ("view", "", "")
-WEIGHTS = {"view": 400, "result": 1, "runs": 20, "history": 25}
+WEIGHTS = {"view": 400, "result": 1, "command": 2, "runs": 20, "history": 25}
 """Relative worst-case size of each kind of item in an update."""
 WEIGHT_MAX = 500
 """Maximum total of the items' relative sizes in one update, so that the update always fits into a network frame."""
@@ -37,6 +37,8 @@ class Update(msgspec.Struct, omit_defaults=True):
     """Names of the heartbeats in `runs` whose job has completed on the sender since its agent started. Other runs may
     come from outdated files."""
     histories: dict[str, History] = {}
+    commands: dict[str, tuple[CommandResult, UnixMs]] = {}
+    """The sender's results of command checks, each with its age in milliseconds."""
 
 
 @dataclass

@@ -192,6 +192,10 @@ class Roster:
             self._matching[on] = [host for host in self.hosts.values() if selector.matches(host)]
         return self._matching[on]
 
+    def runners(self, on: str) -> list[Host]:
+        """Returns the hosts that must run a command check with the selector `on`, including offline hosts."""
+        return [host for host in self.matching(on) if host.kind != CONSOLE and not host.limited]
+
     def pool(self, on: str = "", count: int = COUNT) -> list[Host]:
         """Returns the online hosts that are candidates for probing a check with the selector `on`."""
         key = on, max(POOL, count)

@@ -87,6 +87,21 @@ class Probed(msgspec.Struct, frozen=True, array_like=True):
         return self.failures >= self.failing_from
 
 
+class CommandResult(msgspec.Struct, frozen=True):
+    """The state of a command check on one host, after its latest run."""
+
+    stamp: int
+    """Checksum of the check's settings at the time of the run."""
+    state: str
+    """The state with the `failures` threshold applied."""
+    since_ms: UnixMs
+    """Time in that state."""
+    ok: bool
+    """True if the latest run exited with 0."""
+    took_ms: Annotated[float, Meta(ge=0, le=2**53)]
+    detail: str
+
+
 class HostView(msgspec.Struct, frozen=True):
     """One host's network interfaces and DNS results, used to choose which hosts can probe a target."""
 

@@ -4,31 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from agent.core.lists.checks import DOWN, PARTIAL, STATES, UP, HostResult, ListedCheck
-from agent.metrics.samples import PREFIX, Sample
+from agent.core.lists.checks import DOWN, PARTIAL, STATES, UP, WARNING, HostResult, ListedCheck
+from agent.metrics.samples import PREFIX, Sample, seconds
 
 LABELS = ("mesh", "check", "kind")
 
 
-def _seconds(ms: float | None) -> float | None:
-    return None if ms is None else ms / 1000
-
-
 _OF_CHECK: tuple[tuple[str, str, Callable[[ListedCheck], float | None]], ...] = (
-    ("check_up", "0 if the check is down, 1 if it is up or partial; absent without a verdict.",
-     lambda check: check.state != DOWN if check.state in (UP, PARTIAL, DOWN) else None),
+    ("check_up", "0 if the check is down, 1 if it is up, warning or partial; absent without a verdict.",
+     lambda check: check.state != DOWN if check.state in (UP, WARNING, PARTIAL, DOWN) else None),
     ("check_uptime_ratio", "Share of the last 30 days in which the check was not down.", lambda check: check.uptime),
     ("check_certificate_expiry_timestamp_seconds", "Earliest end in the chain of certificates, as Unix time.",
-     lambda check: _seconds(check.cert_expires_at_ms)),
+     lambda check: seconds(check.cert_expires_at_ms)),
 )  # fmt: skip
 _OF_RESULT: tuple[tuple[str, str, Callable[[HostResult], float | None]], ...] = (
     ("check_success", "1 if the last probe or run on the node succeeded.", lambda result: result.ok),
     (
         "check_duration_seconds",
         "Time that the last probe or run on the node took.",
-        lambda r: _seconds(r.took_ms),
+        lambda r: seconds(r.took_ms),
     ),
-    ("check_age_seconds", "Time since the last probe or run on the node.", lambda r: _seconds(r.age_ms)),
+    ("check_age_seconds", "Time since the last probe or run on the node.", lambda r: seconds(r.age_ms)),
 )
 
 

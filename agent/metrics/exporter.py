@@ -25,6 +25,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.problem import Problem
 from agent.mesh.federation.fanout import Fanout
 from agent.metrics.check_samples import check_samples
+from agent.metrics.host_samples import HostSamples
 from agent.metrics.http_server import PageServer
 from agent.metrics.last_days import LastDays
 from agent.metrics.ping_urls import PingUrls
@@ -134,6 +135,9 @@ class Exporter:
         self._fanout = fanout
         self._checks = checks
         self._lists = lists
+        self._own_samples = HostSamples(lists)
+        self._fleet_samples = HostSamples(lists)
+        self._only_me = Query(mesh=context.mesh, nodes=(id_text(context.id),))
         self._last_days = LastDays(history)
         self._problems: dict[str, list[Problem]] = {}
         self._problems_s = float("-inf")
@@ -157,16 +161,24 @@ class Exporter:
         firing: dict[str | None, int] = {self._context.name: self._firing()[self._context.name]}
         found = build_samples(self._context.mesh, own_rows, self._local_node.daemons(), (), firing)
         found += check_samples(self._context.mesh, await self._checks.rows(), self._context.name)
+        found += await self._own_samples.read(self._only_me, own_rows)
         return await _rendered(found, accepted)
 
     async def _fleet_page(self, accepted: str) -> tuple[str, bytes]:
+        nodes = self._node_rows()
+        query = Query(mesh=self._context.mesh) if len(nodes) <= NODES_ASKED_MAX else self._only_me
+        # In parallel, so that a silent host delays the page only once.
+        of_mesh, of_hosts = await asyncio.gather(self._mesh_samples(), self._fleet_samples.read(query, nodes))
+        return await _rendered(of_mesh + of_hosts, accepted)
+
+    async def _mesh_samples(self) -> list[Sample]:
         await self._table.refresh_vitals()
         of_others, unlisted = await self._daemons_of_others()
         daemons = [*self._local_node.daemons(), *of_others]
         missing = [row for row in self._missing_daemons.rows() if row.get("wanted")]
         rows = self._node_rows()
         found = build_samples(self._context.mesh, rows, daemons, missing, self._firing(), unlisted)
-        return await _rendered(found + check_samples(self._context.mesh, await self._checks.rows()), accepted)
+        return found + check_samples(self._context.mesh, await self._checks.rows())
 
     async def _status_page(self, accepted: str) -> tuple[str, bytes]:
         from agent.metrics.status_page import CONTENT_TYPE, Snapshot, render_status

@@ -23,7 +23,7 @@ OUTPUT_MAX_BYTES = 100_000
 WRONG_BURST, WRONG_PER_S = 30, 5.0
 """Wrong tokens from one address that get 404."""
 ADDRESSES_MAX = 4096
-METHODS = ("GET", "HEAD", "POST")
+METHODS = ("GET", "HEAD", "POST", "PUT")
 
 _FAILURE = re.compile(r"(?i)(?:^|[&?])(?:status=(?:down|fail|error)|success=(?:false|no|0))")
 _IN_URL = re.compile(rb"(/ping/|/api/push/)[\w-]{10,}")

@@ -51,7 +51,7 @@ def _in_maintenance(row: NodeInfo) -> bool:
     )
 
 
-def _seconds(duration_ms: float | None) -> float | None:
+def seconds(duration_ms: float | None) -> float | None:
     return None if duration_ms is None else duration_ms / 1000
 
 
@@ -79,8 +79,8 @@ _NODE_METRICS: tuple[tuple[str, str, Callable[[NodeInfo], object]], ...] = (
     ("node_daemons", "Daemons assigned to the node.", _daemon_count("total")),
     ("node_daemons_running", "Daemons that run on the node.", _daemon_count("running")),
     ("node_rtt_seconds", "Round-trip time to the node, from the node that is scraped.",
-        lambda row: _seconds(row.get("rtt_ms"))),
-    ("node_host_uptime_seconds", "Uptime of the host.", lambda row: _seconds(row.get("uptime_ms"))),
+        lambda row: seconds(row.get("rtt_ms"))),
+    ("node_host_uptime_seconds", "Uptime of the host.", lambda row: seconds(row.get("uptime_ms"))),
 )  # fmt: skip
 
 
@@ -103,14 +103,12 @@ def build_samples(
     the names of nodes whose daemons are not known. If a present and a departed node have the same labels,
     only the present one is shown.
     """
-    samples = _SampleSet()
+    samples = SampleSet()
     labels: dict[str | None, tuple[str, ...]] = {}
     listed = DAEMONS.typed_rows(daemons)
     cut = {daemon.node_id for daemon in listed[SERVICES_MAX:]}
     for row in sorted(nodes, key=_is_gone):
-        label_values = labels[row.get("id")] = tuple(
-            map(_label_value, (row.get("mesh"), row.get("name"), row.get("host"), row.get("kind")))
-        )
+        label_values = labels[row.get("id")] = node_labels(row)
         for name, text, value_of in _NODE_METRICS:
             samples.add(name, text, NODE_LABELS, label_values, value_of(row))
         samples.add("alerts_firing", _FIRING, NODE_LABELS, label_values, firing.get(label_values[1], 0))
@@ -119,8 +117,8 @@ def build_samples(
     if None in firing:
         samples.add("alerts_firing", _FIRING, NODE_LABELS, (mesh, "", "", ""), firing[None])
     for daemon in listed[:SERVICES_MAX]:
-        if (node_labels := labels.get(daemon.node_id)) is not None:
-            service = (*node_labels, _label_value(daemon.name))
+        if (of_node := labels.get(daemon.node_id)) is not None:
+            service = (*of_node, label_value(daemon.name))
             restarts = daemon.restarts
             samples.add("service_up", _UP, SERVICE_LABELS, service, daemon.state == "running")
             samples.add(
@@ -130,12 +128,12 @@ def build_samples(
     for daemon in DAEMONS.typed_rows(missing_daemons):
         missing = (daemon.wanted or 0) - (daemon.placed or 0)
         samples.add(
-            "service_missing", _MISSING, ("mesh", "service"), (mesh, _label_value(daemon.name)), missing
+            "service_missing", _MISSING, ("mesh", "service"), (mesh, label_value(daemon.name)), missing
         )
     return list(samples.values())
 
 
-class _SampleSet(dict[str, Sample]):
+class SampleSet(dict[str, Sample]):
     """Samples by name, in the order of their creation."""
 
     def add(
@@ -154,5 +152,9 @@ class _SampleSet(dict[str, Sample]):
             sample.values.setdefault(label_values, float(value))
 
 
-def _label_value(value: object) -> str:
+def node_labels(row: NodeInfo) -> tuple[str, ...]:
+    return tuple(map(label_value, (row.get("mesh"), row.get("name"), row.get("host"), row.get("kind"))))
+
+
+def label_value(value: object) -> str:
     return value[:LABEL_MAX_CHARS] if isinstance(value, str) else ""

@@ -198,7 +198,7 @@ def _check_card(check: ListedCheck, now_ms: int) -> _Card:
     rank, facts = worst(check_problems(check)).rank, _since(check.since_ms)
     tone = GOOD if rank == Rank.NOTE else _TONES_OF_RANKS[rank]  # a note is in the reason, which isn't shown
     tone = QUIET if tone == GOOD and check.state != UP else tone
-    is_job = check.kind == "heartbeat"
+    is_job = check.kind in ("heartbeat", "command")
     if check.took_ms is not None and not is_job:
         facts.append(rtt(check.took_ms))
     if check.uptime is not None:

@@ -13,7 +13,16 @@ from msgspec.structs import replace
 
 from agent.context.node_context import NodeContext
 from agent.core.api.lists import OwnExtras
-from agent.core.lists.checks import CHECKS, LINE_DOWN, UNKNOWN, LineDown
+from agent.core.lists.checks import (
+    CHECKS,
+    COMMAND,
+    DISABLED,
+    LINE_DOWN,
+    PENDING,
+    UNKNOWN,
+    LineDown,
+    ListedCheck,
+)
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import AWAY, Listing, Query, Report, Unread
@@ -24,6 +33,7 @@ from agent.core.lists.unwatched import (
     SEEN,
     TOGETHER_MS,
     TWINS,
+    UNSEEN,
     UNWATCHED,
     ListedUnwatched,
 )
@@ -130,9 +140,10 @@ class Unwatched:
         """Returns the rows of all hosts, and of this mesh's checks and contacts; if brief, maybe only the lost contacts."""
         mesh = self._context.mesh
         is_own_mesh = query.mesh in (None, mesh) and query.nodes is None
+        wants_checks = query.mesh in (None, mesh)
         found, checks = await asyncio.gather(
             self._lists.ask(UNWATCHED, query),
-            self._lists.gather(CHECKS, Query(mesh=mesh, brief=not query.all)) if is_own_mesh else _nothing(),
+            self._lists.gather(CHECKS, Query(mesh=mesh, brief=not query.all)) if wants_checks else _nothing(),
         )
         of_mesh = UNWATCHED.parse(
             row for _, response in found.responses for row in rows_of(response, OF_MESH)
@@ -140,11 +151,13 @@ class Unwatched:
         wants_contacts = is_own_mesh and (not query.brief or any(row.kind == CONTACT for row in of_mesh))
         contacts = await self._lists.gather(CONTACTS, Query()) if wants_contacts else Listing()
         rows = [
-            *check_rows(checks),
+            *check_rows(checks, with_undecided=query.all),
             *contact_rows(contacts, of_mesh),
             *(row for row in of_mesh if row.kind == TWINS),
         ]
-        listed = Listing.of(row for row in rows if is_own_mesh and (query.all or row.state != SEEN)).rows
+        if not is_own_mesh:
+            rows = [row for row in rows if row.kind == CHECK and row.node_id in (query.nodes or ())]
+        listed = Listing.of(row for row in rows if query.all or row.state == UNSEEN).rows
         found.rows += [*({**row, "mesh": mesh} for row in listed), *await self._host_rows(found, query)]
         found.notes = [note for note in found.notes if note.code != AWAY]
         found.missing.old.clear()
@@ -210,13 +223,24 @@ def _waits_for_systemd(gap: Unread, lost: Sequence[Unread]) -> bool:
     return is_late and any(each.source in ("systemd", "systemd --user") for each in lost)
 
 
-def check_rows(checks: Listing) -> Iterator[ListedUnwatched]:
+def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[ListedUnwatched]:
+    """Yields a row for each check, and for each host of a command check.
+
+    `with_undecided` includes the hosts that have no verdict at the moment, so that their alerts don't end."""
     try:
         behind_line = msgspec.convert(checks.more.get(LINE_DOWN), LineDown).checks
     except msgspec.ValidationError:
         behind_line = []
     for check in CHECKS.parse(checks.rows):
-        if check.state == UNKNOWN:
+        if check.kind == COMMAND:
+            yield from _command_rows(check, with_undecided)
+        has_host_rows = check.kind == COMMAND and bool(check.results)
+        if check.state == DISABLED:
+            yield ListedUnwatched(subject=check.name, kind=CHECK, state=IGNORED)
+        elif check.kind == COMMAND and check.state == PENDING:
+            if with_undecided:
+                yield ListedUnwatched(subject=check.name, kind=CHECK)
+        elif check.state == UNKNOWN and not has_host_rows:
             yield ListedUnwatched(
                 subject=check.name,
                 reason=check.reason or "it has no verdict",
@@ -227,6 +251,22 @@ def check_rows(checks: Listing) -> Iterator[ListedUnwatched]:
             )
         else:
             yield ListedUnwatched(subject=check.name, kind=CHECK, state=SEEN)
+
+
+def _command_rows(check: ListedCheck, with_undecided: bool) -> Iterator[ListedUnwatched]:
+    results = {result.node_id: result for result in check.results}
+    for host in check.hosts:
+        row = ListedUnwatched(subject=check.name, kind=CHECK, node=host.node, node_id=host.node_id)
+        result = results.get(host.node_id)
+        if check.state == DISABLED:
+            yield replace(row, state=IGNORED)
+        elif result is None or result.state == PENDING or (result.state == UNKNOWN and check.paused):
+            if with_undecided:
+                yield row
+        elif result.state == UNKNOWN:
+            yield replace(row, reason=result.detail or "", since_ms=result.since_ms, lost=True)
+        else:
+            yield replace(row, state=SEEN)
 
 
 def contact_rows(contacts: Listing, reported: Iterable[ListedUnwatched]) -> Iterator[ListedUnwatched]:

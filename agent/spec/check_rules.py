@@ -5,10 +5,11 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 
 from agent.core.ops.endpoint import Endpoint, check_header_name, is_header_value, parse_check_url
 from agent.core.quantities import duration_ms, duration_text
+from agent.spec.compat import KEYS_SINCE_0_6
 from agent.spec.schedule import check_schedule, check_timezone
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import CheckSpec, Pause
@@ -26,6 +27,8 @@ SECRET_HEADERS = ("authorization", "cookie")
 HTTP_KEYS = ("status", "secrets", "method", "body", "headers", "absent", "redirects")
 URL_KEYS = ("contains", *HTTP_KEYS, "every", "timeout", "count", "verify", "failures")
 HEARTBEAT_KEYS = ("grace", "timezone", "good", "token")
+COMMAND_KEYS = ("user", "every", "timeout", "failures")
+KEYS_OF_KIND = {"url": URL_KEYS, "heartbeat": HEARTBEAT_KEYS, "command": COMMAND_KEYS}
 NEWER_KEYS = ("method", "body", "headers", "absent", "redirects", "failures", "pause", "good", "token")
 """Version 0.4.0 can't read a spec that has one of these."""
 _KINDS_OF_KEY = {
@@ -54,6 +57,38 @@ def good_statuses(check: CheckSpec) -> Collection[int]:
     return check.good or (0,)
 
 
+def http_statuses(check: CheckSpec) -> tuple[int, ...]:
+    """Returns the check's `status` with its ranges expanded. Raises ValueError for an invalid range."""
+    statuses: list[int] = []
+    for given in check.status or ():
+        if isinstance(given, int):
+            statuses.append(given)
+            continue
+        bounds = re.fullmatch(r"([1-5][0-9][0-9])-([1-5][0-9][0-9])", given)
+        if bounds is None or int(bounds[1]) > int(bounds[2]):
+            raise ValueError(
+                'not a list of HTTP statuses or ascending ranges; write status = ["200-299", 401]'
+            )
+        statuses += range(int(bounds[1]), int(bounds[2]) + 1)
+    return tuple(dict.fromkeys(statuses))
+
+
+def needs_0_6(check: CheckSpec) -> bool:
+    """Returns True if version 0.5.0 can't read the check."""
+    has_range = any(isinstance(status, str) for status in check.status or ())
+    return has_range or bool(given_keys(check, KEYS_SINCE_0_6["check"]))
+
+
+@lru_cache(1024)
+def masked_url(url: str) -> str:
+    """Returns a check's URL without the keys and tokens in its path and query."""
+    if not re.search(r"(?i)[=@]|hook|hc-ping|telegram|[\w-]{20}|/(ping|push)/", url):
+        return url  # Most URLs end here, which saves the memory of the patterns.
+    from agent.process.system.passwords import hide, without_passwords
+
+    return re.sub(r"(?i)[?&;](?:[\w-]*(?:key|auth)|appid|code|jwt|pw)=([^&#]+)", hide, without_passwords(url))
+
+
 def period_ms(check: CheckSpec) -> int | None:
     """Returns the time between two runs of a heartbeat; None if it has a schedule as in a crontab."""
     text = check.heartbeat
@@ -64,24 +99,25 @@ def period_ms(check: CheckSpec) -> int | None:
 
 def check_rules(check: CheckSpec) -> Iterator[tuple[str, Callable[[], object]]]:
     """Yields keys of a check, each with a function that raises ValueError or LocalError if its value is wrong."""
-    yield "url", partial(_one_kind, check)
+    yield next(iter(given_keys(check, KEYS_OF_KIND)), "url"), partial(_one_kind, check)
     yield "on", partial(_check_on, check)
     if check.pause is not None:
         yield "pause", partial(_check_pause, check.pause)
-    for key in given_keys(check, URL_KEYS if check.url is None else HEARTBEAT_KEYS):
-        yield (
-            key,
-            partial(_refuse, f"only for a check with {'a `url`' if check.url is None else '`heartbeat`'}"),
-        )
-    if check.url is None:
+    for key in given_keys(check, (*URL_KEYS, *HEARTBEAT_KEYS, *COMMAND_KEYS)):
+        yield key, partial(_check_kind_has, check, key)
+    if check.heartbeat is not None:
         yield "heartbeat", partial(_check_heartbeat, check)
         yield "grace", partial(grace_ms, check)
         if check.timezone is not None:
             yield "timezone", partial(check_timezone, check.timezone)
         return
-    yield "url", partial(_check_url, check.url)
     yield "every", lambda: _at_least(every_ms(check), EVERY_MIN_MS)
     yield "timeout", lambda: _at_least(timeout_ms(check), TIMEOUT_MIN_MS)
+    if check.url is None:
+        yield "command", partial(_check_command, check)
+        return
+    yield "url", partial(_check_url, check.url)
+    yield "status", partial(http_statuses, check)
     endpoint = parse_check_url(check.url)
     for key in given_keys(check, _KINDS_OF_KEY):
         if endpoint.scheme not in _KINDS_OF_KEY[key]:
@@ -106,9 +142,26 @@ def _refuse(why: str) -> None:
 
 
 def _one_kind(check: CheckSpec) -> None:
-    if (check.url is None) == (check.heartbeat is None):
-        found = "missing" if check.url is None else "given beside `heartbeat`"
-        raise ValueError(f"{found}; give exactly one of url and heartbeat")
+    kinds = given_keys(check, KEYS_OF_KIND)
+    if len(kinds) != 1:
+        found = f"given beside `{kinds[1]}`" if kinds else "missing"
+        raise ValueError(f"{found}; give exactly one of url, heartbeat and command")
+
+
+def _check_kind_has(check: CheckSpec, key: str) -> None:
+    kinds = [kind for kind, keys in KEYS_OF_KIND.items() if key in keys]
+    if not given_keys(check, kinds):
+        _refuse("only for a check with a " + " or ".join(f"`{kind}`" for kind in kinds))
+
+
+def _check_command(check: CheckSpec) -> None:
+    program = check.command[0] if check.command else ""
+    if not program.strip():
+        raise ValueError('the program is empty; write command = ["/path/to/program", "argument"]')
+    if " -" in program or (" " in program and not program.startswith("/")):
+        raise ValueError('no shell splits the arguments; write command = ["/path/to/program", "-w", "10"]')
+    if "/" in program and not program.startswith("/"):
+        raise ValueError("the program has a relative path; give its full path on the hosts")
 
 
 def _at_least(ms: int, least_ms: int) -> None:
@@ -126,7 +179,9 @@ def _check_url(url: str) -> None:
 
 
 def _check_on(check: CheckSpec) -> None:
-    if check.token is not None and check.url is None and check.on.strip():
+    if check.command and not check.on.strip():
+        raise ValueError('missing; select the hosts that run the command, as in on = "tag.role=mail"')
+    if check.token is not None and check.heartbeat is not None and check.on.strip():
         _refuse("a heartbeat with `token` belongs to no host")
     read_selector(check.on)
 

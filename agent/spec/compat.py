@@ -75,6 +75,13 @@ def _keys_since_0_6(tables: Mapping[str, Any]) -> Iterator[str]:
             for key in map(str.lower, entry):
                 if key in KEYS_SINCE_0_6.get(table, ()):
                     yield f"`{key}` in [[{table}]]"
+            if table == "check" and _has_status_range(entry):
+                yield "a range in `status` of a [[check]]"
+
+
+def _has_status_range(check: Mapping[str, Any]) -> bool:
+    lists = (value for key, value in check.items() if key.lower() == "status" and isinstance(value, list))
+    return any(isinstance(status, str) for statuses in lists for status in statuses)
 
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:

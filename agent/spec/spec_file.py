@@ -276,9 +276,9 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     absent: Annotated[str, Meta(min_length=1, max_length=4096)] | None = None
     """A text that must not be in the first MiB of the answer."""
     status: (
-        Annotated[list[Annotated[int, Meta(ge=100, le=599)]], Meta(min_length=1, max_length=500)] | None
+        Annotated[list[Annotated[int, Meta(ge=100, le=599)] | str], Meta(min_length=1, max_length=500)] | None
     ) = None
-    """The good HTTP statuses. Default: 200 to 399."""
+    """The good HTTP statuses, and ranges of them: `["200-299", 401]`. Default: 200 to 399."""
     method: Literal["GET", "HEAD", "POST", "PUT"] | None = None
     """The method of the request. Default: `"GET"`."""
     body: str | None = None
@@ -295,7 +295,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     timeout: str | int | float | None = None
     """Time limit of a probe. Default: `"10s"`, or `every` if that is shorter."""
     on: str = ""
-    """The hosts that may probe, or that have to report a heartbeat, as a selector: `tag.site=outside`. Empty: any host."""
+    """The hosts that may probe, have to report a heartbeat, or run `command`, as a selector: `tag.site=outside`. Empty: any
+    host. Required with `command`."""
     count: Annotated[int, Meta(ge=1, le=64)] | None = None
     """Number of hosts that probe. Default: 3."""
     secrets: Annotated[dict[str, SecretName], Meta(max_length=16)] = {}

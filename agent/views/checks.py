@@ -8,13 +8,17 @@ from itertools import groupby
 from agent.core import formatting
 from agent.core.lists.checks import (
     CHECKS,
+    COMMAND,
+    DISABLED,
     DOWN,
     PARTIAL,
     PENDING,
     UNKNOWN,
     UP,
+    WARNING,
     ListedCheck,
     expiry_text,
+    rows_per_host,
 )
 from agent.core.lists.checks import STATES as STATE_WORDS
 from agent.core.safe_text import clean, shorten
@@ -27,8 +31,16 @@ from agent.views.typed_row import typed_row
 from agent.views.view_spec import PolledView
 
 STATES = States(
-    {DOWN: "dead", PARTIAL: "degraded", UNKNOWN: "unseen", PENDING: "joining", UP: "alive"},
-    counted=(DOWN, PARTIAL, UNKNOWN, PENDING),
+    {
+        DOWN: "dead",
+        PARTIAL: "degraded",
+        UNKNOWN: "unseen",
+        PENDING: "joining",
+        UP: "alive",
+        WARNING: "degraded",
+        DISABLED: "draining",
+    },
+    counted=(DOWN, PARTIAL, UNKNOWN, WARNING, PENDING, DISABLED),
 )
 IN_PAUSE = "in its pause, so no alert begins"
 _LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
@@ -52,6 +64,14 @@ class CheckRow(ReportedRow):
     def belongs_to(self, node_id: str) -> bool:
         return any(host.node_id == node_id for host in self.fields.hosts)
 
+    def on_host(self, node_id: str) -> CheckRow:
+        """Returns a command check with only the result of one host. Other checks are the same on every host."""
+        if self.fields.kind == COMMAND:
+            for host, data in zip(self.fields.hosts, rows_per_host(dict(self.data)), strict=False):
+                if host.node_id == node_id:
+                    return CheckRow(data | {"id": self.name}, self.received)
+        return self
+
     def age_ms(self, now: float) -> float | None:
         since_ms = self.fields.since_ms
         return None if since_ms is None else since_ms + (now - self.received) * 1000
@@ -59,6 +79,9 @@ class CheckRow(ReportedRow):
     def detail(self, now: float) -> str:
         """Returns the line that explains its trouble; empty without any."""
         check = self.fields
+        is_complete = len(check.results) == len(check.hosts)
+        if check.kind == COMMAND and self.state == UP and is_complete and not check.paused:
+            return ""
         has_expired = check.cert_left_ms is not None and check.cert_left_ms <= 0
         if has_expired and self.state in (DOWN, PARTIAL):
             return self.reason  # mostly that is the reason, and the column `CERT` has it, too

@@ -7,8 +7,11 @@ from collections.abc import Mapping, Sequence
 from agent.core import formatting
 from agent.core.lists.checks import (
     CHECKS,
+    COMMAND,
+    DAY_MS,
     CheckHistory,
     HostResult,
+    ListedCheck,
     Period,
     expiry_text,
     validity,
@@ -25,6 +28,7 @@ from tui.model.page_parts import LABEL_CELLS, fact, section, without_margin
 
 NAME_CELLS = 24
 ON_NODE_PAGE = 12
+_TARGET_LABELS = {"heartbeat": "schedule", COMMAND: "program"}
 
 
 def check_page(
@@ -39,10 +43,8 @@ def check_page(
     state = f"{row.state} {formatting.age(row.age_ms(passed_ms / 1000))}"
     lines: list[Line] = [[(f" {row.name}  ", "title"), (f"{glyphs.state(role)} {state}", role)]]
     lines += [[(f"   {part}", "text")] for part in wrap(row.reason, cells - 4)] if row.reason else []
-    lines += [[], *fact("schedule" if check.kind == "heartbeat" else "url", check.target, cells)]
-    lines += fact(
-        "uptime", f"{uptime_text(check.uptime)} in 30 days" if check.uptime is not None else "", cells
-    )
+    lines += [[], *fact(_TARGET_LABELS.get(check.kind, "url"), check.target, cells)]
+    lines += fact("uptime", uptime_with_span(check), cells)
     if check.cert_expires_at_ms is not None:
         ends = expiry_text(check) if check.cert_name else validity(check)
         lines += fact("certificate", ends, cells, "hot" if check.expiring else "text")
@@ -66,6 +68,19 @@ def check_page(
         if content
         for line in ([], section(title, cells, glyphs), *content)
     ]
+
+
+def uptime_with_span(check: ListedCheck) -> str:
+    """Returns the uptime with the monitored time that it is based on, such as `100% in 2 min`."""
+    if check.uptime is None:
+        return ""
+    days = check.history.days if check.history else []
+    monitored_ms = sum(day.up_ms + day.partial_ms + day.down_ms for day in days)
+    if not monitored_ms:
+        return uptime_text(check.uptime)
+    if monitored_ms > (len(days) - 1) * DAY_MS > 0:
+        monitored_ms = len(days) * DAY_MS  # today counts as a whole day
+    return f"{uptime_text(check.uptime)} in {span_text(monitored_ms)}"
 
 
 def check_details(
@@ -116,6 +131,7 @@ def _results(results: Sequence[HostResult], passed_ms: float, cells: int, glyphs
     lines = []
     for each in results:
         role = "alive" if each.ok else "dead"
+        role = STATES.roles.get(each.state or "", role)
         age = formatting.age(None if each.age_ms is None else each.age_ms + passed_ms)
         head: Line = [
             (f" {glyphs.state(role)} ", role),
@@ -164,7 +180,7 @@ def _changes(history: CheckHistory | None, cells: int, glyphs: Glyphs) -> list[L
         lasted = "" if until_ms is None else formatting.age(until_ms - change.at_ms)
         head: Line = [
             (f" {formatting.date(change.at_ms, year=False)} ", "soft"),
-            (f"{glyphs.state(role)} {change.state:<7} {lasted:>4}  ", role),
+            (f"{glyphs.state(role)} {change.state:<8}{lasted:>4}  ", role),
         ]
         lines += _with_text(head, change.reason, cells)
         until_ms = change.at_ms
@@ -174,7 +190,7 @@ def _changes(history: CheckHistory | None, cells: int, glyphs: Glyphs) -> list[L
 def checks_of_node(document: PageLists, node_id: str, node: str, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns the checks that belong to a node, and those that fail from there; the others that it probes are counted."""
     rows = sorted(
-        (CheckRow(data, 0.0) for data in rows_of(document, CHECKS)),
+        (CheckRow(data, 0.0).on_host(node_id) for data in rows_of(document, CHECKS)),
         key=lambda row: (row.state == "up", row.name),
     )
     shown = [row for row in rows if row.belongs_to(node_id) or fails_from(row, node_id)]

@@ -183,6 +183,7 @@ def sharing_lines(disks: Sequence[Row], alert: Alert) -> list[str]:
 
 def owned_lines(rows: list[Row], node_id: str) -> list[str]:
     """Returns lines about the checks that belong to a dead host, and the heartbeats that ping it."""
+    rows = CHECKS.split_rows(rows)
     found = sorted((CheckRow(row, 0.0) for row in rows), key=lambda row: (row.state != DOWN, row.name))
     names = [
         f"{row.name} (down)" if row.state == DOWN else row.name for row in found if row.belongs_to(node_id)

@@ -96,7 +96,7 @@ class RemoteRows:
         found = await judged_rows(
             self._sources.gather, spec, self._mesh, brief=self.is_brief(view), announced=announced
         )
-        rows = VIEWS[view].items(found.rows, now)
+        rows = VIEWS[view].items(spec.split_rows(found.rows), now)
         silent = set(found.missing.names)
         if spec is FAILURES:
             everybody_here = not silent and self._federation.inventory.is_everybody_here()
@@ -132,5 +132,7 @@ class RemoteRows:
             return WholeList(is_incomplete=True)
         unsure = {each.node for each in found.unread if not each.is_absent} | set(found.missing.names)
         return WholeList(
-            VIEWS[spec.name].items(found.rows, time.monotonic()), unsure, bool(found.missing.silent)
+            VIEWS[spec.name].items(spec.split_rows(found.rows), time.monotonic()),
+            unsure,
+            bool(found.missing.silent),
         )

@@ -26,9 +26,11 @@ from agent.core.safe_text import shorten
 from discovery.errors import QuarterdeckError
 from discovery.wording import counted, some_names, span_text
 
-DOWN, PARTIAL, UNKNOWN, PENDING, UP = STATES = ("down", "partial", "unknown", "pending", "up")
+STATES = ("down", "partial", "unknown", "warning", "pending", "up", "disabled")
 """The states of a check, worst first."""
-KINDS = ("http", "tcp", "tls", "dns", "ping", "heartbeat")
+DOWN, PARTIAL, UNKNOWN, WARNING, PENDING, UP, DISABLED = STATES
+COMMAND = "command"
+KINDS = ("http", "tcp", "tls", "dns", "ping", "heartbeat", COMMAND)
 # The steps at which a probe can fail before it sends a request. NAME is the DNS lookup.
 CONNECT = "connect"
 TLS = "tls"
@@ -53,7 +55,7 @@ LAG_PERIODS = 3
 """Number of probe intervals that a check may need to show a change: an outage takes two failed probes, and a new
 certificate three probes."""
 DAY_MS = 86_400_000
-_RANKS = {DOWN: Rank.FAILING, PARTIAL: Rank.WARNING}
+_RANKS = {DOWN: Rank.FAILING, PARTIAL: Rank.WARNING, WARNING: Rank.WARNING}
 NO_AGGREGATOR = "no host that keeps the checks answers"
 
 
@@ -67,6 +69,9 @@ class HostResult(msgspec.Struct, frozen=True, kw_only=True):
     detail: str | None = None
     node_id: str | None = None
     address: str | None = None
+    state: str | None = None
+    """The state of a command check on this host."""
+    since_ms: int | None = None
 
 
 class CheckHost(msgspec.Struct, frozen=True):
@@ -150,7 +155,9 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     name: Annotated[str, Doc("its name in the spec")]
     mesh: Mesh = None
     kind: Annotated[str, Doc("its kind", words=KINDS)]
-    target: Annotated[str, Doc("its URL, or the schedule of a heartbeat")]
+    target: Annotated[
+        str, Doc("its URL with keys masked, the schedule of a heartbeat, or the program of a command")
+    ]
     state: Annotated[str, Doc("its [verdict](checks.md#the-verdict)", words=STATES)]
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     reason: Annotated[str | None, Doc("from where it fails, and how")] = None
@@ -164,7 +171,8 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     results: Annotated[
         list[HostResult],
         Doc(
-            "an array with the last result of each host: `node`, `ok`, `took_ms`, `age_ms`, `detail`, `node_id`, `address`"
+            "an array with the last result of each host: `node`, `ok`, `took_ms`, `age_ms`, `detail`, `node_id`, `address`, "
+            "and for a command `state` and `since_ms`"
         ),
     ] = msgspec.field(default_factory=list)
     took_ms: Annotated[float | None, Doc("the median time of its good results")] = None
@@ -204,7 +212,8 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
         list[CheckHost], Doc("if no host can probe it now: an array of those that could, and are away")
     ] = msgspec.field(default_factory=list)
     lost: Annotated[
-        bool | None, Doc("true if it had a verdict, is `unknown` now, and no planned work explains that")
+        bool | None,
+        Doc("true if it had a verdict or is a command, is `unknown` now, and no planned work explains that"),
     ] = None
     cert_name: Annotated[
         str | None, Doc("the certificate that ends first, if it is one of an authority, or behind a redirect")
@@ -266,6 +275,12 @@ def check_problems(check: ListedCheck) -> Iterator[Problem]:
         is_current=check.state not in (PENDING, UNKNOWN) and not check.in_doubt,
         lag_ms=lag_periods * (check.every_ms or 0),
     )
+    if check.state == DISABLED:
+        yield base._replace(is_ignored=True, may_fire=False, state=DISABLED)
+        return
+    if check.kind == COMMAND:
+        yield _command_problem(check, base)
+        return
     yield _with_ping_host(check, _state_problem(check, base))
     if check.cert_left_ms is not None:
         yield _certificate_problem(check, base)
@@ -330,6 +345,54 @@ def _with_ping_host(check: ListedCheck, problem: Problem) -> Problem:
     return problem._replace(missing=(host.node_id,) if host.absent else (), batch_key=shared_key)
 
 
+def _command_problem(check: ListedCheck, base: Problem) -> Problem:
+    """Returns the `Problem` of a command check, or of one of its rows from `rows_per_host`."""
+    title = check.name
+    output = check.reason or ""
+    if len(check.hosts) == 1:
+        title = f"{check.name} on {base.node}"
+        output = output.removeprefix(f"{base.node}: ")
+    summary = f"{title} has a warning" if check.state == WARNING else f"{title} is {check.state}"
+    suffix = f": {output}" if output else ""
+    are_hosts_absent = all(host.absent for host in check.hosts)
+    return base._replace(
+        rank=_RANKS.get(check.state, Rank.HEALTHY),  # the output of a healthy command is no note
+        title=title,
+        since_ms=check.since_ms,
+        text=summary + suffix,
+        state=check.state,
+        end=(summary, suffix),
+        missing=base.hosts if are_hosts_absent else (),
+        lag_ms=0,
+    )
+
+
+def rows_per_host(row: Row) -> list[Row]:
+    """Splits a command check into one row per host, so that each host alerts separately. Other rows stay whole."""
+    check = CHECKS.parse_one(row) if row.get("kind") == COMMAND else None
+    if check is None or not check.hosts:
+        return [row]
+    results = {result.node_id: result for result in check.results}
+    rows = []
+    for host in check.hosts:
+        fields: Row = {"id": f"{check.name}/{host.node_id}", "hosts": [host], "in_doubt": False}
+        result = results.get(host.node_id)
+        if result is not None:
+            fields |= {
+                "state": result.state,
+                "since_ms": result.since_ms,
+                "reason": f"{host.node}: {result.detail}",
+                "results": [result],
+                "took_ms": result.took_ms,
+                "lost": result.state == UNKNOWN,
+            }
+        elif check.state != DISABLED:
+            # `ago_ms` marks the row as stale: a host without a result neither fires nor resolves an alert.
+            fields |= {"state": UNKNOWN, "reason": None, "results": [], "ago_ms": 1}
+        rows.append(row | msgspec.to_builtins(fields))
+    return rows
+
+
 def _certificate_problem(check: ListedCheck, base: Problem) -> Problem:
     """Returns the `Problem` that says whether a check's certificate expires soon."""
     expiry = expiry_text(check)
@@ -389,15 +452,16 @@ def _reachable_ms(check: ListedCheck) -> float | None:
 def ports_of(check: ListedCheck) -> tuple[str, ...]:
     """Returns a key for each port of a mesh host that a check connects to. If the check has an `on` selector, a
     loopback address refers to the probing hosts."""
-    if check.kind in ("heartbeat", "ping", "dns", LINE):
+    if check.kind in ("heartbeat", "ping", "dns", COMMAND, LINE):
         return ()
     hosts = [host.node_id for host in check.hosts]
     if check.on:
         hosts += [
             each.node_id or "" for each in check.results if (each.address or "").startswith(("127.", "::1"))
         ]
+    origin = "/".join(check.target.partition("?")[0].split("/")[:3])  # the rest may be masked
     try:
-        return tuple(port_of(host, parse_check_url(check.target).port) for host in hosts)
+        return tuple(port_of(host, parse_check_url(origin).port) for host in hosts)
     except (QuarterdeckError, ValueError):
         return ()
 
@@ -467,6 +531,7 @@ CHECKS = ListSpec(
             LINE_STATE: "the {subject} is back {after}",
             PINGS_LOST: "{title} can report again {after}",
         },
+        split_row=rows_per_host,
         more_rows=_uplink_rows,
         ends_unlisted=lambda state: state in (LINE_STATE, PINGS_LOST),
     ),

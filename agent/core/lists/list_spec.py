@@ -172,6 +172,12 @@ class ListSpec(Generic[R]):
     def more_rows(self, more: ListExtras) -> list[Row]:
         return self.watch.more_rows(more) if self.watch else []
 
+    def split_rows(self, rows: list[Row]) -> list[Row]:
+        """Returns one row for each object that alerts separately."""
+        if self.watch is None or self.watch.split_row is None:
+            return rows
+        return [part for row in rows for part in self.watch.split_row(row)]
+
     def complete(self, row: Row) -> Row:
         """Returns a row with every declared key, first and in their order."""
         return {**dict.fromkeys(self.fields), **row, **self.row.derived(row)}

@@ -211,6 +211,8 @@ class Watch(NamedTuple):
     """The row type to evaluate, if fields are added to the list's rows before evaluation."""
     more_rows: Callable[[ListExtras], list[Row]] = lambda more: []
     """Builds additional rows for problems that a list's response reports outside its rows."""
+    split_row: Callable[[Row], list[Row]] | None = None
+    """Splits a row into the parts that alert separately."""
     ends_unlisted: Callable[[str], bool] = lambda state: False
     """Returns True for states in which a row disappears on recovery. In other states, a missing row means removal."""
     every_s: int = 5

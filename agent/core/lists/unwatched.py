@@ -45,7 +45,9 @@ def _hide_exception_messages(row: Row) -> Row:
 
 
 class ListedUnwatched(Listed, frozen=True, kw_only=True):
-    node: Annotated[str | None, Doc("the host on which it can't be seen; null for a check or contact")] = None
+    node: Annotated[
+        str | None, Doc("the host on which it can't be seen; null for a contact, URL check or heartbeat")
+    ] = None
     mesh: Mesh = None
     subject: Annotated[str, Doc("its name, also for the setting `ignore_unwatched`")]
     reason: Annotated[str, Doc("why it can't be seen", "operate", _is_contact, instead=DELIVERY_FAILED)] = ""

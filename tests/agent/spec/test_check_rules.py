@@ -7,9 +7,9 @@ import subprocess
 import pytest
 
 from agent.checks.probers import Host
-from agent.spec.check_rules import every_ms, grace_ms, period_ms, timeout_ms
+from agent.spec.check_rules import every_ms, grace_ms, http_statuses, masked_url, period_ms, timeout_ms
 from agent.spec.check_warnings import check_warnings
-from agent.spec.compat import unsupported_keys
+from agent.spec.compat import key_since_0_6, unsupported_keys
 from agent.spec.compat_0_4 import newer_parts
 from agent.spec.parser import read_spec
 from agent.spec.slips import find_slips
@@ -68,6 +68,13 @@ def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) 
         ('heartbeat = "1d"\ntimezone = "Mars/Base"', 8, "no time zone"),
         ('heartbeat = "1d"\nevery = "1m"', 8, "only for a check with a `url`"),
         (URL + 'on = "web-2"', 8, 'on = "node=web-2"'),
+        (URL + 'status = ["299-200"]', 8, "ascending ranges"),
+        (URL + 'user = "nobody"', 8, "only for a check with a `command`"),
+        (URL + 'command = ["true"]', 7, "given beside `command`"),
+        ('command = ["true"]\non = ""', 8, "select the hosts"),
+        ('command = ["/bin/check -w 1"]\non = "node=a"', 7, "no shell"),
+        ('command = ["./check"]\non = "node=a"', 7, "full path"),
+        ('command = ["true"]\non = "node=a"\ncount = 1', 9, "only for a check with a `url`"),
         (URL + 'method = "DELETE"', 8, '"GET", "HEAD", "POST" or "PUT"'),
         (URL + f'method = "PUT"\nbody = "{"ü" * 4097}"', 9, "8194 bytes"),
         (URL + 'method = "HEAD"\nabsent = "x"', 9, "with HEAD"),
@@ -193,3 +200,17 @@ def test_refusal_of_a_login_shows_a_command_that_makes_one_line() -> None:
 
 def test_older_versions_are_asked_about_a_spec_with_checks() -> None:
     assert unsupported_keys('[[alert]]\nname = "a"\nwhen = "fleet"\n' + FIRST) == "[[check]]"
+
+
+def test_status_range_is_expanded_and_needs_0_6() -> None:
+    text = f'[[check]]\nname = "a"\n{URL}status = ["200-202", 401]'
+    assert http_statuses(read_spec(text).check[0]) == (200, 201, 202, 401)
+    assert key_since_0_6(text) == "a range in `status` of a [[check]]"
+
+
+@pytest.mark.parametrize(
+    "path", ["?apikey={}&page=2", "a?key={}", "?auth={}", "?X-Plex-Token={}", "api/push/{}", "?q=1"]
+)
+def test_key_in_url_is_masked(path: str) -> None:
+    url = f"https://shop.example/{path}"
+    assert masked_url(url.format("s3cret12345")) == url.format("•••")

@@ -16,6 +16,7 @@ from agent.checks.aggregator import Now
 from agent.checks.check_node import CheckNode, Stored
 from agent.checks.check_rows import line_down
 from agent.checks.outbox import Outbox, Update
+from agent.checks.own_commands import Outcome
 from agent.checks.probers import Host, Target
 from agent.core.lists.checks import ListedCheck
 from agent.core.lists.listing import Query
@@ -71,6 +72,8 @@ class World:
         self.dns: dict[str, str] = {}
         self.statuses: dict[str, int | None] = {}
         """HTTP status of each address that doesn't answer 200; None if it is silent."""
+        self.outcomes: dict[str, Outcome] = {}
+        """The outcome of commands on each host where they don't succeed."""
         self.lost_lines: set[str] = set()
         self.has_proxies = False
         """True if a proxy answers 502 to every request while its line is lost."""
@@ -92,6 +95,13 @@ class World:
             machine.incarnation += 1
             machine.node.restore(msgspec.msgpack.decode(machine.disk, type=Stored), self.now)
             machine.node.set_checks(self.checks, self.now)
+
+    def apply(self, *checks: CheckSpec) -> None:
+        self.checks = list(checks)
+        for machine in self.running():
+            assert machine.node is not None
+            machine.node.set_checks(checks, self.now)
+            machine.next_s = 0.0
 
     def kill(self, name: str) -> None:
         """Ends an agent. Its disk has what an agent writes when a state changes."""
@@ -187,6 +197,10 @@ class World:
             self.probed.add((me.name, target.check.name))
             result = self._probe(me, target)
             self._later(me, result.took_ms / 1000, partial(self._finish, node, target, result))
+        for check in work.commands:
+            self.probed.add((me.name, check.name))
+            outcome = self.outcomes.get(me.name, Outcome("up", "OK"))
+            self._later(me, 0.0, partial(node.finish_command, check, outcome, self.now_s))
         if work.names is not None:
             found = {name: tuple(filter(None, [self._resolve(me, name)])) for name in work.names}
             self._later(me, 0.0, lambda: node.finish_lookup([f"{me.address}/24"], found, self.now))

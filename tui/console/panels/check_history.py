@@ -40,7 +40,9 @@ class CheckHistoryPanels(Vertical):
     def show(self, check: ListedCheck | None, *, is_loading: bool = False, error: str = "") -> None:
         """Shows the history of a check. An error is shown together with the previous history."""
         history = None if check is None else check.history
-        title = "Run time" if check is not None and check.kind == "heartbeat" else "Response time"
+        title = (
+            "Run time" if check is not None and check.kind in ("heartbeat", "command") else "Response time"
+        )
         self._times.set_title(
             title, [(took_text(check.took_ms), "net+bold")] if check and check.took_ms else ""
         )

@@ -213,7 +213,11 @@ def _drives(host: HostState) -> Line:
 def checks(host: HostState, cells: int) -> PanelContent:
     """Returns the checks that belong to the host or fail from there, each with its uptime bar."""
     node_id = host.row.id
-    shown = [each for each in host.report.checks() if each.belongs_to(node_id) or fails_from(each, node_id)]
+    shown = [
+        each.on_host(node_id)
+        for each in host.report.checks()
+        if each.belongs_to(node_id) or fails_from(each, node_id)
+    ]
     shown.sort(key=lambda check: (check.state == "up", check.name))
     name_cells = _name_cells((check.name for check in shown), cells // 4)
     bar_cells = next((each for each in UPTIME_BAR_CELLS if each <= cells * 0.45), UPTIME_BAR_CELLS[-1])

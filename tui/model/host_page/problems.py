@@ -118,7 +118,7 @@ def _listed_problems(host: HostState) -> Iterator[tuple[Problem, str, PanelRow]]
     for check in host.report.checks():
         if check.belongs_to(host.row.id):
             yield (
-                worst(check.problems),
+                worst(check.on_host(host.row.id).problems),
                 "checks",
                 PanelRow(check.id, (), check=check, opens=host.locator("checks")),
             )

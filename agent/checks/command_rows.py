@@ -1,0 +1,61 @@
+"""Adds the hosts of a command check, and their results, to its row in `qd checks`. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from agent.checks.aggregator import CheckStatus, Now
+from agent.checks.command_verdict import HostState
+from agent.checks.probers import Host, Roster
+from agent.core.lists.checks import DOWN, UNKNOWN, CheckHost, HostResult, ListedCheck
+from agent.spec.check_rules import FAILURES, every_ms
+
+
+def with_command_results(
+    row: ListedCheck,
+    status: CheckStatus,
+    roster: Roster,
+    is_absent: Callable[[str, CheckStatus], bool],
+    now: Now,
+) -> ListedCheck:
+    """Returns the row with every host that runs the command, worst first."""
+    states = status.host_states
+    hosts = [
+        CheckHost(each.host.name, each.host.key, each.state == DOWN and is_absent(each.host.key, status))
+        for each in states
+    ]
+    offline = [host for host in roster.runners(status.check.on) if not host.present]
+    away = [CheckHost(host.name, host.key, absent=True) for host in offline]
+    is_gap_planned = not states and bool(offline) and all(map(_may_be_offline, offline))
+    results = [_host_result(each, now) for each in states if each.detail]
+    return replace(
+        row,
+        hosts=hosts + away,
+        away=[] if states else away,
+        results=sorted(results, key=lambda result: result.node),
+        lost=row.state == UNKNOWN and not is_gap_planned,
+        every_ms=every_ms(status.check),
+        failures=status.check.failures or FAILURES,
+        in_doubt=row.state != DOWN and any(host.key in status.history.failed for host in offline),
+    )
+
+
+def _may_be_offline(host: Host) -> bool:
+    return host.planned or not host.is_server
+
+
+def _host_result(state: HostState, now: Now) -> HostResult:
+    listed = HostResult(
+        node=state.host.name,
+        node_id=state.host.key,
+        ok=False,
+        detail=state.detail,
+        state=state.state,
+        since_ms=round((now.s - state.since_s) * 1000),
+    )
+    if state.result is None:
+        return listed
+    age_ms = round((now.s - state.result_s) * 1000)
+    return replace(listed, ok=state.result.ok, took_ms=state.result.took_ms, age_ms=age_ms)

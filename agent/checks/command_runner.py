@@ -1,0 +1,187 @@
+"""Runs the command of a check, and interprets its exit status and output as those of a Nagios plug-in."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import logging
+import os
+import pwd
+import time
+from functools import partial
+
+from agent.checks.heartbeat_runs import sanitize_line
+from agent.checks.own_commands import Outcome
+from agent.core.lists.checks import DOWN, UNKNOWN, UP, WARNING
+from agent.core.quantities import duration_text
+from agent.process.host_text import host_text
+from agent.process.process_id import ProcessEnd, any_of_groups, end_of
+from agent.process.program import Account, Program
+from agent.process.run_program import START_ERRORS, Child, start_program
+from agent.process.system.path_calls import call_on_path
+from agent.spec.check_rules import timeout_ms
+from agent.spec.spec_file import CheckSpec
+
+logger = logging.getLogger(__name__)
+
+DEFAULT_USER = "nobody"
+DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+HEAD_BYTES = 4096
+CHUNK_BYTES = 64 * 1024
+BURST_BYTES = 1024 * 1024
+READ_PAUSE_S = 0.01
+"""Pause after reading up to BURST_BYTES, so that a flood of output blocks the command and not the agent."""
+KILL_WAITS_S = (0.05, 0.25, 1.0)
+"""Delays between the tests of whether a killed process group has ended."""
+_STATES: dict[int | None, str] = {0: UP, 1: WARNING, 2: DOWN, 3: UNKNOWN}
+
+
+class CommandRunner:
+    """Runs commands so that no process of a run's group outlives the run."""
+
+    def __init__(self) -> None:
+        self._stuck_groups: dict[str, int] = {}
+        """Process groups that survived SIGKILL, as on a hung network mount, by check name."""
+
+    async def run(self, check: CheckSpec) -> Outcome:
+        """Runs a check's command once. Cancellation kills the command."""
+        stuck_group = self._stuck_groups.get(check.name)
+        if stuck_group is not None and not await _has_group_ended(stuck_group):
+            logger.debug("check %s: skipped, because process group %s still exists", check.name, stuck_group)
+            return Outcome(
+                DOWN, f"an earlier run timed out and can't be killed (process group {stuck_group})"
+            )
+        self._stuck_groups.pop(check.name, None)
+
+        with contextlib.ExitStack() as stack:
+            try:
+                # Looking up a user may block on a directory server.
+                program = await call_on_path("/etc/passwd", partial(_program, check))
+                stdout = stack.enter_context(contextlib.closing(_OutputPipe(program.account)))
+                stderr = stack.enter_context(contextlib.closing(_OutputPipe(program.account)))
+                started_s = time.monotonic()
+                child = await start_program(
+                    program, stdin=None, stdout=stdout.write_fd, stderr=stderr.write_fd
+                )
+            except START_ERRORS as error:
+                logger.debug("check %s: can't start: %s", check.name, type(error).__name__)
+                return Outcome(DOWN, sanitize_line(_start_failure(check, error)))
+            end = await _wait_and_kill(child, timeout_ms(check) / 1000)
+            took_ms = round((time.monotonic() - started_s) * 1000, 1)
+            line = stdout.first_line() or stderr.first_line()
+
+        if end is not None and end.status in _STATES:
+            return Outcome(_STATES[end.status], line or end.words(), took_ms)
+        if end is None and not await _has_group_ended(child.pid):
+            self._stuck_groups[check.name] = child.pid
+        cause = f"timed out after {duration_text(timeout_ms(check))}" if end is None else end.words()
+        logger.debug("check %s: %s", check.name, cause)
+        return Outcome(DOWN, f"{cause}: {line}" if line else cause, took_ms)
+
+
+class _OutputPipe:
+    """A pipe that keeps the start of a command's output, and discards the rest at a limited rate."""
+
+    def __init__(self, account: Account | None) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._head = b""
+        self._pause: asyncio.TimerHandle | None = None
+        self._read_fd, self.write_fd = os.pipe()
+        os.set_blocking(self._read_fd, False)
+        if account is not None:
+            with contextlib.suppress(
+                OSError
+            ):  # A script can open /dev/stdout only if its user owns the pipe.
+                os.fchown(self.write_fd, account.uid, account.gid)
+        self._listen()
+
+    def _listen(self) -> None:
+        self._loop.add_reader(self._read_fd, self._on_readable)
+
+    def _on_readable(self) -> None:
+        self._read()
+        if len(self._head) == HEAD_BYTES:
+            with contextlib.suppress(OSError):  # A larger pipe lets a verbose command finish in time.
+                fcntl.fcntl(self._read_fd, fcntl.F_SETPIPE_SZ, BURST_BYTES)
+        self._loop.remove_reader(self._read_fd)
+        self._pause = self._loop.call_later(READ_PAUSE_S, self._listen)
+
+    def _read(self) -> None:
+        for _ in range(BURST_BYTES // CHUNK_BYTES):
+            try:
+                chunk = os.read(self._read_fd, CHUNK_BYTES)
+            except BlockingIOError:
+                return
+            self._head += chunk[: HEAD_BYTES - len(self._head)]
+
+    def first_line(self) -> str:
+        """Returns the first line that isn't blank, without performance data and passwords."""
+        self._read()
+        line = self._head.lstrip().partition(b"\n")[0]
+        return sanitize_line(host_text(line.partition(b"|")[0].rstrip()))
+
+    def close(self) -> None:
+        if self._pause is not None:
+            self._pause.cancel()
+        self._loop.remove_reader(self._read_fd)
+        os.close(self._read_fd)
+        os.close(self.write_fd)
+
+
+async def _wait_and_kill(child: Child, timeout_s: float) -> ProcessEnd | None:
+    """Waits for a process, then kills what remains of its group. Returns None after a timeout."""
+    ended = asyncio.Event()
+    asyncio.get_running_loop().add_reader(child.pidfd, ended.set)
+    try:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await ended.wait()
+        # If only the agent was stalled, the process has ended by now, and its result counts.
+        return end_of(child.pidfd, reap=False)
+    finally:
+        child.kill()
+
+
+async def _has_group_ended(group: int) -> bool:
+    for delay_s in KILL_WAITS_S:
+        await asyncio.sleep(delay_s)
+        if not await asyncio.to_thread(any_of_groups, [group]):
+            return True
+    return False
+
+
+def _program(check: CheckSpec) -> Program:
+    """Returns a check's command with its user and a minimal environment. Blocks; raises ValueError for a bad user."""
+    user = _find_user(check.user or DEFAULT_USER)
+    env = {"PATH": os.environ.get("PATH", DEFAULT_PATH), "LANG": "C.UTF-8"}
+    inherited = ["TZ"]
+    account = None
+    if user is None or user.pw_uid == os.geteuid():
+        inherited += ["USER", "LOGNAME", "HOME", "XDG_RUNTIME_DIR"]
+    elif os.geteuid() == 0:
+        account = Account(user.pw_uid, user.pw_gid, os.getgrouplist(user.pw_name, user.pw_gid))
+    else:
+        raise ValueError(f"only a root agent can switch to user {user.pw_name}; remove `user`")
+    env |= {name: os.environ[name] for name in inherited if name in os.environ}
+    if user is not None:
+        env |= {"USER": user.pw_name, "LOGNAME": user.pw_name, "HOME": user.pw_dir}
+    return Program(check.command or (), env, "/", account)
+
+
+def _find_user(name: str) -> pwd.struct_passwd | None:
+    """Returns the named user, or None if an agent that isn't root is to use its own."""
+    if name == DEFAULT_USER and os.geteuid() != 0:
+        return None
+    try:
+        return pwd.getpwnam(name)
+    except KeyError:
+        raise ValueError(f"user {name} doesn't exist on this host; create it or change `user`") from None
+
+
+def _start_failure(check: CheckSpec, error: Exception) -> str:
+    assert check.command is not None
+    cause = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    if isinstance(error, PermissionError) and os.geteuid() == 0:
+        cause += f" for user {check.user or DEFAULT_USER}"
+    return f"can't start {check.command[0]}: {cause}"

@@ -1,0 +1,96 @@
+"""Computes the state of a command check from the results of its hosts. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import inf
+from typing import NamedTuple
+
+from agent.checks.own_commands import command_stamp
+from agent.checks.probers import Host, Roster
+from agent.checks.reports import CommandResult, Verdict
+from agent.checks.verdict import FRESH_PERIODS, NAMED
+from agent.core.lists.checks import DOWN, PENDING, STATES, UNKNOWN, UP
+from agent.spec.check_rules import every_ms, timeout_ms
+from agent.spec.spec_file import CheckSpec
+from discovery.wording import some_names
+
+SILENCE_GRACE_S = 60.0
+"""Added to the lifetime of a result, so that a failed host is declared dead before its result expires."""
+
+
+class HostState(NamedTuple):
+    """The state of a command check on one online host. Times are monotonic."""
+
+    host: Host
+    state: str
+    since_s: float
+    detail: str = ""
+    expires_s: float = inf
+    result: CommandResult | None = None
+    result_s: float = 0.0
+
+
+def host_states(
+    check: CheckSpec,
+    roster: Roster,
+    results: Mapping[str, tuple[CommandResult, float]],
+    before: Sequence[HostState],
+    now_s: float,
+) -> list[HostState]:
+    """Returns the state on each online host, worst first. `before` is the previous return value."""
+    stamp = command_stamp(check)
+    lifetime_s = (FRESH_PERIODS * every_ms(check) + timeout_ms(check)) / 1000 + SILENCE_GRACE_S
+    previous = {each.host.key: each for each in before}
+    states = []
+    for host in roster.runners(check.on):
+        if not host.present:
+            continue
+        result, result_s = results.get(host.key, (None, 0.0))
+        expires_s = result_s + lifetime_s
+        if result is not None and result.stamp == stamp and result.state in STATES and now_s < expires_s:
+            since_s = result_s - result.since_ms / 1000
+            states.append(HostState(host, result.state, since_s, result.detail, expires_s, result, result_s))
+        else:
+            states.append(_without_result(host, previous.get(host.key), lifetime_s, now_s))
+    return sorted(states, key=lambda each: (STATES.index(each.state), each.host.name))
+
+
+def _without_result(host: Host, previous: HostState | None, lifetime_s: float, now_s: float) -> HostState:
+    """Returns pending while the first result of a new or returning host is awaited, and unknown afterwards."""
+    since_s = previous.since_s if previous is not None and previous.state == UNKNOWN else now_s
+    if host.lacks_spec:
+        return HostState(host, UNKNOWN, since_s, "the agent is too old for command checks; run `qd deploy`")
+    if previous is None:
+        return HostState(host, PENDING, now_s, expires_s=now_s + lifetime_s)
+    if previous.state == PENDING and now_s < previous.expires_s:
+        return previous
+    return HostState(host, UNKNOWN, since_s, "no recent result")
+
+
+def command_verdict(check: CheckSpec, roster: Roster, states: Sequence[HostState]) -> Verdict:
+    """Returns the worst of the hosts' `states`. Offline hosts are only named, because `host down` covers them."""
+    runners = roster.runners(check.on)
+    if not runners:
+        if roster.matching(check.on):
+            return Verdict(
+                UNKNOWN, f"no host that matches {check.on} may run commands; that needs max_role admin"
+            )
+        return Verdict(UNKNOWN, f"no host matches {check.on}")
+    unhealthy = [each for each in states if each.state != UP]
+    described = [each for each in unhealthy or states if each.detail]
+    parts = [f"{each.host.name}: {each.detail}" for each in described[:NAMED]]
+    if len(described) > NAMED:
+        parts.append(f"and {len(described) - NAMED} more")
+    offline = sorted(host.name for host in runners if not host.present)
+    if offline:
+        parts.append(f"offline: {some_names(offline, NAMED)}")
+    failing = tuple(each.host.key for each in states if each.state == DOWN)
+    return Verdict(states[0].state if states else UNKNOWN, "; ".join(parts), failing)
+
+
+def unrecovered_hosts(known: Sequence[str], runners: Sequence[str], states: Sequence[HostState]) -> list[str]:
+    """Returns the ids of the hosts whose last result wasn't up, including those of `known` that are now offline."""
+    failing = {each.host.key for each in states if each.state not in (UP, PENDING)}
+    recovered = {each.host.key for each in states if each.state == UP}
+    return sorted(failing.union(known).intersection(runners) - recovered)

@@ -1,0 +1,130 @@
+"""Schedules one host's command checks, and applies their `failures` threshold. No I/O."""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections import Counter
+from collections.abc import Iterable
+from math import inf
+from typing import NamedTuple
+
+import msgspec
+
+from agent.checks.reports import CommandResult
+from agent.core.lists.checks import DOWN, PENDING, UNKNOWN, UP, WARNING
+from agent.spec.check_rules import FAILURES, every_ms, timeout_ms
+from agent.spec.spec_file import CheckSpec
+
+logger = logging.getLogger(__name__)
+
+RUNNING_MAX = 32
+START_SPACING_S = 0.1
+"""Delay between the first runs of new checks, so that they don't all start at once."""
+_WORST_FIRST = (DOWN, UNKNOWN, WARNING, UP)
+
+
+class Outcome(NamedTuple):
+    """The state that one run of a command reports, with a line of explanation."""
+
+    state: str
+    detail: str
+    took_ms: float = 0.0
+
+
+def command_stamp(check: CheckSpec) -> int:
+    """Returns a checksum of the settings that affect a command's result, to detect results of an outdated spec."""
+    keys = (check.command, check.user, check.failures, every_ms(check), timeout_ms(check))
+    return zlib.crc32(msgspec.json.encode(keys))
+
+
+class _Assignment:
+    """The schedule and state of one command check on this host."""
+
+    def __init__(self, check: CheckSpec, due_s: float) -> None:
+        self.check = check
+        self.stamp = command_stamp(check)
+        self.due_s = due_s
+        self._state = PENDING
+        self._since_s = due_s
+        self._streaks = Counter[str]()
+        """For each state, the number of consecutive runs that were at least that bad."""
+
+    def count(self, outcome: Outcome, now_s: float) -> CommandResult:
+        """Adds a run. The state improves at once, but worsens only after `failures` consecutive runs."""
+        for state in _WORST_FIRST:
+            if _WORST_FIRST.index(outcome.state) <= _WORST_FIRST.index(state):
+                self._streaks[state] += 1
+            else:
+                self._streaks[state] = 0
+        needed = self.check.failures or FAILURES
+        confirmed = (state for state in _WORST_FIRST if self._streaks[state] >= needed)
+        state = UP if outcome.state == UP else next(confirmed, self._state)
+        if state != self._state:
+            logger.debug("command check %s: %s -> %s", self.check.name, self._state, state)
+            self._state = state
+            self._since_s = now_s
+        detail = outcome.detail
+        if state != outcome.state:
+            detail += f" (failure {self._streaks[outcome.state]} of {needed})"
+        return CommandResult(
+            stamp=self.stamp,
+            state=state,
+            since_ms=max(0, round((now_s - self._since_s) * 1000)),
+            ok=outcome.state == UP,
+            took_ms=outcome.took_ms,
+            detail=detail,
+        )
+
+
+class OwnCommands:
+    """Decides when this host runs each command, and turns the outcomes into results for the aggregators."""
+
+    def __init__(self) -> None:
+        self._assignments: dict[str, _Assignment] = {}
+        self._running: dict[str, _Assignment] = {}
+        self.results: dict[str, tuple[CommandResult, float]] = {}
+        """The latest result and its time, by check name."""
+
+    def assign(self, checks: Iterable[CheckSpec], now_s: float) -> None:
+        """Sets the checks that this host runs. Unchanged checks keep their schedule and state."""
+        before = self._assignments
+        self._assignments = {}
+        unchanged = set()
+        delay_s = 0.0
+        for check in checks:
+            assignment = before.get(check.name)
+            if assignment is not None and assignment.stamp == command_stamp(check):
+                unchanged.add(check.name)
+            else:
+                assignment = _Assignment(check, now_s + delay_s % (every_ms(check) / 1000))
+                delay_s += START_SPACING_S
+            self._assignments[check.name] = assignment
+        self.results = {name: result for name, result in self.results.items() if name in unchanged}
+
+    def obsolete_runs(self) -> list[str]:
+        """Returns the names of the running checks that were edited, disabled or removed since they started."""
+        return [name for name, each in self._running.items() if self._assignments.get(name) is not each]
+
+    def start_due(self, now_s: float) -> list[CheckSpec]:
+        """Returns the checks to run now. None of them is returned again before its `finish`."""
+        idle = (each for name, each in self._assignments.items() if name not in self._running)
+        due = sorted((each for each in idle if each.due_s <= now_s), key=lambda each: each.due_s)
+        starting = due[: RUNNING_MAX - len(self._running)]
+        for assignment in starting:
+            assignment.due_s = now_s + every_ms(assignment.check) / 1000
+            self._running[assignment.check.name] = assignment
+        return [assignment.check for assignment in starting]
+
+    def next_s(self, now_s: float) -> float:
+        """Returns the time of the next run. Overdue runs are ignored: they start when a running command ends."""
+        return min((each.due_s for each in self._assignments.values() if each.due_s > now_s), default=inf)
+
+    def finish(self, name: str, outcome: Outcome | None, now_s: float) -> CommandResult | None:
+        """Records the end of a run. Returns the new result, or None if the run was obsolete or has no outcome."""
+        assignment = self._running.pop(name)
+        if outcome is None or self._assignments.get(name) is not assignment:
+            return None
+        result = assignment.count(outcome, now_s)
+        self.results[name] = (result, now_s)
+        return result
