@@ -15,7 +15,7 @@ from agent.checks.own_commands import Outcome
 from agent.process.process_id import any_of_groups
 from agent.spec.spec_file import CheckSpec
 from tests.needs import PLUGINS, needs
-from tests.waiting import async_wait_until
+from tests.waiting import async_wait_until, wait_until
 
 OWN_USER = pwd.getpwuid(os.geteuid()).pw_name
 
@@ -24,8 +24,8 @@ def spec(*command: str, user: str | None = OWN_USER, timeout: str = "2m") -> Che
     return CheckSpec(name="test", command=list(command), user=user, timeout=timeout)
 
 
-async def run(*command: str, user: str | None = OWN_USER, timeout: str = "2m") -> Outcome:
-    return await CommandRunner().run(spec(*command, user=user, timeout=timeout))
+def run(*command: str, user: str | None = OWN_USER, timeout: str = "2m") -> Outcome:
+    return asyncio.run(CommandRunner().run(spec(*command, user=user, timeout=timeout)))
 
 
 @pytest.mark.parametrize(
@@ -42,63 +42,68 @@ async def run(*command: str, user: str | None = OWN_USER, timeout: str = "2m") -
         ("cat; echo no input", "up", "no input"),
     ],
 )
-async def test_exit_status_and_first_line_give_the_outcome(script: str, state: str, detail: str) -> None:
-    assert (await run("sh", "-c", script))[:2] == (state, detail)
+def test_exit_status_and_first_line_give_the_outcome(script: str, state: str, detail: str) -> None:
+    assert run("sh", "-c", script)[:2] == (state, detail)
 
 
-async def test_binary_output_is_short_and_printable() -> None:
-    detail = (await run("sh", "-c", r"printf 'a\377\000'; printf %09000d 1")).detail
+def test_binary_output_is_short_and_printable() -> None:
+    detail = run("sh", "-c", r"printf 'a\377\000'; printf %09000d 1").detail
     assert detail.isprintable() and len(detail) == 200
 
 
-async def test_command_gets_no_shell_and_no_variables_of_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_gets_no_shell_and_no_variables_of_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QD_MARK", "1")
-    assert (await run("echo", "$HOME; *")).detail == "$HOME; *"
-    assert (await run("printenv", "QD_MARK")).detail == "exit status 1"
+    assert run("echo", "$HOME; *").detail == "$HOME; *"
+    assert run("printenv", "QD_MARK").detail == "exit status 1"
 
 
-async def test_command_that_cannot_start_is_down() -> None:
-    assert (await run("/missing"))[:2] == ("down", "can't start /missing: No such file or directory")
-    assert "user qd-missing doesn't exist" in (await run("true", user="qd-missing")).detail
+def test_command_that_cannot_start_is_down() -> None:
+    assert run("/missing")[:2] == ("down", "can't start /missing: No such file or directory")
+    assert "user qd-missing doesn't exist" in run("true", user="qd-missing").detail
 
 
-async def test_default_user_is_nobody_only_for_root() -> None:
-    outcome = await run("sh", "-c", "id -un >/dev/stdout", user=None)
+def test_default_user_is_nobody_only_for_root() -> None:
+    outcome = run("sh", "-c", "id -un >/dev/stdout", user=None)
     assert outcome.detail == ("nobody" if os.geteuid() == 0 else OWN_USER)
 
 
-async def test_ordinary_agent_refuses_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ordinary_agent_refuses_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 12345)
-    assert "only a root agent" in (await run("true", user="root")).detail
+    assert "only a root agent" in run("true", user="root").detail
 
 
-async def test_endless_output_ends_with_the_timeout() -> None:
-    outcome = await run("yes", timeout="200ms")
+def test_endless_output_ends_with_the_timeout() -> None:
+    outcome = run("yes", timeout="200ms")
     assert outcome.state == "down" and outcome.detail.startswith("timed out after 200ms")
 
 
-async def test_background_child_neither_delays_nor_outlives_the_run() -> None:
-    group = int((await run("sh", "-c", "sleep 600 & echo $$")).detail)
-    await async_wait_until(lambda: not any_of_groups([group]), "the group has ended")
+def test_background_child_neither_delays_nor_outlives_the_run() -> None:
+    group = int(run("sh", "-c", "sleep 600 & echo $$").detail)
+    wait_until(lambda: not any_of_groups([group]), "the group has ended")
 
 
-async def test_cancellation_kills_the_group(tmp_path: Path) -> None:
+def test_cancellation_kills_the_group(tmp_path: Path) -> None:
     file = tmp_path / "pid"
     file.touch()
-    task = asyncio.create_task(run("sh", "-c", f"trap '' TERM; sleep 600 & echo $$ >{file}; wait"))
-    group = int(await async_wait_until(file.read_text, "the command has started"))
-    task.cancel()
-    await async_wait_until(lambda: not any_of_groups([group]), "the group has ended")
+    check = spec("sh", "-c", f"trap '' TERM; sleep 600 & echo $$ >{file}; wait")
+
+    async def start_and_cancel() -> None:
+        task = asyncio.create_task(CommandRunner().run(check))
+        group = int(await async_wait_until(file.read_text, "the command has started"))
+        task.cancel()
+        await async_wait_until(lambda: not any_of_groups([group]), "the group has ended")
+
+    asyncio.run(start_and_cancel())
 
 
-async def test_unkillable_run_blocks_the_next_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unkillable_run_blocks_the_next_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     runner = CommandRunner()
     monkeypatch.setattr(command_runner, "KILL_WAITS_S", (0,))
     monkeypatch.setattr(command_runner, "any_of_groups", lambda groups: True)
-    await runner.run(spec("sleep", "600", timeout="100ms"))
-    assert "can't be killed" in (await runner.run(spec("true"))).detail
+    asyncio.run(runner.run(spec("sleep", "600", timeout="100ms")))
+    assert "can't be killed" in asyncio.run(runner.run(spec("true"))).detail
     monkeypatch.setattr(command_runner, "any_of_groups", lambda groups: False)
-    assert (await runner.run(spec("true"))).state == "up"
+    assert asyncio.run(runner.run(spec("true"))).state == "up"
 
 
 @needs(f"{PLUGINS}/check_dummy")
@@ -111,6 +116,6 @@ async def test_unkillable_run_blocks_the_next_until_it_ends(monkeypatch: pytest.
         ("check_log -F /missing -O /missing.old -q x", "unknown", "does not exist"),
     ],
 )
-async def test_debian_plugin_runs_unchanged(command: str, state: str, text: str) -> None:
-    outcome = await run(*f"{PLUGINS}/{command}".split(), user=None)
+def test_debian_plugin_runs_unchanged(command: str, state: str, text: str) -> None:
+    outcome = run(*f"{PLUGINS}/{command}".split(), user=None)
     assert outcome.state == state and text in outcome.detail and "|" not in outcome.detail
