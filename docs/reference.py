@@ -266,6 +266,8 @@ def taken(kind: types.Type) -> str:
             return f"table of {taken(kind.value_type)}"
         case types.StructType():
             return "table"
+        case types.UnionType():
+            return " or ".join(map(taken, kind.types))
     raise TypeError(f"{kind}: say here what it takes")
 
 

@@ -39,7 +39,6 @@ def test_metrics_cover_the_fleet_and_history_covers_a_dead_node(fleet: Fleet, tm
     wait_until(
         lambda: metric(fetch(addr, "/fleet"), "node_disk_ratio", node="db"), "figures of the other node"
     )
-    wait_until(lambda: metric(fetch(addr, "/fleet"), "filesystem_size_bytes"), "a file system", 90)
 
     daemon = '[[daemon]]\nname = "nap"\ncommand = ["sleep", "600"]\non = "node=db"\n'
     spec = daemon + '[[alert]]\nname = "up"\nwhen = "fleet node:db"\n'

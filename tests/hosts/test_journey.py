@@ -356,6 +356,20 @@ def test_suggested_checks_are_up(user: User, operator: Operator) -> None:
     user.types("qd apply fleet.toml")
 
 
+def test_log_pattern_is_a_command_check(user: User, operator: Operator, hosts: list[NspawnHost]) -> None:
+    spec = operator.output("cat fleet.toml")
+    [recipe] = [block for block in MANUAL.split("\n\n") if 'name = "shop-errors"' in block]
+    # Later steps count notifications, so this check is always in a pause.
+    settings = 'every = "2s"\ntimeout = "1m"\npause = { schedule = "* * * * *", for = "1h" }'
+    operator.write("fleet.toml", f"{spec}\n{dedent(recipe)}\n{settings}\n")
+    user.types("qd apply fleet.toml")
+    wait_until(lambda: "shop-errors" in operator.output("qd checks state:up"), "the check is up", 60)
+    hosts[0].output("systemd-run --unit shop --wait echo ERROR no database")
+    wait_until(lambda: "ERROR no database" in operator.output("qd checks state:down"), "the match", 60)
+    operator.write("fleet.toml", spec)
+    user.types("qd apply fleet.toml")
+
+
 def test_push_monitor_of_kuma_moves_in_with_its_token(user: User, operator: Operator) -> None:
     spec, token = operator.output("cat fleet.toml"), "Zk3pQ9x_L2"
     with closing(sqlite3.connect(operator.write("kuma.db", ""))) as database:
