@@ -70,11 +70,11 @@ def test_command_check_alerts_per_host_and_keeps_its_history(fleet: Fleet, tmp_p
 
         exit_with(3)
         for host in "ab":
-            receiver.wait(f"check queue on {host} is not watched: MAILQ 7")
+            assert "MAILQ 7" in receiver.wait(f"check queue on {host} is not watched")["message"]
         exit_with(2)
         for host in "ab":
             receiver.wait(f"check queue on {host} is watched again", "over")
-            receiver.wait(f"queue on {host} is down: MAILQ 7")
+            assert "MAILQ 7" in receiver.wait(f"queue on {host} is down")["message"]
 
         apply(check + "enabled = false\n")
         for host in "ab":
