@@ -46,6 +46,8 @@ MESH_WATCH = 6
 """A node remembers other meshes, and knows the alert `mesh down` and the op `forget_mesh`."""
 COMPOSE_PROJECTS = 6
 """A node reports `project` and `image` of containers, and knows these columns in conditions."""
+HOST_FILTERS = 6
+"""A node's filters know wildcards, lists of tag values, and the tags of a row's host."""
 HOST_JOURNAL = 6
 """A node serves the log `journal`."""
 

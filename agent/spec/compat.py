@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.core.quantities import with_short_unit
+from agent.spec.selector import read_selector
 
 TABLES: Mapping[str, frozenset[str]] = {
     "daemon": frozenset(
@@ -86,6 +87,9 @@ def _has_status_range(check: Mapping[str, Any]) -> bool:
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
     yield from _keys_since_0_6(tables)
+    for table in ("daemon", "patch", "check"):
+        if any(read_selector(str(entry.get("on") or "")).is_filter for entry in tables.get(table, ())):
+            yield "the spelling of filters in `on`"
     yield from (f"[[{table}]]" for table in ("patch", "check") if table in tables)
     for alert in tables.get("alert", ()):  # early, because 0.3.0 reads other alerts
         keys = {key.lower() for key in alert}

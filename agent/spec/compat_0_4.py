@@ -95,6 +95,8 @@ def _newer_in_when(when: str) -> Iterator[str]:
         if column not in COLUMNS[view].split():
             yield f"the column {column}"
     for term in terms:
+        if term.column not in VIEWS[view].schema:
+            continue  # the kind of the rows' hosts
         known = VALUES.get((view, term.column), "").split()
         added = [word for word in VIEWS[view].values.get(term.column, ()) if known and word not in known]
         for value in split_values(term.value):

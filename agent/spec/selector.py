@@ -3,15 +3,19 @@
 The keys are `kind`, `node` (a name, or an id of 16 hex digits) and `tag.KEY`. A `*` in a value matches any text. A tag that
 a node doesn't have matches no value, not even `*`. Consoles match only if a term on `kind` or `node` asks for them, and
 workstations only if a term on `node` names them in full. So an empty selector matches all nodes except these.
+
+Any other text is read as a filter on the same keys, such as `kind:compute !tag.zone=a`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 import msgspec
 
+from agent.core.wildcards import matches_pattern
 from discovery.errors import LocalError
 from discovery.identity import id_text
 
@@ -49,17 +53,38 @@ class Term(msgspec.Struct, frozen=True):
             case _:
                 word = node.tags.get(self.key.removeprefix("tag."))
                 words = [] if word is None else [word]
-        return any(_matches_pattern(value, word) for value in self.values for word in words)
+        return any(matches_pattern(value, word) for value in self.values for word in words)
 
     def names(self, node: Matched) -> bool:
         """Returns True if the term has the name or the id of the node, without `*`."""
         return self.key == "node" and not {node.name, id_text(node.id)}.isdisjoint(self.values)
 
 
+class FilterTerm(Term, frozen=True):
+    """A term in the spelling of filters. `values` is empty unless the term lists whole names."""
+
+    test: Callable[[Matched], bool]
+
+    def matches(self, node: Matched) -> bool:
+        return self.test(node)
+
+
+class _FilterRow(msgspec.Struct, frozen=True):
+    """A node in the form in which filters test it."""
+
+    node: Matched
+    host_ids: tuple[str, ...]
+
+
 class Selector(msgspec.Struct, frozen=True):
     """The terms of a selector; all of them must match."""
 
     terms: tuple[Term, ...] = ()
+
+    @property
+    def is_filter(self) -> bool:
+        """True if the selector has the spelling of filters, which version 0.5.0 can't read."""
+        return any(isinstance(term, FilterTerm) for term in self.terms)
 
     @property
     def names_one_node(self) -> bool:
@@ -78,8 +103,77 @@ class Selector(msgspec.Struct, frozen=True):
 
 def read_selector(text: str) -> Selector:
     """Parses a selector; raises LocalError(`why; what to do`) if `text` is none."""
+    try:
+        return _read_comma_separated(text)
+    except LocalError:
+        selector = _read_filter(text)
+        if selector is None:
+            raise
+        return selector
+
+
+def space_warning(text: str) -> str:
+    """Returns a warning if a valid selector takes a condition for a part of a key or value; otherwise an empty string."""
+    selector = read_selector(text)
+    if selector.is_filter:
+        return ""
+    for term in selector.terms:
+        if re.search(r"[\s,]!?(kind|node|tag\.[^\s=:]+)[=:]", f"{term.key}={','.join(term.values)}"):
+            return (
+                f"{text!r} has two conditions that are read as one; "
+                'write them as "kind=compute,tag.zone=a" or as "kind:compute tag.zone:a"'
+            )
+    return ""
+
+
+def _read_filter(text: str) -> Selector | None:
+    """Parses the spelling of filters. Returns None unless the text has only conditions on kinds, names and tags."""
+    # late: most agents never load agent.views
+    from agent.views import locator
+    from agent.views.host_terms import joined_terms
+    from agent.views.row_filter import compile_filter
+
+    name = locator.Field("text", lambda row, now: row.node.name)
+    schema = {"node": name, "name": name, "kind": locator.Field("word", lambda row, now: row.node.kind)}
+
+    def convert(term: locator.Term) -> FilterTerm:
+        test: locator.Predicate[_FilterRow] | None = compile_filter(
+            locator.Locator(None, (term,)), schema, lambda row: "", lambda row: row.node.tags
+        )
+        assert test is not None
+        key = f"tag.{term.column}" if term.kind == "tag" else term.column.replace("name", "node")
+        if term.negated:
+            key = f"!{key}"  # Excluding some nodes doesn't ask for consoles or workstations.
+        values = tuple(locator.split_values(term.value)) if term.kind == "compare" else ()
+        return FilterTerm(key, values, lambda node: test(_FilterRow(node, (id_text(node.id),)), 0.0))
+
+    def is_valid(term: locator.Term) -> bool:
+        values = locator.split_values(term.value)
+        return bool(term.column) and all(value and "=" not in value for value in values)
+
+    try:
+        parsed = locator.parse(text, ("fleet",))
+        terms: list[locator.Term] = []
+        for term in parsed.terms:
+            joined = joined_terms(term)
+            has_repeated_key = len({part.column for part in joined}) < len(joined)
+            if joined and (term.negated or has_repeated_key):
+                return None
+            terms += joined or [term]
+        if parsed.sort or parsed.mesh or not 0 < len(terms) <= MAX_TERMS or not all(map(is_valid, terms)):
+            return None
+        return Selector(tuple(map(convert, terms)))
+    except locator.LocatorError:
+        return None
+
+
+def _read_comma_separated(text: str) -> Selector:
     if not text.strip():
         return Selector()
+    if "=" not in text and any(mark in text for mark in ":<>"):
+        raise LocalError(
+            f"{text!r} is not a term; hosts are selected by kind, node or tag.KEY, as in kind:compute or tag.zone=a"
+        )
     if "=" not in text and (names := ",".join(text.replace(",", " ").split())):
         raise LocalError(
             f'{text!r} is not a term; write it as kind=compute, tag.zone=a, or for hosts on = "node={names}"'
@@ -109,19 +203,3 @@ def _term(text: str) -> tuple[str, str]:
         near = f"tag.{key}" if key else "kind"
         raise LocalError(f"no key {key!r}; use kind, node or tag.KEY (did you mean {near}={value}?)")
     return key, value
-
-
-def _matches_pattern(pattern: str, word: str) -> bool:
-    first, *others = pattern.split("*")
-    if not others:
-        return pattern == word
-    last = others.pop()
-    if not word.startswith(first) or not word.endswith(last) or len(word) < len(first) + len(last):
-        return False
-    at, end = len(first), len(word) - len(last)
-    for part in others:
-        found = word.find(part, at, end)
-        if found < 0:
-            return False
-        at = found + len(part)
-    return True

@@ -1,15 +1,19 @@
-"""Validates the `[[silence]]` entries of a spec."""
+"""Validates the `[[silence]]` entries of a spec, and describes them for `qd apply`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from agent.core.quantities import UNIT_MS, duration_ms
-from agent.spec.schedule import check_schedule, check_timezone
-from agent.spec.selector import read_selector
+from agent.spec.alert_rules import printable
+from agent.spec.schedule import check_schedule, check_timezone, local_text, next_time
+from agent.spec.selector import Matched, read_selector
 from agent.spec.spec_file import SilenceSpec
+from discovery.wording import some_names
 
 WINDOW_MAX_MS = 7 * UNIT_MS["d"]
+WINDOWS_EXAMINED = 2000
+"""Number of consecutive windows among which a gap is searched."""
 
 
 def key_checks(entry: SilenceSpec) -> Iterator[tuple[str, Callable[[], object]]]:
@@ -26,6 +30,26 @@ def window_ms(entry: SilenceSpec) -> int:
     if length_ms < 1000:
         raise ValueError('too short; give a duration such as "2h"')
     return length_ms
+
+
+def plan_line(entry: SilenceSpec, nodes: Collection[Matched], now_ms: int) -> str:
+    """Returns the entry's hosts and its current or next window. A warning begins with `!`."""
+    label = f"silence {printable(entry.on)}"
+    names = some_names(sorted(node.name for node in filter(read_selector(entry.on).matches, nodes)))
+    length_ms = window_ms(entry)
+    start_ms = next_time(entry.schedule, entry.timezone, now_ms - length_ms)
+    if not names:
+        return f"! {label}: no host matches; `qd nodes` lists them"
+    if start_ms is None:
+        return f"! {label}: the window never opens; correct `schedule`"
+    end_ms = start_ms + length_ms
+    for _ in range(WINDOWS_EXAMINED):
+        following_ms = next_time(entry.schedule, entry.timezone, end_ms - length_ms)
+        if following_ms is None or following_ms > end_ms:
+            start = local_text(start_ms, entry.timezone)
+            return f"{label} mutes {names} from {start} until {local_text(end_ms, entry.timezone)}"
+        end_ms = following_ms + length_ms
+    return f"! {label}: each window lasts until the next begins, so alerts about {names} stay muted; shorten `for`"
 
 
 def _check_hosts(on: str) -> None:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from agent.spec.alert_rules import printable, with_view
 from agent.spec.schedule import has_seconds, times_a_day
 from agent.spec.spec_file import AlertSpec, ChainSpec, CheckSpec, FleetSpec, PatchSpec
+from agent.views.host_terms import comma_warning
 from agent.views.locator import FIGURE_KINDS, Term
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 
@@ -73,8 +74,11 @@ def _slips_in_when(when: str) -> Iterator[tuple[str, bool]]:
     except LocatorError:
         return
     schema = VIEWS[locator.view or "fleet"].schema
+    warning = comma_warning(locator)
+    if warning:
+        yield warning, False
     for before, term in pairwise((Term("word", ""), *locator.terms)):
-        kind = schema[term.column].kind if term.kind in ("match", "compare") else None
+        kind = schema[term.column].kind if term.kind != "tag" and term.column in schema else None
         if term.kind == "word" and not term.negated and when[term.value_pos] != '"':
             searched = f"`{printable(term.value)}` would be searched for as a word"
             is_figure = before.column in schema and schema[before.column].kind in FIGURE_KINDS

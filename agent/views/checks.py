@@ -61,6 +61,10 @@ class CheckRow(ReportedRow):
         if first := min(check.hosts, key=lambda host: host.absent, default=None):
             self.node, self.node_id = first.node, first.node_id
 
+    @property
+    def host_ids(self) -> tuple[str, ...]:
+        return tuple(host.node_id for host in self.fields.hosts)
+
     def belongs_to(self, node_id: str) -> bool:
         return any(host.node_id == node_id for host in self.fields.hosts)
 

@@ -46,6 +46,10 @@ class EventRow:
         self.mesh = clean(data.get("mesh"))
         self._search: str | None = None
 
+    @property
+    def host_ids(self) -> tuple[str, ...]:
+        return (self.node_id,)
+
     def text(self, key: EventKey) -> str:
         value = self.data.get(key)
         if isinstance(value, (list, tuple)):

@@ -113,6 +113,10 @@ class Fleet:
         """Age of all rows in that frame, if its sender is a console or workstation that no host answers."""
         self.version = 0
 
+    def find_host(self, node_id: str) -> NodeRow | None:
+        """Returns the row of a node, even if the node is away."""
+        return self.rows.get(node_id) or self.away.get(node_id)
+
     @property
     def my_id(self) -> str:
         return clean(self.me.get("id")) if self.me else ""

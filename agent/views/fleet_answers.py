@@ -55,6 +55,11 @@ class ReportedRow:
         self._problems = self._problems or self.spec.problems(self.data)
         return self._problems
 
+    @property
+    def host_ids(self) -> tuple[str, ...]:
+        """Ids of the hosts that the row belongs to, whose tags filters use."""
+        return (self.node_id,) if self.node_id else ()
+
     def figure(self, key: str) -> float | None:
         """Returns the number that a column or filter names; None if it is unknown or invalid."""
         return formatting.number(self.data.get(key))

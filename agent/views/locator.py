@@ -13,12 +13,11 @@ import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 
 from agent.core.lists.listing import ROWS_PER_NODE, Query
-from agent.core.quantities import SUFFIXES, duration_ms, with_short_unit
 
 Kind = Literal["text", "word", "number", "share", "duration", "flag", "nested"]
 """Type of a column's values. `word` matches from the start (states, kinds, ids), `text` anywhere.
@@ -54,6 +53,19 @@ class Term:
     value_pos: int = field(default=0, compare=False)
 
 
+class Host(Protocol):
+    """The attributes of a host by which filters select the host's rows."""
+
+    @property
+    def kind(self) -> str: ...
+    @property
+    def tags(self) -> Mapping[str, str]: ...
+
+
+FindHost = Callable[[str], Host | None]
+"""Returns the host with an id, or None if it is unknown."""
+
+
 @dataclass(frozen=True)
 class Locator:
     """Holds a parsed line. `view` is None if the line names none."""
@@ -64,6 +76,16 @@ class Locator:
     """(column, descending), the most important first."""
     mesh: str | None = None
     sort_pos: int = field(default=0, compare=False)
+    find_host: FindHost | None = field(default=None, compare=False, repr=False)
+    """Supplies the tags and kind for rows that belong to a host, such as disks."""
+    is_legacy: bool = False
+    """True to select as version 0.5.0 did: without wildcards, lists of tag values, or the tags of a row's host."""
+
+    def with_hosts(self, find_host: FindHost | None) -> Locator:
+        return replace(self, find_host=find_host)
+
+    def as_legacy(self) -> Locator:
+        return replace(self, is_legacy=True)
 
     def with_sort(self, *sort: tuple[str, bool]) -> Locator:
         return replace(self, sort=sort)
@@ -104,6 +126,7 @@ class Field(msgspec.Struct, frozen=True):
 
 
 Schema = Mapping[str, Field]
+Predicate = Callable[[T, float], bool]
 
 _IDENT = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _OPERATOR = re.compile(r":|>=|<=|>|<|=")
@@ -130,7 +153,7 @@ def _term_text(term: Term) -> str:
         return f"{sign}{term.column}:" + ",".join(_quoted(v) if v else '""' for v in split_values(term.value))
     if term.kind == "compare":
         return f"{sign}{term.column}{term.op}" + ",".join(map(_quoted, split_values(term.value)))
-    return f"{sign}tag.{term.column}={_quoted(term.value)}"
+    return f"{sign}tag.{term.column}=" + ",".join(map(_quoted, split_values(term.value)))
 
 
 def split_values(value: str) -> list[str]:
@@ -304,7 +327,7 @@ def _term(scan: _Scanner, start: int, negated: bool, schema: Schema) -> Term | l
     if column.startswith("tag.") and len(column) > 4:
         if op not in (":", "="):
             raise LocatorError(pos - len(op), "a tag takes = only")
-        return Term("tag", ",".join(values), column[4:], negated=negated, pos=start, value_pos=pos)
+        return Term("tag", "\0".join(values), column[4:], negated=negated, pos=start, value_pos=pos)
     column = column.lower()
     if op == ":":
         return Term("match", "\0".join(values), column, negated=negated, pos=start, value_pos=pos)
@@ -338,189 +361,6 @@ def _sort(scan: _Scanner) -> list[tuple[str, bool]]:
         keys.append((name.lower(), down))
         at += len(part) + 1
     return keys
-
-
-def check_columns(locator: Locator, schema: Schema) -> None:
-    """Raises LocatorError if the view lacks a column, or if a column can't hold the value."""
-    compile_filter(locator, schema, lambda item: "", lambda item: {})
-    for column, _ in locator.sort:
-        if column not in schema:
-            raise LocatorError(locator.sort_pos, _no_column(column, schema))
-
-
-def _no_column(column: str, schema: Schema) -> str:
-    from difflib import get_close_matches  # late: the agents that send alerts load this module
-
-    near = get_close_matches(column, schema, 1)
-    return f'no column "{column}"' + (
-        f"; did you mean {near[0]}?" if near else "; quote it to search for the text"
-    )
-
-
-Predicate = Callable[[T, float], bool]
-
-
-def compile_filter(
-    locator: Locator,
-    schema: Schema,
-    search: Callable[[T], str],
-    tags: Callable[[T], Mapping[str, str]],
-) -> Predicate[T] | None:
-    """Returns a test for an item at `now`; None if every item passes. `search(item)` is its text in lower case."""
-    tests = [_compile(term, schema, search, tags) for term in locator.terms]
-    if locator.mesh is not None and "mesh" in schema:
-        wanted, mesh = locator.mesh, schema["mesh"].value
-        tests.append(lambda item, now: mesh(item, now) == wanted)
-    if not tests:
-        return None
-    if len(tests) == 1:
-        return tests[0]
-    return lambda item, now: all(test(item, now) for test in tests)
-
-
-def _compile(
-    term: Term, schema: Schema, search: Callable[[T], str], tags: Callable[[T], Mapping[str, str]]
-) -> Predicate[T]:
-    test = _positive(term, schema, search, tags)
-    return (lambda item, now: not test(item, now)) if term.negated else test
-
-
-def _positive(
-    term: Term, schema: Schema, search: Callable[[T], str], tags: Callable[[T], Mapping[str, str]]
-) -> Predicate[T]:
-    if term.kind == "word":
-        needle = term.value.lower()
-        return lambda item, now: needle in search(item)
-    if term.kind == "regex":
-        pattern = re.compile(term.value, re.IGNORECASE)
-        return lambda item, now: pattern.search(search(item)) is not None
-    if term.kind == "tag":
-        key, wanted = term.column, term.value
-        if wanted == "*":
-            return lambda item, now: key in tags(item)
-        return lambda item, now: tags(item).get(key) == wanted
-    found = schema.get(term.column)
-    if found is None:
-        raise LocatorError(term.pos + term.negated, _no_column(term.column, schema))
-    if term.kind == "match":
-        return _match(term, found)
-    return _compare(term, found)
-
-
-def _match(term: Term, column: Field) -> Predicate[Any]:
-    wanted = [value.lower() for value in split_values(term.value)]
-    get, kind = column.value, column.kind
-    if kind == "flag":
-        if any(value not in _FLAGS for value in wanted):
-            raise LocatorError(term.value_pos, f"{term.column} is yes or no")
-        flags = {_FLAGS[value] for value in wanted}
-        return lambda item, now: get(item, now) in flags
-    if kind in FIGURE_KINDS:
-        wishes = [None if value in _NOTHING else _figure(value, kind, term) for value in wanted]
-        return lambda item, now: any(_same(get(item, now), wish, kind) for wish in wishes)
-
-    def test(item: Any, now: float) -> bool:
-        value = get(item, now)
-        if value is None or value == "":
-            return any(wish in _NOTHING for wish in wanted)
-        text = str(value).lower()
-        return any(text.startswith(wish) if kind == "word" else wish in text for wish in wanted)
-
-    return test
-
-
-def check_values(locator: Locator, schema: Schema, words: Mapping[str, Collection[str]]) -> None:
-    """Raises LocatorError for a condition that no item can ever match.
-
-    This is a value that a column of known `words` never has (`none` among the words: it may be empty), or a
-    comparison with figures of something that is no column.
-    """
-    before: Term | None = None
-    for term in locator.terms:
-        if before is not None and before.kind == term.kind == "word" and term.value in ("=", *_ORDER):
-            at, column = before.pos + before.negated, before.value.lower()
-            if column not in schema:
-                raise LocatorError(at, _no_column(column, schema))
-            if (
-                schema[column].kind not in FIGURE_KINDS
-            ):  # a figure column here means that the user has quoted the comparison
-                raise LocatorError(at, f"{column} holds no figure; use {column}:value")
-        known = words.get(term.column, ()) if term.kind in ("match", "compare") else ()
-        for value in split_values(term.value.lower()) if known else ():
-            starts = term.kind == "match" and value and any(word.startswith(value) for word in known)
-            if not starts and ("none" if value in _NOTHING else value) not in known:
-                *first, last = known
-                raise LocatorError(
-                    term.value_pos, f'{term.column} is never "{value}"; it is {", ".join(first)} or {last}'
-                )
-        before = term
-
-
-_NOTHING = ("-", "–", "none", "unknown")
-_FLAGS: dict[str, bool | None] = {"yes": True, "true": True, "no": False, "false": False}
-_FLAGS |= dict.fromkeys(_NOTHING)
-
-
-def figure_of(term: Term, kind: Kind) -> float:
-    """Returns the figure of a comparison, as the values of its column are. Raises LocatorError."""
-    return _figure(term.value, kind, term)
-
-
-def _figure(text: str, kind: Kind, term: Term) -> float:
-    figure: float | None
-    try:
-        if kind == "duration":
-            figure = duration_ms(text, None)
-        elif kind == "number" and (size := with_short_unit(text).upper())[-1:] in SUFFIXES:
-            figure = float(size[:-1]) * SUFFIXES[size[-1]]
-        else:
-            figure = float(text.rstrip("%") if kind == "share" else text)
-    except ValueError:
-        figure = None
-    if figure is None or figure != figure:
-        example = {"duration": "30s, 5m or 2d", "share": "80 (percent)"}.get(kind, "4")
-        raise LocatorError(term.value_pos, f"{term.column} takes a figure such as {example}")
-    return figure / 100 if kind == "share" else figure
-
-
-def _same(value: Value, wish: float | None, kind: Kind) -> bool:
-    """Compares as exactly as the screen shows: percent and seconds are rounded there."""
-    if value is None or wish is None or isinstance(value, str):
-        return value is None and wish is None
-    if kind == "share":
-        return round(value * 100) == round(wish * 100)
-    return round(value / 1000) == round(wish / 1000) if kind == "duration" else value == wish
-
-
-def _compare(term: Term, column: Field) -> Predicate[Any]:
-    get, kind, op = column.value, column.kind, term.op
-    if kind in ("text", "word", "flag"):
-        if op != "=":
-            raise LocatorError(
-                term.pos + term.negated, f"{term.column} holds no figure; use {term.column}:value"
-            )
-        if kind == "flag":
-            return _match(term, column)
-        wanted = set(split_values(term.value.lower()))
-        return lambda item, now: str(get(item, now) or "").lower() in wanted
-    figure = _figure(term.value, kind, term)
-    if op == "=":
-        return lambda item, now: _same(get(item, now), figure, kind)
-    test = _ORDER[op]
-
-    def compare(item: Any, now: float) -> bool:
-        value = get(item, now)
-        return isinstance(value, (int, float)) and test(value, figure)
-
-    return compare
-
-
-_ORDER: dict[str, Callable[[float, float], bool]] = {
-    ">": lambda a, b: a > b,
-    ">=": lambda a, b: a >= b,
-    "<": lambda a, b: a < b,
-    "<=": lambda a, b: a <= b,
-}
 
 
 def sort_key(locator: Locator, schema: Schema, now: float) -> list[tuple[Callable[[Any], Any], bool]]:

@@ -97,6 +97,10 @@ class LogLine:
         self._search: str | None = None
 
     @property
+    def host_ids(self) -> tuple[str, ...]:
+        return (self.source.node_id,)
+
+    @property
     def search(self) -> str:
         """Text for bare words and regular expressions."""
         if self._search is None:

@@ -312,6 +312,10 @@ class NodeRow:
         )
 
     @property
+    def host_ids(self) -> tuple[str, ...]:
+        return (self.id,)
+
+    @property
     def tags(self) -> dict[str, str]:
         return self.fields.tags
 

@@ -9,9 +9,10 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, TypeVar, cast
 
 from agent.core.lists import LISTS
-from agent.views import locator as locators
+from agent.views import row_filter
 from agent.views.list_view import list_view
-from agent.views.locator import Locator, LocatorError, check_columns, parse
+from agent.views.locator import Locator, LocatorError, parse
+from agent.views.row_filter import check_columns
 from agent.views.tabs import TABS
 from agent.views.view_spec import AnyView, PolledView, ViewSpec
 
@@ -125,7 +126,7 @@ def check_first_word(text: str, aliases: Container[str] = ()) -> None:
 def check_values(locator: Locator) -> None:
     """Raises LocatorError for a condition that no row of the view can ever match."""
     view = locator.view or "fleet"
-    locators.check_values(locator, VIEWS[view].schema, VIEWS[view].values)
+    row_filter.check_values(locator, VIEWS[view].schema, VIEWS[view].values)
 
 
 def parse_typed(text: str, view: str = "fleet") -> Locator:

@@ -16,7 +16,8 @@ import msgspec
 from agent.core import formatting
 from agent.core.safe_text import elide, width
 from agent.views.glyphs import UNICODE, Glyphs
-from agent.views.locator import Field, Kind, Locator, Predicate, Value, compile_filter, sort_key
+from agent.views.locator import Field, Kind, Locator, Predicate, Value, sort_key
+from agent.views.row_filter import compile_filter
 from agent.views.spans import Line
 
 T = TypeVar("T")

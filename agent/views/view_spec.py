@@ -8,7 +8,8 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from agent.core.lists.list_spec import ListSpec
 from agent.views.fleet_answers import FleetAnswers, PolledRow
-from agent.views.locator import Locator, Schema, check_columns
+from agent.views.locator import Locator, Schema
+from agent.views.row_filter import check_columns
 from agent.views.spans import Line, line_text
 from agent.views.table import CellContext, Column, Table
 from agent.views.tabs import TABS

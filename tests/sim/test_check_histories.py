@@ -315,7 +315,17 @@ def play(seed: int) -> None:
     world.loss, world.has_proxies = rng.choice((0.0, 0.1)), seed % 2 == 1
     brief = Query(brief=True)
 
+    spec_rng = random.Random(f"specs {seed}")
+
+    def apply_spec() -> None:
+        """Applies a spec that only reorders the checks."""
+        reordered = spec_rng.sample(checks, len(checks))
+        for machine in world.running():
+            machine.node.set_checks(reordered, world.now)
+
     def watch() -> None:
+        if spec_rng.random() < 0.01:
+            apply_spec()
         for aggregator in world.aggregators() if world.now_s % 2 == 0 else ():
             for name, row in world.rows(aggregator, brief).items():
                 wrong = ("up", "partial") if name in world.statuses else ("down",)

@@ -14,6 +14,7 @@ from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.listing import Listing, Query
 from discovery.errors import Refused
+from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import document, out, run, scoped
 from tui.cli.lists import print_list
@@ -238,12 +239,34 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
             say(f"silence: {alert.name}: {alert.subject}" + ("" if for_ms else f": ends {target}"))
         elif for_ms and locator.view in ("fleet", "map"):
             say(f"silence: selects {await _covered(client, mesh, locator) or 'no node at the moment'}")
+        if alert is None and for_ms:
+            await _check_spelling(scope, client, mesh, locator)
         question = f"mute alerts about {text} in mesh {mesh} for {lasting}?"
         op = (await _node_of(client, mesh), {"locator": target, "for_ms": for_ms, **reason})
         (result,) = await send_op(
             scope, "silence", [op], question if for_ms else f"end the silence of {text}?"
         )
     return report(scope, "silence", [{**result, "target": text, "state": None}])
+
+
+async def _check_spelling(scope: Scope, client: Client, mesh: str, locator: Locator) -> None:
+    """Guards a new silence whose filter version 0.5.0 reads differently."""
+    from agent.views.host_terms import comma_warning, host_filter, reinterpreted_terms
+    from agent.views.registry import VIEWS
+    from tui.cli.host_filters import confirm_added_hosts
+    from tui.client.all_nodes import all_nodes
+
+    warning = comma_warning(locator)
+    if warning:
+        say(f"silence: {warning}")
+    schema = VIEWS[locator.view or "fleet"].schema
+    if not reinterpreted_terms(locator, schema):
+        return
+    rows = (await all_nodes(client, mesh))["rows"]
+    confirm_added_hosts(scope, "silence", host_filter(locator, schema), rows)
+    old = [row["name"] for row in rows if not row.get("away") and not supports(row, HOST_FILTERS)]
+    if old:
+        say(f"silence: may mute less than intended: {too_old(*old, to='read this filter in the same way')}")
 
 
 async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:

@@ -94,12 +94,18 @@ def checks(scope: Scope, nodes: tuple[str, ...] = ()) -> int:
             ) from error
         raise
     if locator:
+        from tui.cli.host_filters import with_hosts
+
+        locator = run(with_hosts(scope, locator))
         found.rows = [dict(row) for row in VIEW.select_documents(found.rows, locator)]
     return print_list(scope, CHECKS, found, by_name=bool(nodes) and not locator)
 
 
 def _filter_of_checks(words: Sequence[str]) -> Locator | None:
     """Returns the filter that the words are, unless they select nodes."""
+    from agent.views.checks import VIEW
+    from agent.views.host_terms import needs_hosts
+    from agent.views.locator import Locator
     from agent.views.registry import LocatorError, check_values, parse_locator
 
     if not words:
@@ -108,17 +114,18 @@ def _filter_of_checks(words: Sequence[str]) -> Locator | None:
         locator = parse_locator(" ".join((CHECKS.name, *words)))
     except LocatorError:
         return None
+    if all(needs_hosts(Locator(locator.view, (term,)), VIEW.schema) for term in locator.terms):
+        return None  # Tags and kinds of hosts alone select nodes.
     try:
         check_values(locator)
     except LocatorError as error:
         if _is_filter_of_nodes(words):
             return None
         raise Fail(USAGE, f"checks {' '.join(words)}: {error.text}") from error
-    return (
-        locator
-        if locator.terms and all(term.kind in ("match", "compare") for term in locator.terms)
-        else None
-    )
+    has_tag = any(term.kind == "tag" for term in locator.terms)
+    if has_tag and _is_filter_of_nodes(words):
+        return None
+    return locator if all(term.column for term in locator.terms) else None
 
 
 def _is_filter_of_nodes(words: Sequence[str]) -> bool:

@@ -204,7 +204,7 @@ async def _copy(
     copied: list[CopyResult] = []
     try:
         async with scope.resolver() as resolver:
-            selection = await select_targets(resolver, "copy", words, scope.mesh)
+            selection = await select_targets(resolver, "copy", words, scope.mesh, confirm_with=scope)
             targets, missed = await near_targets(resolver, selection), selection.missed
             signer = await scope.signer()
             what = f"{', '.join(str(path) for path in files)} to {to.path}"

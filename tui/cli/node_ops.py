@@ -316,7 +316,9 @@ async def act_on_nodes(
         hint = HINT if VERBS[verb].can_wait and order_ms is None else ""
         selection, words = Selection([], []), verb.replace("_", " ")
         if nodes:
-            selection = await select_targets(resolver, words, nodes, scope.mesh, away_hint=hint)
+            selection = await select_targets(
+                resolver, words, nodes, scope.mesh, away_hint=hint, confirm_with=scope
+            )
         targets = selection.targets
         if order_ms is not None:
             away += [target for target in targets if target.state in GONE_STATES]

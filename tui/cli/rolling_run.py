@@ -112,7 +112,7 @@ async def run_rolling(
         preview = partial(_print_plan, scope)
     verb = "patch" if "patch" in fields else "run --rolling" if fields.get("argv") else "reboot"
     async with scope.resolver() as resolver:
-        selection = await select_targets(resolver, verb, words, scope.mesh)
+        selection = await select_targets(resolver, verb, words, scope.mesh, confirm_with=scope)
         targets = await near_targets(resolver, selection)
         if selection.missed:
             raise Fail(max(status for _, status, _ in selection.missed), f"{verb}: nothing was started")

@@ -191,7 +191,7 @@ async def _run(
     from tui.ops.ways_in import note_ways_in
 
     async with scope.resolver() as resolver:
-        selection = await select_targets(resolver, "run", words, scope.mesh)
+        selection = await select_targets(resolver, "run", words, scope.mesh, confirm_with=scope)
         targets, missed = await near_targets(resolver, selection), selection.missed
         signer = await scope.signer()
         ask_confirmation(scope, "run", shlex.join(command), selection)

@@ -252,7 +252,8 @@ def view(scope: Scope, locator: tuple[str, ...]) -> None:
       state:dead,left the column has one of these values
       cpu>80          the figure is larger; also >=, <, <= and =
       since<5m        times are written as 30s, 5m or 2h
-      tag.rack=3      the node has this tag
+      tag.rack=3      the row's host has this tag; tag.rack=3,4 for either
+      node=web-*      * in a name stands for any text
       /^web-[0-9]/    the row matches this regular expression
       !kind:console   ! in front: the filter must not match
       @lab            only this mesh
@@ -278,8 +279,10 @@ async def show_view(
     scope: Scope, text: str, shown_as: Callable[[AnyView, list[Row], Locator, str], str]
 ) -> None:
     """Prints the view that a locator names, for people in the form of `shown_as`."""
+    from agent.views.host_terms import comma_warning
     from agent.views.logs import without_sources
     from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
+    from tui.cli.host_filters import with_hosts
     from tui.cli.lists import read_list, say_missing
     from tui.model.did_you_mean import suggest_correction
 
@@ -301,6 +304,10 @@ async def show_view(
     say_missing(listing)
     if locator.view == "logs":
         locator = without_sources(locator)  # as a filter, a project's name wouldn't match its containers
+    locator = await with_hosts(scope, locator)
+    warning = comma_warning(locator)
+    if warning:
+        say(f"view: {warning}")
     found = listing.rows
     shown = spec.select_documents(found, locator)
     if not shown and (hint := suggest_correction(spec, found, locator)):

@@ -16,7 +16,7 @@ from tui.cli.mesh_client import default_mesh
 from tui.cli.send_op import Missed, asks, require_yes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
-from tui.ops.scope import Scope
+from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
@@ -70,17 +70,21 @@ async def select_targets(
     acts: bool = True,
     in_all_meshes: bool = False,
     away_hint: str = "",
+    confirm_with: Scope | None = None,
 ) -> Selection:
     """Returns the nodes that names and filters select. Names that match none are printed.
 
     `acts` is False for a command that only reads: its filters select every node that they match, in all meshes.
     `in_all_meshes` has only the latter effect. `away_hint` says what can be done about a node that is away.
+    A command that changes something passes its scope as `confirm_with`; see `confirm_added_hosts`.
     """
     terms, names = [w for w in words if is_term(w)], [w for w in words if not is_term(w)]
     if names and not terms:  # before the views are loaded, which takes longer than to ask the nodes
         return Selection(*await resolve_targets(resolver, verb, names, away_hint=away_hint))
 
+    from agent.views.host_terms import comma_warning
     from agent.views.registry import VIEWS, LocatorError, parse_locator
+    from tui.cli.host_filters import confirm_added_hosts
     from tui.model.did_you_mean import suggest_correction
     from tui.ops.sender import target_of
 
@@ -89,6 +93,9 @@ async def select_targets(
         VIEWS["fleet"].select_rows((), locator)
     except LocatorError as error:
         raise Fail(USAGE, f"{verb} {' '.join(terms)}: {error.text}; see `qd view --help`") from error
+    warning = comma_warning(locator)
+    if warning:
+        say(f"{verb}: {warning}")
     missed: Missed = []
     elsewhere = left_out = ""
     if names:
@@ -124,6 +131,8 @@ async def select_targets(
             or "`qd nodes` lists all nodes"
         )
         raise Fail(USAGE, f"{verb} {' '.join(words)}: no node is selected; {hint}")
+    if terms and confirm_with is not None:
+        confirm_added_hosts(confirm_with, verb, locator, seen)
     return Selection(kept, missed, elsewhere)
 
 

@@ -70,6 +70,8 @@ def _known(table: Table[Any], items: list[Any], term: Term) -> set[str]:
         return {word for item in items for word in table.search(item).split()}
     if term.kind == "tag":
         return {value for item in items if (value := table.tags(item).get(term.column)) is not None}
+    if term.column not in table.schema:
+        return set()  # the kind of the rows' hosts
     states = set(STATES) if term.column == "state" else set()
     get = table.schema[term.column].value
     return states | {str(found) for item in items if (found := get(item, 0.0)) is not None}

@@ -249,6 +249,7 @@ async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, tex
     lines += tuple(await _security_warnings(goal, now, spec)) + tuple(await _token_warnings(goal, spec))
     lines += tuple(await _route_warnings(goal, now, spec))
     return [
+        *_coverage(goal, now, spec),
         *(f"! {line}" for line in lines),
         *await _receiver_warnings(goal, spec, text),
     ]
@@ -271,6 +272,23 @@ async def _route_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -
 
     nodes = [node for row in goal.rows if (node := _candidate(row, now))]
     return await preview_routes(goal.client, goal.mesh, old, spec, nodes, now.now_ms())
+
+
+def _coverage(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> Iterator[str]:
+    """Yields lines about the hosts that rules and maintenance windows cover, and about `on` values that mislead."""
+    from agent.spec.rule_coverage import coverage_lines
+    from agent.spec.selector import space_warning
+    from agent.spec.silence_rules import plan_line
+
+    yield from coverage_lines(spec.alert, goal.rows)
+    nodes = list(filter(None, (_candidate(row, now) for row in goal.rows)))
+    for window in spec.silence:
+        yield plan_line(window, nodes, now.now_ms())
+    tables = (spec.daemon, spec.patch, spec.check, spec.host, spec.route, spec.silence)
+    for on in sorted({entry.on or "" for entries in tables for entry in entries}):
+        warning = space_warning(on)
+        if warning:
+            yield f"! `on`: {warning}"
 
 
 async def _security_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> list[str]:

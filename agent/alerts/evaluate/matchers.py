@@ -21,19 +21,11 @@ from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem,
 from agent.host.disks.space import FULL_FROM
 from agent.spec.alert_rules import AlertRule, with_view
 from agent.views.figure_columns import UNITS
-from agent.views.locator import (
-    Field,
-    Locator,
-    Predicate,
-    Schema,
-    Term,
-    compile_filter,
-    figure_of,
-    split_values,
-)
+from agent.views.locator import Field, FindHost, Locator, Predicate, Schema, Term, split_values
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
+from agent.views.row_filter import compile_filter, figure_of
 from discovery.lifecycle import CauseCode
 from discovery.wording import some_names
 
@@ -129,9 +121,11 @@ def _symptom_text(locator: Locator) -> str:
 class RuleMatcher:
     """Matches rows against the condition of one `[[alert]]`."""
 
-    def __init__(self, alert: AlertRule, mesh: str, now: Now | None = None) -> None:
+    def __init__(
+        self, alert: AlertRule, mesh: str, now: Now | None = None, find_host: FindHost | None = None
+    ) -> None:
         """Raises LocatorError if this build can't parse the condition."""
-        locator = parse_locator(with_view(alert.when))
+        locator = parse_locator(with_view(alert.when)).with_hosts(find_host)
         self.name = alert.name
         self.view = "fleet" if locator.view in FLEET_VIEWS else str(locator.view)
         table = VIEWS[self.view].new_table()
@@ -153,7 +147,9 @@ class RuleMatcher:
 
         Monotonic, because a host's clock may be wrong.
         """
-        compared = (term.column for term in locator.terms if term.kind == "compare")
+        compared = (
+            term.column for term in locator.terms if term.kind == "compare" and term.column in table.schema
+        )
         # If a reading of one of these columns fails, the alert must not resolve.
         self._readings_needed_to_resolve = [
             table.schema[column] for column in compared if self.view in NULL_IS_UNKNOWN
@@ -184,7 +180,9 @@ class RuleMatcher:
         self._columns = columns
         self._tests_load = bool(columns & LOAD_COLUMNS)
         """True if the condition tests load, such as CPU use. Such an alert is independent of a daemon's failure."""
-        self.needs_recheck = any(c in METRIC_COLUMNS or schema[c].kind == "duration" for c in columns)
+        self.needs_recheck = any(
+            c in METRIC_COLUMNS or schema[c].kind == "duration" for c in columns & schema.keys()
+        )
         """True if the condition's result may change while the row doesn't."""
 
     def matches(self, row: ViewRow, now: float) -> bool:

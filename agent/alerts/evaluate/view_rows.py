@@ -59,10 +59,45 @@ class ViewRows(Generic[RowType]):
         self._asking_health = {matcher.name for matcher in self.alerts if matcher.asks_health}
         self.rechecked = [matcher for matcher in self.alerts if matcher.needs_recheck]
         self.rows: dict[str, RowType] = {}
+        self._matched_rows: dict[str, RowType] = {}
         self._near_since_s: dict[AlertKey, float] = {}
         """The time at which each firing alert's metric entered the hysteresis margin."""
         self._matched_s: dict[AlertKey, float] = {}
         """When a condition on the health of a service has last matched."""
+
+    def take_over(self, previous: ViewRows[RowType], sink: MatchSink, now: Now) -> None:
+        """Continues with the rows and timers of the view that served the previous rules.
+
+        Silences and resolved notifications need the rows before the next poll has finished.
+        """
+        self.rows = previous.rows
+        self._matched_rows = previous._matched_rows
+        self._waits_since_s = previous._waits_since_s
+        conditions = {matcher.name: matcher.when for matcher in previous.alerts}
+        unchanged = {matcher.name for matcher in self.alerts if conditions.get(matcher.name) == matcher.when}
+        self._near_since_s = {
+            key: at_s for key, at_s in previous._near_since_s.items() if key[0] in unchanged
+        }
+        self._matched_s = {key: at_s for key, at_s in previous._matched_s.items() if key[0] in unchanged}
+        for matcher in self.alerts:
+            if matcher.name not in unchanged:
+                self._clear_obsolete_pending(matcher, sink, now)
+
+    def _clear_obsolete_pending(self, matcher: RuleMatcher, sink: MatchSink, now: Now) -> None:
+        """Prevents a match of a rule's previous condition from firing before the next poll."""
+        for row in self._matched_rows.values():
+            key = matcher.name, row.id
+            is_pending = key in sink.rows and not sink.is_firing(sink.group_of(key))
+            if is_pending and not matcher.matches(row, now.s):
+                sink.clear(key, now)
+
+    def last_row(self, row_id: str) -> RowType | None:
+        """Returns a row, or its last version if the row still counts as matching but was missing from the last poll."""
+        return self.rows.get(row_id) or self._matched_rows.get(row_id)
+
+    def retain(self, row_ids: Iterable[str]) -> None:
+        """Keeps these rows for `last_row`, in case their host misses a poll."""
+        self._matched_rows = {row.id: row for row in map(self.last_row, row_ids) if row is not None}
 
     def put_all(self, rows: Iterable[RowType], sink: MatchSink, now: Now) -> None:
         """Evaluates all rows of a list."""

@@ -210,7 +210,7 @@ class Inhibitor:
         """Returns True if a new alert may be caused only by a failure of this node's own network."""
         if alert.cause == DEAD:
             row = self._fleet().get(alert.node_id or "")
-            return row is not None and is_silent(row)
+            return row is not None and _may_be_unreachable(row)
         if alert.cause == MESH_LOST:
             return True  # The whole site may have lost its uplink.
         is_alone = self.partition.hosts_seen <= 1 and not alert.is_event
@@ -243,10 +243,15 @@ class Inhibitor:
 
     def has_happened(self, alert: Alert) -> bool:
         """Returns True if a resolved alert was a real failure, and not possibly the notifier's own network."""
-        if not alert.doubtful or alert.cause != DEAD or alert.process_ms is None:
+        if not alert.doubtful or alert.cause != DEAD:
             return not alert.doubtful
         # A restarted agent proves that the host was really down.
-        return self._peers.started_ms(alert.node_id or "") not in (None, alert.process_ms)
+        started_ms = self._peers.started_ms(alert.node_id or "")
+        if started_ms is None:
+            return False
+        if alert.process_ms is None:
+            return started_ms > alert.began_ms  # The host died before its start time was known here.
+        return started_ms != alert.process_ms
 
     def may_be_outage(self, alert: Alert, now: Now) -> bool:
         """Returns True if a host-down alert predates this agent's start, and an alert about a total outage may yet
@@ -271,6 +276,14 @@ def _outlasts(match: Problem, absent: NodeRow, now: Now) -> bool:
     gone_s = (absent.since_ms(now.s) or 0.0) / 1000
     has_answer = (match.answers_ms or 0) >= ANSWERS_MS and (absent.state == "dead" or gone_s >= LEAVES_S)
     return has_answer or was_healthy_after(match, now.s - gone_s)
+
+
+def _may_be_unreachable(row: NodeRow) -> bool:
+    """Returns True if a network failure could explain why a node was declared dead.
+
+    The evidence `exited` is only a refused connection, which a firewall on the way produces too.
+    """
+    return row.state == "dead" and row.evidence.kind in ("silent", "exited")
 
 
 def is_silent(row: NodeRow) -> bool:

@@ -30,6 +30,7 @@ PLANNED = Hold(
     "muted by planned work on {}", "that work or its planned time ends; a job's turn after an hour"
 )
 SILENCED = Hold("silenced", "the silence ends")
+WINDOW = Hold("its host is in a maintenance window", "the window ends, at {}")
 ACKED = Hold("acked by {}", "it ends or gets worse")
 COVERED = Hold(
     "another alert has reported its cause", "that alert has ended, and this one has had time to end with it"

@@ -159,6 +159,9 @@ class RoutingPass:
         if not alert.owed and not is_muted and self._tracker.is_confirmed(alert):
             # The problem has outlasted its silence, so a notification is due after all.
             alert = replace(self._tracker.as_of_now(alert), owed=True, owed_ms=self._now.ms)
+        if alert.is_event and alert.owed and alert.quiet and not is_muted:
+            # The wait for the end of a maintenance window doesn't count as a delayed delivery.
+            alert = replace(alert, owed_ms=self._now.ms)
         is_planned = self._tracker.is_planned(alert.name, alert.node_id)
         if (alert.quiet, alert.planned) != (is_muted, is_planned):
             alert = replace(alert, quiet=is_muted, planned=is_planned)

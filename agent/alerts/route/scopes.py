@@ -4,24 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from agent.alerts.evaluate.match_hosts import host_ids_of, selectable
 from agent.alerts.records.alert_record import SCOPES_MAX, Alert, Scope
 from agent.alerts.track.tracker import AlertTracker
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.problem import Problem
-from agent.spec.placement import Candidate
 from agent.spec.selector import Matched
-from agent.views.node_row import NodeRow
-
-
-def selectable(row: NodeRow) -> Matched:
-    """Returns a node's row in the form that selectors read."""
-    return Candidate(
-        id=int(row.id, 16),
-        name=row.name,
-        kind=row.kind,
-        tags=row.tags,
-        workstation=row.data.get("workstation") is True,
-    )
 
 
 def scopes_of(tracker: AlertTracker, alert: Alert) -> list[Scope]:
@@ -52,16 +40,10 @@ def _known_scopes(tracker: AlertTracker, alert: Alert) -> list[Scope]:
 
 
 def _scope_of(tracker: AlertTracker, match: Problem) -> Scope:
-    hosts = _host_ids(match)
+    hosts = host_ids_of(match)
     if match.check and match.is_blind_spot and not hosts and CHECKS.name in tracker.views:
         # The row of an unwatched check names no host, but the check's own row does.
         for row in tracker.views[CHECKS.name].rows.values():
             if row.name == match.check:
-                hosts |= _host_ids(row.problems[0])
+                hosts |= host_ids_of(row.problems[0])
     return Scope(match.check, tuple(sorted(hosts)[:SCOPES_MAX]))
-
-
-def _host_ids(match: Problem) -> set[str]:
-    # `needs` adds the hosts that probe their own loopback address, and `missing` the host of a lost daemon.
-    probed = (port.partition(":")[0] for port in match.needs)
-    return {node_id for node_id in (match.node_id, *match.hosts, *match.missing, *probed) if node_id}

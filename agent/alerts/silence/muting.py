@@ -8,7 +8,9 @@ from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.evaluate.matchers import is_joining_or_leaving
 from agent.alerts.records.moment import Now
 from agent.alerts.silence.silence_matcher import SilenceMatcher, active_silences
+from agent.alerts.silence.windows import Windows
 from agent.chain.admin.admin_state import Silence
+from agent.views.locator import FindHost
 from agent.views.node_row import NodeRow
 
 PLANNED_GRACE_S = 30.0
@@ -20,7 +22,9 @@ RowsBehind = Sequence[tuple[str, Mapping[str, ViewRow | None]]]
 class Muting:
     """Tracks the active silences, and the nodes in planned work: a drain, maintenance or an update."""
 
-    def __init__(self) -> None:
+    def __init__(self, find_host: FindHost | None = None) -> None:
+        self._find_host = find_host
+        self.windows = Windows()
         self._given: list[Silence] = []
         self.silences: list[SilenceMatcher] = []
         self._valid_until_ms = 0
@@ -60,9 +64,10 @@ class Muting:
         return node_id in self._turn_until
 
     def expire(self, now: Now) -> None:
-        """Drops expired silences, and the muting for planned work that has ended."""
+        """Drops expired silences and planned work that has ended, and opens and closes maintenance windows."""
+        self.windows.update(now.ms)
         if self._valid_until_ms <= now.ms:
-            self.silences = active_silences(self._given, now.ms)
+            self.silences = active_silences(self._given, now.ms, self._find_host)
             self._valid_until_ms = min((silence.until_ms for silence in self.silences), default=2**53)
         self._planned_until = {node: until for node, until in self._planned_until.items() if until > now.s}
         self._turn_until = {node: until for node, until in self._turn_until.items() if until > now.s}

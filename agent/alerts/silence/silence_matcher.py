@@ -11,8 +11,10 @@ from agent.alerts.silence.alert_silence import silenced_alert
 from agent.chain.admin.admin_state import Silence
 from agent.spec.alert_rules import with_view
 from agent.views.alerts import AlertRow
-from agent.views.locator import Locator, Predicate, Term, compile_filter, parse
+from agent.views.locator import FindHost, Locator, Predicate, Term, parse
 from agent.views.registry import VIEWS, LocatorError, parse_locator
+from agent.views.row_filter import compile_filter
+from discovery.levels import HOST_FILTERS
 
 CLOCK_BACK_MS = 24 * 3_600_000
 
@@ -20,7 +22,7 @@ CLOCK_BACK_MS = 24 * 3_600_000
 class SilenceMatcher:
     """Matches alerts against one silence."""
 
-    def __init__(self, silence: Silence) -> None:
+    def __init__(self, silence: Silence, find_host: FindHost | None = None) -> None:
         self.until_ms = silence.until_ms
         self.locator = silence.locator
         self.alert_id = silenced_alert(silence.locator)
@@ -36,14 +38,22 @@ class SilenceMatcher:
         words: tuple[Term, ...] = ()
         with contextlib.suppress(LocatorError):
             words = parse(with_view(silence.locator), VIEWS).terms  # `disk > 90` may be an alert's name, too
-        bare = Locator(None, locator.terms, mesh=locator.mesh)
+        # An upgrade must not widen a stored silence.
+        is_legacy = silence.level < HOST_FILTERS
+        bare = Locator(None, locator.terms, mesh=locator.mesh, find_host=find_host, is_legacy=is_legacy)
         view = "fleet" if locator.view in FLEET_VIEWS else str(locator.view)
         table = VIEWS[view].new_table()
-        test = compile_filter(bare, table.schema, table.search, table.tags)
+        try:
+            test = compile_filter(bare, table.schema, table.search, table.tags)
+        except LocatorError:
+            return  # committed by a node that couldn't read the filter
         self._tests[view] = test if test is not None else lambda row, now: True
         # Plain search words also match an alert's name and subject.
         if view == "fleet" and words and all(t.kind == "word" and not t.negated for t in words):
             self._words = " ".join(term.value.lower() for term in words)
+
+    def tests_rows_of(self, view: str) -> bool:
+        return view in self._tests
 
     def matches(
         self,
@@ -65,12 +75,19 @@ class SilenceMatcher:
         if of_alert is not None:
             node = getattr(rows.get("fleet"), "name", None)
             about = {"id": alert_id, "name": name, "subject": subject, "node": node}
+            about["node_id"] = getattr(rows.get("fleet"), "id", None)
             return of_alert(AlertRow(about, now), now)
         return any(
             (row := rows.get(view)) is not None and test(row, now) for view, test in self._tests.items()
         )
 
 
-def active_silences(silences: Iterable[Silence], now_ms: int) -> list[SilenceMatcher]:
+def active_silences(
+    silences: Iterable[Silence], now_ms: int, find_host: FindHost | None = None
+) -> list[SilenceMatcher]:
     """Returns matchers for the unexpired silences. Setting the clock far back doesn't revive old silences."""
-    return [SilenceMatcher(each) for each in silences if each.at_ms - CLOCK_BACK_MS < now_ms < each.until_ms]
+    return [
+        SilenceMatcher(each, find_host)
+        for each in silences
+        if each.at_ms - CLOCK_BACK_MS < now_ms < each.until_ms
+    ]

@@ -12,8 +12,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agent.alerts.collect.event_rows import OUTAGE
 from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.collect.whole_list import WholeList
+from agent.alerts.evaluate.match_hosts import host_ids_of
 from agent.alerts.evaluate.matchers import DEFAULT_RANK, RuleMatcher, has_current_state, is_joining_or_leaving
 from agent.alerts.evaluate.view_rows import ViewRows
 from agent.alerts.group.inhibitor import Inhibitor, LocalNode, is_silent
@@ -31,6 +33,7 @@ from agent.alerts.records.alert_record import (
 from agent.alerts.records.holds import Hold
 from agent.alerts.records.moment import NEVER, Now
 from agent.alerts.silence.muting import Muting, RowsBehind
+from agent.alerts.silence.windows import OpenWindow, Windows
 from agent.alerts.track.missed_failures import MissedFailures
 from agent.alerts.track.resolver import Resolver
 from agent.alerts.track.timers import FIRING_MAX, FLAPS, AlertTimers, PendingMatch, Rule, described_by
@@ -40,6 +43,7 @@ from agent.core.api.nodes import NodeInfo
 from agent.core.lists import LISTS
 from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, death
 from agent.spec.alert_rules import AlertRule, for_ms
+from agent.spec.spec_file import SilenceSpec
 from agent.views.node_row import NodeRow
 from agent.views.registry import LocatorError
 from discovery.identity import id_text
@@ -58,6 +62,8 @@ SOON_S = 70.0
 """A pending match that fires within this time suppresses less informative alerts about the same cause."""
 PROBE_BEFORE_S = 3.0
 """How long before a host-down alert fires the host is probed, in case the network has recovered."""
+EVENT_HELD_MS = 167 * 3_600_000
+"""Longest time for which maintenance windows delay an event. Undelivered notifications are dropped after a week."""
 FIRST_CONTACT_MS = 120_000
 """Time after the first contact is added in which problems found by a view's first poll count as pre-existing."""
 
@@ -86,7 +92,7 @@ class AlertTracker:
         self.partition = self.inhibitor.partition
         self._is_present = self.inhibitor.is_present
         self.has_wrong_clock = False
-        self.muting = Muting()
+        self.muting = Muting(self._find_host)
         self.timers = AlertTimers(
             known_alerts, lambda key, began_ms: new_alert_id(local_node.mesh, key, began_ms, local_node.node)
         )
@@ -121,7 +127,7 @@ class AlertTracker:
         unreadable = {}
         for rule in self.rules.values():
             try:
-                matchers.append(RuleMatcher(rule, self._local_node.mesh, now))
+                matchers.append(RuleMatcher(rule, self._local_node.mesh, now, self._find_host))
             except LocatorError as error:
                 unreadable[rule.name] = f"this version can't read `when`: {error.text}"
         self.timers.set_rules(Rule(rule.name, for_ms(rule) / 1000) for rule in self.rules.values())
@@ -129,10 +135,14 @@ class AlertTracker:
         previous_matchers = self._matchers
         self._matchers = {each.name: each for each in matchers}
         self.resolver.rules_changed(previous_matchers, self._matchers)
+        previous_views = self.views
         self.views = {
             view: ViewRows(view, matchers, self._start_timeouts_s)
             for view in {"fleet", *(each.view for each in matchers)}
         }
+        # The fleet goes first, because the other views' conditions may need the tags of hosts.
+        for name in sorted(self.views.keys() & previous_views.keys(), key=lambda name: name != "fleet"):
+            self.views[name].take_over(previous_views[name], self._groups, now)
         self._first_read_ms.clear()
         self.wants_every_row = True
         return unreadable
@@ -147,6 +157,11 @@ class AlertTracker:
         for key in {*self.timers.matches, *(alert.key for alert in self.known_alerts.all_firing())}:
             if key[0] in moved_rules:  # the rule now uses another view
                 self.timers.clear(key, now)
+
+    def set_windows(self, entries: Iterable[SilenceSpec], now: Now) -> None:
+        """Replaces the recurring maintenance windows."""
+        self.muting.windows = Windows(entries)
+        self.muting.windows.update(now.ms)
 
     def set_admin_state(self, state: AdminState) -> None:
         """Applies the current silences, acknowledgements and forgotten nodes."""
@@ -163,6 +178,9 @@ class AlertTracker:
     @property
     def _fleet(self) -> dict[str, NodeRow]:
         return self.views["fleet"].rows
+
+    def _find_host(self, node_id: str) -> NodeRow | None:
+        return self._fleet.get(node_id)
 
     def wants_metrics(self, now: Now) -> bool:
         """Returns True if metric conditions are due for evaluation, so `put_fleet` needs all present nodes' rows."""
@@ -247,6 +265,7 @@ class AlertTracker:
         self._missed_failures.replay(view, self.rules, now)
         self._first_read_ms.setdefault(view.view, now.ms)
         self.resolver.clear_gone(view, silent, whole or WholeList(rows), now)
+        view.retain(row_id for _, row_id in self._groups.rows)
 
     def _is_forgotten(self, node_id: str) -> bool:
         known = self.state.nodes.get(node_id)
@@ -319,7 +338,8 @@ class AlertTracker:
     def next_s(self, now: Now) -> float:
         """Returns the monotonic time at which the tracker's next timer expires."""
         ends_s = self._resolve_from_s if self._resolve_from_s > now.s else NEVER
-        return min(self.timers.next_s if self.may_notify else NEVER, ends_s)
+        window_s = now.s + (self.muting.windows.next_change_ms - now.ms) / 1000
+        return min(self.timers.next_s if self.may_notify else NEVER, ends_s, window_s)
 
     def _changed_causes(self, owned_rules: Container[str], now: Now) -> list[Alert]:
         """Returns updated records for the alerts whose row still matches, but for a different cause."""
@@ -557,11 +577,52 @@ class AlertTracker:
     def _is_muted(self, key: AlertKey, about: Alert | Problem, now: Now) -> bool:
         if self.is_planned(key[0], about.node_id):
             return True
+        if self.window_of(key, about, now.ms) is not None:
+            return True
+        if isinstance(about, Alert) and self._may_still_be_silenced(about):
+            return True
         # A silence for a single alert ends with that alert, so that the resolution is sent.
         alert_id = about.id if isinstance(about, Alert) and about.is_firing else None
         return bool(self.muting.silences) and self.muting.is_silenced(
             key[0], self._rows_behind(key, about), alert_id, now.s
         )
+
+    def window_of(self, key: AlertKey, about: Alert | Problem, now_ms: int) -> OpenWindow | None:
+        """Returns the maintenance window that mutes an alert or a match, if any."""
+        if not self.muting.windows.open:
+            return None
+        if isinstance(about, Problem):
+            # An event that is muted when it fires is never sent. A window only delays the event's alert.
+            is_exempt = about.is_event
+        elif about.is_event:
+            is_exempt = now_ms - (about.over_ms or 0) >= EVENT_HELD_MS
+        else:
+            is_exempt = not about.is_firing  # Alerts from before the window still resolve.
+        if is_exempt:
+            return None
+        return self.muting.windows.covering(map(self._find_host, self._host_ids_behind(key, about)))
+
+    def _host_ids_behind(self, key: AlertKey, about: Alert | Problem) -> set[str]:
+        """Returns the ids of all hosts that an alert concerns. An empty id stands for a row without a host."""
+        if key[1] == OUTAGE or about.cause == CUT_OFF:
+            return {node_id for node_id in self._fleet if death(node_id) in about.causes}
+        matches = self.matches_behind(key)
+        if about.cause == DEAD or not matches:
+            return {about.node_id or ""}
+        return {node_id for match in matches for node_id in host_ids_of(match) or [""]}
+
+    def _may_still_be_silenced(self, alert: Alert) -> bool:
+        """Returns True if an alert was muted, and a silence can't be tested without a row that this node hasn't read.
+
+        That happens after a failover.
+        """
+        matcher = self._matchers.get(alert.name)
+        if matcher is None or not alert.quiet or alert.key in self.timers.matches:
+            return False
+        if self.views[matcher.view].last_row(alert.row) is not None:
+            return False
+        is_unread = alert.is_firing or matcher.view not in self._first_read_ms
+        return is_unread and any(silence.tests_rows_of(matcher.view) for silence in self.muting.silences)
 
     def silence_of(self, alert: Alert, now_s: float) -> str | None:
         """Returns the locator of the silence that mutes an alert; None if there is none."""
@@ -575,6 +636,6 @@ class AlertTracker:
             match = self._groups.rows.get(each, about)
             rows: dict[str, ViewRow | None] = {"fleet": self._fleet.get(match.node_id or about.node_id or "")}
             if view is not None:
-                rows[view.view] = view.rows.get(each[1], rows.get(view.view))
+                rows[view.view] = view.last_row(each[1]) or rows.get(view.view)
             found.append((match.subject, rows))
         return found

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from agent.alerts.route.receivers import Receivers
 from agent.core.api.doctor import DoctorCheck
 from agent.spec.alert_rules import AlertRule, ReceiverNeeds
+from agent.spec.spec_file import AlertSpec
 from discovery.wording import counted
 
 
@@ -58,3 +59,14 @@ def _sender_warnings(
         return []
     missing = {contacts.missing(each) for each in needs} - {""}
     return warnings + [f"on this node {reason}" for reason in sorted(missing)]
+
+
+def check_coverage(alerts: Iterable[AlertSpec], daemons: Container[str]) -> list[DoctorCheck]:
+    """Returns a `qd doctor` warning if rules that were applied before 0.6.0 cover other rows now."""
+    from agent.spec.rule_coverage import changed_coverage  # late: loads agent.views
+
+    changes = list(changed_coverage(alerts, daemons))
+    if not changes:
+        return []
+    advice = "`qd apply` shows what each rule covers, and clears this warning"
+    return [{"what": "alerts", "ok": None, "text": "; ".join([*changes, advice])}]

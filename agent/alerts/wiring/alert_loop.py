@@ -89,6 +89,7 @@ class AlertLoop:
         self._logged_holds: dict[str, Hold] = {}
         self._closing = False
         self.apply_rules()
+        self.apply_windows()
 
     def wake(self) -> None:
         """Evaluates soon, because something may have changed."""
@@ -99,6 +100,11 @@ class AlertLoop:
         for name, why in self.tracker.set_rules(self._alerts.spec.values(), _now()).items():
             self._alerts.report_failure(name, why)
         self._polls.set_views(self.tracker.views.keys() - {"fleet"}, time.monotonic())
+        self.wake()
+
+    def apply_windows(self) -> None:
+        """Loads the manager's current maintenance windows into the pipeline."""
+        self.tracker.set_windows(self._alerts.windows, _now())
         self.wake()
 
     def admin_changed(self, state: AdminState) -> None:

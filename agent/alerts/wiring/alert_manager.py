@@ -24,7 +24,7 @@ from agent.alerts.reports.report_timers import Reports, Sender
 from agent.alerts.route.contact_results import ContactResults
 from agent.alerts.route.receivers import Receivers
 from agent.alerts.silence.alert_silence import silenced_alert
-from agent.alerts.wiring.alert_doctor import check_alerting
+from agent.alerts.wiring.alert_doctor import check_alerting, check_coverage
 from agent.chain.admin.admin_state import Acked, AdminState
 from agent.chain.admin.secrets import Contact
 from agent.chain.hlc import Position, parse_stamp
@@ -45,11 +45,11 @@ from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import LocalFailure
 from agent.spec.alert_rules import AlertRule, needs_of
 from agent.spec.builtin_alerts import as_applied_before_0_6, routed_rules
-from agent.spec.spec_file import FleetSpec
+from agent.spec.spec_file import FleetSpec, SilenceSpec
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
-from discovery.levels import MESH_WATCH, REPORTS
+from discovery.levels import HOST_FILTERS, MESH_WATCH, REPORTS
 
 if TYPE_CHECKING:
     from agent.alerts.deliver.delivery import Delivery
@@ -83,6 +83,7 @@ class Loop(Protocol):
 
     def wake(self) -> None: ...
     def apply_rules(self) -> None: ...
+    def apply_windows(self) -> None: ...
     def admin_changed(self, state: AdminState) -> None: ...
     def pending(self) -> list[Row]: ...
     def waiting_contacts(self) -> dict[str, tuple[int, str]]: ...
@@ -118,6 +119,8 @@ class AlertManager:
         )
         self.spec: dict[str, AlertRule] = {}
         """The rules in force, by name."""
+        self.windows: list[SilenceSpec] = []
+        """The recurring maintenance windows of the spec."""
         self._former: dict[str, AlertRule] = {}
         self._unwritten: set[str] = set()
         """Ids of the alerts whose latest change couldn't be written to disk."""
@@ -149,6 +152,10 @@ class AlertManager:
         self.start_timeouts_s.clear()
         self.start_timeouts_s.update({daemon.name: daemon.start_timeout_s for daemon in spec.daemon})
         self._fleet_spec = spec
+        if spec.silence != self.windows:
+            self.windows = spec.silence
+            if self._loop is not None:
+                self._loop.apply_windows()
         self._stored = self.admin_state.contacts
         record = self._chains.spec_record
         if record is not None and record.level < MESH_WATCH:
@@ -521,11 +528,14 @@ class AlertManager:
         hold = self._loop.delivery.holds.get(alert.id)
         found = self._loop.delivery.routing_fields(alert)
         found["text"] = tracker.as_of_now(alert).text
+        window = tracker.window_of(alert.key, alert, wall_ms())
         if alert.quiet and tracker.is_planned(alert.name, alert.node_id) and not alert.is_closed:
             hold = holds.fill_in(holds.PLANNED, alert.node)
         elif alert.quiet and alert.is_firing:
             found["silence"] = tracker.silence_of(alert, time.monotonic())
-            hold = holds.SILENCED
+            hold = holds.SILENCED if window is None else holds.fill_in(holds.WINDOW, window.end_text)
+        elif window is not None and not alert.is_closed:
+            hold = holds.fill_in(holds.WINDOW, window.end_text)
         elif alert.is_firing and not found.get("to", self.receivers(alert.name)):
             hold = holds.NO_RECEIVER
         elif alert.is_closed and alert.owed and self._loop.delivery.was_never_due(alert):
@@ -564,9 +574,13 @@ class AlertManager:
             for rule in self.spec.values()
             if (rule.to or rule.run) and not rule.builtin
         }
-        return check_alerting(
+        results = check_alerting(
             self.spec.values(), senders, self.contacts, self.capabilities.needs.values(), self.failures()
         )
+        record = self._chains.spec_record
+        if record is not None and record.level < HOST_FILTERS:
+            results += check_coverage(self._fleet_spec.alert, self.start_timeouts_s)
+        return results
 
     async def send_test(self, name: str) -> dict[str, str]:
         """Sends a test notification to this alert's receivers. Returns the reason of each failure by receiver."""

@@ -53,6 +53,7 @@ def op_body(
         if len(content) > CONTENT_MAX_BYTES:
             raise Refused("too_large", f"a spec of {len(content)} bytes; at most {CONTENT_MAX_BYTES}")
         body["content"] = content
+    if content is not None or op.verb == "silence":
         body["level"] = LEVEL
     return body
 
@@ -93,7 +94,7 @@ class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
     message: bytes | None = None
     signature: str | None = None
     level: int = 0
-    """For a spec: the level of the node that committed it; 0 before 0.6.0."""
+    """For a spec or a silence: the level of the node that committed it; 0 before 0.6.0."""
     fields: dict[str, Any] = {}
     defect: tuple[str, str] | None = None
     """Code and reason if the record is malformed or a signature is wrong; otherwise None."""

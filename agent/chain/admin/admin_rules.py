@@ -187,7 +187,9 @@ class Rules:
             acks = {**state.acks, **{alert: Acked(by, at_ms, args.reason) for alert in args.ids}}
             state.acks = dict(list(acks.items())[-ACKS_MAX:])
         elif isinstance(args, Silencing):
-            _add_silence(state, Silence(args.locator, at_ms + args.for_ms, by, at_ms, args.reason))
+            _add_silence(
+                state, Silence(args.locator, at_ms + args.for_ms, by, at_ms, args.reason, event.level)
+            )
         elif isinstance(args, JobArgs):
             _add_job(state, message.op_id, Job(args, by, at_ms, event.signer or b""))
         elif isinstance(args, JobRef):

@@ -143,6 +143,8 @@ class Silence(msgspec.Struct, frozen=True):
     by: str
     at_ms: int
     reason: str | None = None
+    level: int = 0
+    """Level of the node that committed the silence, which decides how `locator` is read; 0 before 0.6.0."""
 
 
 class Job(msgspec.Struct, frozen=True):

@@ -86,6 +86,7 @@ class Mesh:
         self.rules = routed_rules(
             read_spec(spec or "daemon = []"), dict.fromkeys(contacts, self.now.ms), set(contacts)
         )
+        self.windows = read_spec(spec or "daemon = []").silence
         self.restart()
 
     def restart(self) -> None:
@@ -95,6 +96,7 @@ class Mesh:
         )
         self.tracker = AlertTracker(local_node, self.known_alerts, self, self.start_timeouts_s)
         self.tracker.set_rules(self.rules, self.now)
+        self.tracker.set_windows(self.windows, self.now)
         self.delivery = Delivery(self.tracker, receivers_for, "n1")
 
     def boot_after_outage(self, down_s: float) -> None:
@@ -116,6 +118,8 @@ class Mesh:
     def change(self, state: str, *nodes: int) -> None:
         """Changes the state of nodes."""
         for node in nodes:
+            if self.states.get(node) == "dead" and state != "dead" and self.evidence == "exited":
+                self.starts[node] = self.now.ms  # An agent that has exited returns as a new process.
             self.states[node] = state
             if state == "dead":
                 self._verdicts[node] = self.now_s

@@ -367,7 +367,7 @@ def test_console_matches_only_selectors_on_kind_or_node(text: str, fits: bool) -
 
 
 @pytest.mark.parametrize(
-    "text", ["a", "=a", "kind=", "kind=a,", ",", "tag.=a", "tag=a", "name=x", "a,kind=b"]
+    "text", ["a", "=a", "kind=", "kind=a,", ",", "tag.=a", "tag=a", "colour=x", "a,kind=b"]
 )
 def test_invalid_selector_is_refused(text: str) -> None:
     with pytest.raises(LocalError, match="; "):

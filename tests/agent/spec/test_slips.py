@@ -7,8 +7,8 @@ import pytest
 from agent.core.quantities import parse_size
 from agent.spec.parser import read_spec
 from agent.spec.slips import find_slips
-from agent.views.locator import figure_of
 from agent.views.registry import parse_locator
+from agent.views.row_filter import figure_of
 
 WINDOW = '[[patch]]\nname = "w"\ntimezone = "UTC"\non = "node=*"\n'
 

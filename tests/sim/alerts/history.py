@@ -61,6 +61,9 @@ class History:
         rules = rules_in_force(rng.sample(own, len(own)), dict.fromkeys(RECEIVERS, 0))
         only_here = laptop if rng.random() < 0.5 else None
         self.world = World(rng, [*hosts, *([laptop] if laptop else [])], rules, only_here)
+        self.world.rejects = seed % 3 == 0
+        if seed % 4 == 0:  # Not in every history, because loading rules takes as long as all the rest.
+            self.world.apply_specs_at_random(random.Random(f"specs {seed}"))
         self.moments: list[Moment] = []
         self.faults: list[str] = []
         self._note("start")

@@ -66,6 +66,7 @@ class Pairs:
         self.hosts[0].is_old = self.circumstance == "host of 0.4.0"
         rules = rules_in_force([AlertSpec(name="not watched", for_=UNWATCHED_FOR_S)], {"phone": 0})
         self.world = FullWorld(rng, self.hosts, rules)
+        self.world.apply_specs_at_random(random.Random(f"specs {seed}"))
         self.truths: list[Truth] = []
         self.notes: list[tuple[float, str]] = []
 

@@ -11,6 +11,7 @@ import math
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -40,6 +41,7 @@ SHORTEST_TURN_S = 1.0
 SETTLE_S, BACK_WITHIN_S, DEAD_SHOWN_S = 4.0, 180.0, 60.0
 REDIAL_S = 30.0
 CONNECT_S = 10.0
+SPEC_EVERY_S = 400.0
 
 
 @dataclass(eq=False)
@@ -90,6 +92,8 @@ class World:
         self.sites_without_line: set[int] = set()
         self.is_split = False
         """True while the sites can't reach each other, but can reach the receivers."""
+        self.rejects = False
+        """True if a firewall rejects connections across a cut, so that the hosts beyond it seem to have exited."""
         self.failing: dict[str, SendFailure] = {}
         self.arrivals: list[Arrival] = []
         self.requests: list[tuple[float, str, Agent, SendFailure | None]] = []
@@ -117,6 +121,17 @@ class World:
             self.now_s, _, action = heapq.heappop(self._timers)
             action()
         self.now_s = until_s
+
+    def apply_specs_at_random(self, rng: random.Random) -> None:
+        """From now on, applies a spec every few minutes that changes only a rule which never fires."""
+
+        def apply() -> None:
+            unrelated = AlertRule(name="unrelated", when=f"fleet name=absent-{rng.randrange(1000)}")
+            for agent in self.agents():
+                self.later(rng.uniform(0, 1), partial(agent.apply_rules, [*self.rules, unrelated]))
+            self.apply_specs_at_random(rng)
+
+        self.later(rng.expovariate(1 / SPEC_EVERY_S), apply)
 
     def is_online(self, host: Host) -> bool:
         """Returns True if a host can reach the receivers."""
@@ -209,7 +224,9 @@ class Agent:
                 if self.heard_s.setdefault(other.id, world.now_s) == world.now_s:
                     is_plain = other.end in ("exited", "left") and world.has_path(self.host, other)
                     delay_s = 0.1 if is_plain else rng.uniform(4, 7) * rng.uniform(1, self.host.slowness)
-                    self._suspect(other, delay_s, other.end if is_plain else "silent")
+                    is_rejected = world.rejects and not world.has_path(self.host, other)
+                    evidence = "exited" if is_rejected else "silent"
+                    self._suspect(other, delay_s, other.end if is_plain else evidence)
             elif other.id in self.present and self.starts[other.id] == other.started_s:
                 self.heard_s.pop(other.id, None)
             elif world.reaches(self.host, other):
@@ -365,6 +382,15 @@ class Agent:
         if (at_s := self.world.now_s + delay_s) < self.turn_s:
             self.turn_s = at_s
             self.world.later(delay_s, lambda: self.turn_s == at_s and self.is_running and self._turn())
+
+    def apply_rules(self, rules: list[AlertRule]) -> None:
+        """Loads new rules. As in an agent, the pipeline runs once before the next poll has finished."""
+        if self.tracker is not None:
+            self.tracker.set_rules(rules, self.now)
+            self.polled = None
+            self.news_s = self.now.s
+            self.poll_s = self.now.s + SHORTEST_TURN_S
+            self.wake()
 
     def _elect(self) -> set[str]:
         """Starts or stops the tracker, and returns the rules for which this node is the notifier."""

@@ -106,7 +106,8 @@ class LogTable(JumpingTable[LogLine]):
         )
 
     def set_locator(self, locator: Locator) -> None:
-        self.table.set_locator(logs.without_sources(locator), self.ctx.now())
+        line_filter = logs.without_sources(locator).with_hosts(self.ctx.fleet.find_host)
+        self.table.set_locator(line_filter, self.ctx.now())
         self._locator = locator
         if names := logs.selected_sources(locator):
             if names != self.names or not self.display:

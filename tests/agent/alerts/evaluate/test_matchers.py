@@ -22,12 +22,13 @@ from agent.spec import compat
 from agent.spec.alert_rules import AlertRule, check_mesh, for_ms, needs_of, reminder_ms
 from agent.spec.builtin_alerts import JOB_ALERT, rules_in_force
 from agent.spec.parser import read_spec
+from agent.spec.spec_file import AlertSpec, FleetSpec
 from agent.views.alerts import AlertRow
 from agent.views.daemons import DaemonRow
 from agent.views.failures import FailureRow
-from agent.views.locator import compile_filter
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS, parse_locator
+from agent.views.row_filter import compile_filter
 from discovery.errors import LocalError
 
 WHOLE = """
@@ -266,20 +267,25 @@ def test_alert_that_can_never_fire_is_reported_and_accepted(when: str, why: str)
     assert RuleMatcher(spec, "alpha").name == "host down"
 
 
-def test_doctor_reports_an_alert_that_can_never_fire(tmp_path: Path) -> None:
-    def checked(when: str) -> tuple[bool | None, str]:
+def test_doctor_reports_an_alert_that_can_never_fire_or_whose_coverage_changed(tmp_path: Path) -> None:
+    def checked(when: str, level: int = 6) -> tuple[bool | None, str]:
         (spec,) = rules(alert(when=f"'{when}'", to='["json://127.0.0.1/x"]'))
         node = SimpleNamespace(
             failures=dict,
+            _chains=SimpleNamespace(spec_record=SimpleNamespace(level=level)),
+            _fleet_spec=FleetSpec(alert=[AlertSpec(name=spec.name, when=when)]),
+            start_timeouts_s={},
             spec={spec.name: spec},
             capabilities=Capabilities([spec]),
             contacts=Receivers(tmp_path),
             count_able=lambda name: 2,
         )
-        (found,) = AlertManager.doctor_checks(node)  # type: ignore[arg-type]
+        *_, found = AlertManager.doctor_checks(node)  # type: ignore[arg-type]
         return found["ok"], found["text"]
 
     assert checked("fleet state:dead")[0] is True
+    assert checked("disks tag.role=db")[0] is True
+    assert "host down: the coverage of `tag.role=db` has changed" in checked("disks tag.role=db", level=0)[1]
     ok, text = checked("fleet state:down")
     assert ok is False and 'host down: never fires: `when`: state is never "down"; it is dead, ' in text
 

@@ -103,7 +103,8 @@ def test_match_that_the_uplink_could_explain_waits_for_a_response_from_peers(fie
     ("fields", "situation", "is_doubtful"),
     [
         ({"cause": DEAD, "node_id": N2}, {}, True),
-        ({"cause": DEAD, "node_id": N2}, {"evidence": "exited"}, False),
+        ({"cause": DEAD, "node_id": N2}, {"evidence": "exited"}, True),
+        ({"cause": DEAD, "node_id": N2}, {"evidence": "left"}, False),
         ({"cause": MESH_LOST}, {}, True),
         ({"cause": CUT_OFF}, {}, True),
         ({}, {}, False),
@@ -111,7 +112,7 @@ def test_match_that_the_uplink_could_explain_waits_for_a_response_from_peers(fie
         ({"is_event": True}, {"size": 2}, False),
     ],
 )
-def test_alert_is_doubtful_if_silence_is_its_only_evidence(fields, situation, is_doubtful):
+def test_alert_is_doubtful_if_the_network_could_explain_its_evidence(fields, situation, is_doubtful):
     inhibitor, _ = make_blame(**situation)
     assert inhibitor.is_doubtful(replace(ALERT, **fields), CHECK, NOW) == is_doubtful
 
@@ -252,3 +253,9 @@ def test_host_alone_does_not_doubt_what_its_uplink_cannot_explain(match):
 def test_host_is_probed_only_for_an_alert_about_its_death(cause, missed):
     inhibitor, _ = make_blame()
     assert inhibitor.missed_nodes(replace(ALERT, cause=cause, node_id=N2, doubtful=True)) == missed
+
+
+def test_start_after_the_death_proves_a_restart_if_the_earlier_start_is_unknown():
+    inhibitor, peers = make_blame("alive")
+    peers.starts[2] = ALERT.began_ms + 1
+    assert inhibitor.has_happened(replace(ALERT, cause=DEAD, node_id=N2, doubtful=True))

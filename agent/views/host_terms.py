@@ -1,0 +1,120 @@
+"""Recognises the conditions of a filter that select hosts, and the spellings that filters share with `on`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+
+from agent.views.locator import Field, Locator, Schema, Term, split_values
+from discovery.identity import KNOWN_KINDS
+
+UNIT_COLUMNS = frozenset({"name", "daemon", "service", "subject", "target"})
+"""Columns that can hold the name of a systemd unit."""
+NAME_COLUMNS = frozenset(
+    {"name", "daemon", "service", "subject", "node", "host", "kind", "mesh", "mount", "project", "image"}
+)
+"""Columns in which `*` is a wildcard. In free text, such as a command, `*` is an ordinary character."""
+NODE_VIEWS = (None, "fleet", "map")
+HOST_KIND = Field("word", lambda host, now: host.kind)
+_JOINED_TERM = r"(kind|node|tag\.[^=:]+)([=:])(.+)"
+
+
+def host_ids(row: object) -> Sequence[str]:
+    """Returns the ids of the hosts that a row belongs to. Some rows, such as meshes, belong to none."""
+    return getattr(row, "host_ids", ())
+
+
+def has_wildcard(term: Term) -> bool:
+    return "*" in term.value and (term.kind == "tag" or term.column in NAME_COLUMNS)
+
+
+def is_host_kind(term: Term, schema: Schema) -> bool:
+    """Returns True if the term asks for the kind of a row's host, as in `disks kind:compute`."""
+    if term.kind == "tag" or term.column != "kind" or "node" not in schema:
+        return False
+    if "kind" not in schema:
+        return True
+    # The rows have a kind of their own, such as `container`, so only the standard kinds can mean the host.
+    return schema["kind"].kind == "word" and set(split_values(term.value)) <= set(KNOWN_KINDS)
+
+
+def joined_terms(term: Term) -> list[Term]:
+    """Returns the terms of `node=a,b,tag.zone=c`, as `on` reads that text; nothing if the term contains no other."""
+    if term.kind != "tag" and term.column not in ("kind", "node"):
+        return []
+    first, *others = split_values(term.value)
+    terms = [replace(term, value=first, negated=False)]
+    for value in others:
+        found = re.fullmatch(_JOINED_TERM, value)
+        if found is None:
+            terms[-1] = replace(terms[-1], value=f"{terms[-1].value}\0{value}")
+        elif found[1].startswith("tag."):
+            terms.append(Term("tag", found[3], found[1].removeprefix("tag."), pos=term.pos))
+        else:
+            terms.append(Term("compare" if found[2] == "=" else "match", found[3], found[1], pos=term.pos))
+    return terms if len(terms) > 1 else []
+
+
+def split_joined(term: Term) -> list[Term]:
+    """Returns the `joined_terms` if a filter may read them as such.
+
+    `kind=compute,tag.zone=a` selected every compute node in version 0.5.0, and has to keep doing so.
+    """
+    terms = joined_terms(term)
+    if not terms:
+        return []
+    matched_nothing = term.kind == "tag" or all("*" in value for value in split_values(terms[0].value))
+    return terms if matched_nothing else []
+
+
+def comma_warning(locator: Locator) -> str:
+    """Returns a warning if a condition after a comma has no effect, and otherwise an empty string."""
+    for term in locator.terms:
+        terms = joined_terms(term)
+        if terms and not split_joined(term):
+            ignored = Locator(None, tuple(terms[1:])).filter_text()
+            corrected = Locator(None, tuple(terms)).filter_text()
+            return f"`{ignored}` has no effect after a comma; separate conditions with a space: `{corrected}`"
+    return ""
+
+
+def host_filter(locator: Locator, schema: Schema) -> Locator:
+    """Returns a filter for the fleet with only those conditions of the locator that select hosts."""
+    columns = ("node", "name", "kind", "host") if locator.view in NODE_VIEWS else ("node",)
+    terms = [
+        term
+        for term in locator.terms
+        if term.kind == "tag" or term.column in columns or is_host_kind(term, schema)
+    ]
+    return Locator("fleet", tuple(terms))
+
+
+def needs_hosts(locator: Locator, schema: Schema) -> bool:
+    """Returns True if the locator only works together with `Locator.with_hosts`."""
+    if locator.view in NODE_VIEWS:
+        return False
+    return any(
+        term.kind == "tag" or is_host_kind(term, schema) or split_joined(term) for term in locator.terms
+    )
+
+
+def reinterpreted_terms(locator: Locator, schema: Schema) -> list[Term]:
+    """Returns the conditions that can select other rows than in version 0.5.0."""
+    return [term for term in locator.terms if _is_reinterpreted(term, locator.view, schema)]
+
+
+def _is_reinterpreted(term: Term, view: str | None, schema: Schema) -> bool:
+    values = split_values(term.value)
+    if "node" in schema and needs_hosts(Locator(view, (term,)), schema):
+        return True
+    if term.kind == "tag":
+        return len(values) > 1 or (has_wildcard(term) and term.value != "*")
+    if has_wildcard(term):
+        return True
+    if term.kind != "compare":
+        return False
+    if term.column == "node":
+        return any(re.fullmatch("[0-9a-f]{16}", value) for value in values)
+    lists_units = view in ("daemons", "failures") and term.column in UNIT_COLUMNS
+    return lists_units and not all(value.endswith(".service") for value in values)

@@ -1,0 +1,128 @@
+"""Tests that a maintenance window delays notifications, and loses none."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import pytest
+
+from agent.alerts.silence.windows import Windows
+from agent.spec.placement import Candidate
+from agent.spec.silence_rules import plan_line
+from agent.spec.spec_file import SilenceSpec
+from tests.agent.alerts.one_sender import Mesh, about
+
+SPEC = '[[silence]]\non = "node=n2"\nschedule = "10 15 * * *"\nfor = "5m"\ntimezone = "UTC"\n'
+OPENS_S = 200
+CLOSES_S = 500
+"""The window of SPEC on the clock of `Mesh`."""
+
+
+def titles_until(mesh: Mesh, at_s: int) -> list[str]:
+    return mesh.titles(at_s - round(mesh.now_s))
+
+
+def unix_ms(text: str) -> int:
+    return round(datetime.fromisoformat(text).timestamp() * 1000)
+
+
+def nightly(length: str = "8h", schedule: str = "0 23 * * *") -> SilenceSpec:
+    return SilenceSpec(on="node=backup", schedule=schedule, for_=length, timezone="Europe/Berlin")
+
+
+@pytest.fixture
+def mesh() -> Mesh:
+    mesh = Mesh(SPEC, contacts="a")
+    assert titles_until(mesh, OPENS_S) == []
+    return mesh
+
+
+@pytest.mark.parametrize("has_failover", [False, True])
+@pytest.mark.parametrize("problem", ["death", "crash", "event"])
+def test_problem_in_a_window_is_notified_once_at_its_end(
+    mesh: Mesh, problem: str, has_failover: bool
+) -> None:
+    if problem == "death":
+        mesh.change("dead", 2)
+    elif problem == "crash":
+        mesh.crash(2, "api")
+    else:
+        mesh.fail(2, "oom", "java")
+    mesh.run(150)
+    if has_failover:
+        mesh.restart()
+    assert titles_until(mesh, CLOSES_S - 1) == []
+    (title,) = mesh.titles(2)
+    assert "n2" in title
+    assert mesh.titles(60) == []
+
+
+def test_host_that_is_back_in_time_sends_nothing(mesh: Mesh) -> None:
+    mesh.change("dead", 2)
+    mesh.run(150)
+    mesh.change("alive", 2)
+    assert titles_until(mesh, CLOSES_S + 60) == []
+
+
+def test_other_hosts_still_notify(mesh: Mesh) -> None:
+    mesh.change("dead", 2, 3)
+    assert titles_until(mesh, CLOSES_S - 1) == ["a: host down: n3"]
+
+
+@pytest.mark.parametrize(("hosts", "count"), [([2], 0), ([2, 3], 1), ([], 1)])
+def test_check_is_muted_only_if_all_its_hosts_are(mesh: Mesh, hosts: list[int], count: int) -> None:
+    mesh.checks = [
+        {
+            "name": "shop",
+            "mesh": "alpha",
+            "kind": "http",
+            "target": "http://shop/",
+            "state": "down",
+            "hosts": list(map(about, hosts)),
+        }
+    ]
+    assert len(titles_until(mesh, CLOSES_S - 1)) == count
+    assert len(mesh.titles()) == 1 - count
+
+
+def test_alert_from_before_resolves_during_the_window() -> None:
+    mesh = Mesh(SPEC, contacts="a")
+    mesh.change("dead", 2)
+    assert titles_until(mesh, OPENS_S + 20) == ["a: host down: n2"]
+    mesh.change("alive", 2)
+    assert mesh.titles() == ["a: over: host down: n2"]
+
+
+def test_removing_a_window_ends_it(mesh: Mesh) -> None:
+    mesh.change("dead", 2)
+    assert mesh.titles(100) == []
+    mesh.tracker.set_windows([], mesh.now)
+    assert mesh.titles(2) == ["a: host down: n2"]
+
+
+@pytest.mark.parametrize(
+    ("entry", "opens", "closes"),
+    [
+        (nightly(), "2026-03-28T23:00+01:00", "2026-03-29T08:00+02:00"),
+        (nightly(), "2026-10-24T23:00+02:00", "2026-10-25T06:00+01:00"),
+        (nightly("20m", "30 2 * * *"), "2026-03-29T03:00+02:00", "2026-03-29T03:20+02:00"),
+        (nightly("1h", "30 2 * * *"), "2026-10-25T02:30+02:00", "2026-10-25T02:30+01:00"),
+    ],
+)
+def test_window_keeps_its_length_when_clocks_change(entry: SilenceSpec, opens: str, closes: str) -> None:
+    windows = Windows([entry])
+    times_ms = range(unix_ms(opens) - 7_200_000, unix_ms(closes) + 7_200_000, 600_000)
+    for now_ms in (*times_ms, *reversed(times_ms)):
+        windows.update(now_ms)
+        assert bool(windows.open) == (unix_ms(opens) <= now_ms < unix_ms(closes))
+        assert windows.next_change_ms > now_ms
+
+
+def test_plan_shows_the_next_window_and_warns_of_mistakes() -> None:
+    hosts = [Candidate(1, "backup", "compute", {})]
+    now_ms = unix_ms("2026-01-05T12:00Z")
+    assert plan_line(nightly(), hosts, now_ms).endswith(
+        "backup from Mon 2026-01-05 23:00 CET until Tue 2026-01-06 07:00 CET"
+    )
+    assert "no host matches" in plan_line(nightly(), [], now_ms)
+    assert "stay muted" in plan_line(nightly("2d"), hosts, now_ms)

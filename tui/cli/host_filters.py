@@ -1,0 +1,48 @@
+"""Looks up the hosts that a filter needs, and guards changes whose filter selects more than in version 0.5.0."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from agent.views.host_terms import needs_hosts
+from agent.views.locator import Locator
+from agent.views.node_row import NodeRow
+from agent.views.registry import VIEWS
+from tui.cli.common import must_confirm
+from tui.cli.send_op import asks, require_yes
+from tui.client.all_nodes import all_nodes
+from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from agent.core.api.nodes import NodeInfo
+
+
+async def with_hosts(scope: Scope, locator: Locator) -> Locator:
+    """Returns the locator with the tags and kinds of all hosts, if its conditions need them."""
+    if not needs_hosts(locator, VIEWS[locator.view or "fleet"].schema):
+        return locator
+    async with await scope.attach() as client:
+        response = await all_nodes(client, scope.mesh or locator.mesh)
+    hosts = {row["id"]: NodeRow(row, 0.0) for row in response["rows"]}
+    return locator.with_hosts(hosts.get)
+
+
+def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequence[NodeInfo]) -> None:
+    """Raises unless a person confirms the hosts that a filter selects now, but didn't select in version 0.5.0.
+
+    A script in which `node=web-*` matched nothing must not start to reboot hosts after an upgrade.
+    """
+    fleet = VIEWS["fleet"]
+    selected_before = {row.id for row in fleet.select_rows(rows, locator.as_legacy())}
+    added = sorted(row.name for row in fleet.select_rows(rows, locator) if row.id not in selected_before)
+    if not added:
+        return
+    notice = f"`{locator.filter_text()}` selects {', '.join(added)}, which it didn't before version 0.6.0"
+    if scope.more.get("dry_run") or asks(scope):
+        say(notice)  # The command sends nothing, or asks by itself.
+    elif must_confirm(yes=False, as_json=False):
+        require_yes(verb, "continue?", notice)
+    else:
+        raise Fail(USAGE, f"{verb}: {notice}; confirm it on a terminal, or list the hosts by name")
