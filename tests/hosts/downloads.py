@@ -97,6 +97,11 @@ def dnf_packages() -> Path:
     return _packages("dnf", DNF_PACKAGES)
 
 
+def venv_packages() -> Path:
+    """Returns a folder with the .deb files that a host lacks to make a virtual environment with pip."""
+    return _packages("venv", ("python3-venv",))
+
+
 def drill_programs(suite: str = SUITE) -> Path:
     """Returns a layer for the template with the files of Docker, Compose, a FUSE server and a name server. None of them
     starts by itself."""
@@ -170,6 +175,7 @@ if __name__ == "__main__":
     with ThreadPoolExecutor() as pool:
         downloads = (
             dnf_packages,
+            venv_packages,
             drill_programs,
             partial(drill_programs, "trixie"),
             dependency_wheels,
