@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import ast
-import inspect
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +16,7 @@ from msgspec import inspect as types  # noqa: E402
 
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS, Option, default_text  # noqa: E402
 from agent.spec import spec_file  # noqa: E402
+from agent.spec.json_schema import field_descriptions  # noqa: E402
 from agent.spec.parser import ADOPTED_KEYS, TABLES  # noqa: E402
 from agent.views.registry import VIEWS  # noqa: E402
 from tui import exit_codes  # noqa: E402
@@ -198,7 +196,7 @@ def spec() -> Iterator[str]:
 
 def keys_of_table(form: type[msgspec.Struct], above: str = "") -> Iterator[Key]:
     """Returns the keys of a table, each followed by those of its inner table, with a dot."""
-    words = words_below(form)
+    words = field_descriptions()[form.__name__]
     found = types.type_info(form)
     assert isinstance(found, types.StructType)
     for field in found.fields:
@@ -209,20 +207,6 @@ def keys_of_table(form: type[msgspec.Struct], above: str = "") -> Iterator[Key]:
         yield Key(name, " or ".join(dict.fromkeys(map(taken, kinds))), default, words.get(field.name, ""))
         for each in inner:
             yield from keys_of_table(each, f"{name}.")
-
-
-def words_below(form: type[msgspec.Struct]) -> dict[str, str]:
-    """Returns the docstring below each field of a struct, which Python itself drops."""
-    tree = ast.parse(inspect.getsource(spec_file))
-    [body] = [
-        node.body for node in tree.body if isinstance(node, ast.ClassDef) and node.name == form.__name__
-    ]
-    found = {}
-    for field, below in pairwise(body):
-        if isinstance(field, ast.AnnAssign) and isinstance(below, ast.Expr):
-            assert isinstance(field.target, ast.Name) and isinstance(below.value, ast.Constant)
-            found[field.target.id] = " ".join(str(below.value.value).split())
-    return found
 
 
 def listed(form: type[msgspec.Struct], keys: Collection[str], last: str = "and") -> str:

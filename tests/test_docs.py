@@ -67,7 +67,9 @@ def test_specs_that_pages_show_are_specs() -> None:
     for page in PAGES:
         blocks = re.findall(r"(?:^(?:    .*|)\n)+", page.read_text(encoding="utf-8"), re.MULTILINE)
         shown += [
-            text for text in map(dedent, blocks) if re.search(r"^\[\[(daemon|alert)\]\]", text, re.MULTILINE)
+            text
+            for text in map(dedent, blocks)
+            if re.search(r"^\[\[(daemon|alert|host)\]\]", text, re.MULTILINE)
         ]
     assert len(shown) > 2
     for text in shown:

@@ -1,4 +1,4 @@
-"""Parser of spec files: returns a checked `FleetSpec`, or raises an error of one line with the table, entry and key.
+"""Parser of spec files: returns a checked `FleetSpec`, or raises an error of one line with the line, table, entry and key.
 
 A parsed spec can be applied: names are unique, selectors parse, `after` has no cycle, and signals exist on this host. Short
 forms are normalised: the `tcp` of a health check is HOST:PORT, and `resources.memory` a number of bytes.
@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeVar
@@ -38,7 +39,7 @@ from agent.spec.spec_file import (
     RouteSpec,
     SilenceSpec,
 )
-from agent.spec.spec_lines import line_of
+from agent.spec.spec_lines import line_of, with_line
 from agent.spec.unit_names import is_protected, unit_name
 from discovery.errors import LocalError
 from discovery.member import addr_text
@@ -76,44 +77,6 @@ _UNIT = re.compile(r"[A-Za-z0-9:_.\\@-]{1,247}\.service")
 _OTHER_UNIT = re.compile(r"\.(socket|timer|target|mount|automount|swap|path|slice|scope|device)$")
 _CONTAINER = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 _T = TypeVar("_T", bound=msgspec.Struct)
-_AT = re.compile(r" - at `\$(.*)`$")
-_LIST_HINT = {"command", "exec", "after", "to", "run"}
-_REQUIRED = {"schedule": '"0 3 * * sun"', "timezone": '"Europe/Berlin"', "on": '"kind=compute"'}
-_CHECK_FORMS = {
-    "status": "not a list of HTTP statuses; write status = [200, 401]",
-    "method": 'not a method that a check can use; write "GET", "HEAD", "POST" or "PUT"',
-    "headers": 'not 32 or fewer headers with values in quotes; write headers = { Accept = "text/html" }',
-    "good": "not a list of exit statuses from 0 to 255; write good = [0, 24]",
-    "token": 'not the name of a secret; write token = "nas-ping", and `qd secrets set nas-ping`',
-    "pause": 'not a schedule with a length; write pause = { schedule = "0 4 * * *", for = "30m", timezone = "UTC" }',
-}
-_WORDS = {"array": "a list", "object": "a table", "str": "text", "int": "a whole number", "float": "a number"}
-_SYNONYMS: Mapping[str, str] = {
-    **dict.fromkeys(("args", "run", "exec_start", "program"), "command"),
-    **dict.fromkeys(("depends_on", "requires", "needs"), "after"),
-    **dict.fromkeys(("nodes", "where", "selector", "placement"), "on"),
-    **dict.fromkeys(("environment", "vars"), "env"),
-    **dict.fromkeys(("dir", "workdir", "working_directory"), "cwd"),
-    **dict.fromkeys(("instances", "scale"), "count"),
-    **dict.fromkeys(("service", "systemd", "systemd_unit"), "unit"),
-    **dict.fromkeys(("docker", "podman", "image"), "container"),
-    "signal": "stop_signal",
-    "healthcheck": "health",
-    "copies": "replicas",
-    **dict.fromkeys(("interval", "interval_s", "period"), "every"),
-    **dict.fromkeys(("keyword", "expect"), "contains"),
-    **dict.fromkeys(("retries", "maxretries", "max_retries"), "failures"),
-    **dict.fromkeys(("maintenance", "downtime"), "pause"),
-    "duration": "for",
-    **dict.fromkeys(("cron", "schedule"), "heartbeat"),
-    **dict.fromkeys(("disabled", "disable", "active", "off"), "enabled"),
-    **dict.fromkeys(("requests", "requirements"), "resources"),
-    **dict.fromkeys(("cpus", "cores"), "cpu"),
-    **dict.fromkeys(("mem", "ram"), "memory"),
-    **dict.fromkeys(("max_bytes", "retention_bytes", "max_size"), "keep_bytes"),
-    **dict.fromkeys(("max_age", "retention", "ttl", "keep"), "keep_for"),
-}
-"""Names that other programs use for these keys, for the hint in an error."""
 
 
 class _WrongKey(LocalError):
@@ -136,21 +99,21 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
     if size > SPEC_MAX_BYTES:
         raise LocalError(f"spec: {size} bytes; at most {SPEC_MAX_BYTES} are allowed")
     tables = _tables(text)
-    daemons = [_check_daemon(daemon) for daemon in _entries("daemon", DaemonSpec, tables)]
-    _check_order(daemons)
-    chains = _entries("chain", ChainSpec, tables)
-    for chain in chains:
-        _check_chain(chain)
-    if any(chain.name in RESERVED for chain in chains):
-        raise LocalError(f"chain {RESERVED[0]}: every mesh has one of that name; rename yours")
-    alerts = _entries("alert", AlertSpec, tables)
-    for alert in alerts:
-        check_alert(alert, when=not in_force)
-        check_complete(alert)
-    artifacts = _entries("artifact", ArtifactSpec, tables)
+    daemons = []
+    for number, daemon in enumerate(_entries("daemon", DaemonSpec, tables, text), 1):
+        with _located(text, "daemon", number):
+            daemons.append(_check_daemon(daemon))
+    _check_order(daemons, text)
+    chains = _entries("chain", ChainSpec, tables, text, _check_chain)
+    alerts = _entries("alert", AlertSpec, tables, text)
+    for number, alert in enumerate(alerts, 1):
+        with _located(text, "alert", number):
+            check_alert(alert, when=not in_force)
+            check_complete(alert)
+    artifacts = _entries("artifact", ArtifactSpec, tables, text)
     checks = _entries("check", CheckSpec, tables, text, _check_check)
     _check_tokens(checks, text)
-    patches = _entries("patch", PatchSpec, tables, check=_check_patch)
+    patches = _entries("patch", PatchSpec, tables, text, _check_patch)
     spec = FleetSpec(
         daemon=daemons,
         chain=chains,
@@ -167,18 +130,33 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
             raise LocalError(
                 "it has no table, so all daemons would be stopped; if you want that, write `daemon = []`"
             )
-        _check_newer_rules(spec)
+        _check_newer_rules(spec, text)
     return spec
 
 
-def _check_newer_rules(spec: FleetSpec) -> None:
+def _check_newer_rules(spec: FleetSpec, text: str) -> None:
     """Checks rules that version 0.1.0 did not have; what they forbid never worked."""
-    for daemon in spec.daemon:
+    for number, daemon in enumerate(spec.daemon, 1):
         if daemon.cwd is not None and not daemon.cwd.startswith("/"):
-            message = printable(daemon.cwd)
-            raise LocalError(f"daemon {daemon.name}: `cwd`: {message!r} is relative; write it from / on")
-    for name in {chain.name for chain in spec.chain} & {artifact.name for artifact in spec.artifact}:
-        raise LocalError(f"artifact {name}: a chain has the same name; rename one of them")
+            message = (
+                f"daemon {daemon.name}: `cwd`: {printable(daemon.cwd)!r} is relative; write it from / on"
+            )
+            raise LocalError(with_line(message, text, "daemon", number))
+    chain_names = {chain.name for chain in spec.chain}
+    for number, artifact in enumerate(spec.artifact, 1):
+        if artifact.name in chain_names:
+            message = f"artifact {artifact.name}: a chain has the same name; rename one of them"
+            raise LocalError(with_line(message, text, "artifact", number, "name"))
+
+
+@contextmanager
+def _located(text: str, table: str, number: int) -> Iterator[None]:
+    """Adds the line number to an error in one entry."""
+    try:
+        yield
+    except LocalError as error:
+        key = error.key.partition(".")[0] if isinstance(error, _WrongKey) else ""
+        raise LocalError(with_line(str(error), text, table, number, key)) from error
 
 
 def read_resources(given: Any) -> Resources | None:
@@ -195,16 +173,20 @@ def read_resources(given: Any) -> Resources | None:
 def _tables(text: str) -> dict[str, Any]:
     tables = _lower_keys(parse_toml(text), TABLES, "spec")
     for name, entries in tables.items():
-        if name not in TABLES:
-            raise LocalError(
-                f"spec: no table `{printable(name)}`; did you mean `[[{_nearest(name, TABLES)}]]`?"
-            )
-        if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
-            raise LocalError(f"{name}: not a list of tables; write [[{name}]] above each one")
+        is_table_list = isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)
+        with _located(text, name, 1):
+            if name not in TABLES:
+                from agent.spec.key_hints import table_hint  # late: only for errors
+
+                hint = table_hint(name, TABLES, is_table=is_table_list or isinstance(entries, dict))
+                raise LocalError(f"spec: no table `{printable(name)}`; {hint}")
+            if not is_table_list:
+                raise LocalError(f"{name}: not a list of tables; write [[{name}]] above each one")
         limit = LOWER_ENTRY_LIMITS.get(name, ENTRIES_MAX)
         if len(entries) > limit:
-            line = f"line {line_of(text, name, ENTRIES_MAX + 1)}: " if name == "check" else ""
-            raise LocalError(f"{line}{name}: {len(entries)} of them; {limit} at most")
+            raise LocalError(
+                with_line(f"{name}: {len(entries)} of them; {limit} at most", text, name, limit + 1)
+            )
     return tables
 
 
@@ -212,15 +194,14 @@ def _entries(
     table: str,
     form: type[_T],
     tables: Mapping[str, Any],
-    text: str | None = None,
+    text: str,
     check: Callable[[_T, str], None] | None = None,
 ) -> list[_T]:
-    """Parses the entries of one table, and checks that their names are unique. With the `text` of the spec, an error names
-    its line."""
+    """Parses the entries of one table, and checks that their names are unique."""
     found: dict[str | int, _T] = {}
     is_named = "name" in form.__struct_fields__
     for number, written in enumerate(tables.get(table, ()), 1):
-        try:
+        with _located(text, table, number):
             entry = _lower_keys(written, form.__struct_encode_fields__, f"{table} number {number}")
             name = entry.get("name") if is_named else number
             what = (
@@ -233,11 +214,6 @@ def _entries(
                 raise _WrongKey(f"{what}: `name` appears twice; rename one of them", "name")
             if check is not None:
                 check(parsed, what)
-        except LocalError as error:
-            if text is None:
-                raise
-            line = line_of(text, table, number, error.key if isinstance(error, _WrongKey) else "")
-            raise LocalError(f"line {line}: {error}") from error
     return list(found.values())
 
 
@@ -267,9 +243,9 @@ def _convert(entry: dict[str, Any], form: type[_T], what: str) -> _T:
     try:
         return msgspec.convert(entry, form)
     except msgspec.ValidationError as error:
-        at = _AT.search(str(error))
-        key = re.split(r"[.\[]", at[1].removeprefix("."))[0] if at else ""
-        raise _WrongKey(f"{what}: {_error_text(error, form)}", key) from error
+        from agent.spec.value_errors import error_key, error_text  # late: only for errors
+
+        raise _WrongKey(f"{what}: {error_text(error, form)}", error_key(error)) from error
 
 
 def _parse_memory(needs: dict[str, object], what: str, prefix: str) -> dict[str, object]:
@@ -283,52 +259,10 @@ def _check_keys(entry: Mapping[str, Any], form: type[msgspec.Struct], what: str,
     legal = form.__struct_encode_fields__
     for key in entry:
         if key not in legal:
-            near = f"{prefix}{_nearest(key, legal)}"
-            raise _WrongKey(
-                f"{what}: no key `{prefix}{printable(key)}`; did you mean `{near}`?", prefix[:-1] or key
-            )
+            from agent.spec.key_hints import key_hint  # late: only for errors
 
-
-def _error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> str:
-    """Returns the message of msgspec with the key in front, and a hint where there is one."""
-    text = str(error)
-    at = _AT.search(text)
-    key = at[1].removeprefix(".") if at else ""
-    message = (text[: at.start()] if at else text).replace("`", "")
-    message = re.sub(
-        r"\b(array|object|str|int|float)\b", lambda word: _WORDS[word[0]], message[:1].lower() + message[1:]
-    )
-    message = message.replace(" | null", "")
-    if re.search(r"number.*got text", message):
-        message += "; write it without quotes"
-    first = re.split(r"[.\[]", key.removeprefix("health."), maxsplit=1)[0]
-    if key == "name" and "regex" in message:
-        message = (
-            "not a name; use small letters, digits, '.', '_' and '-', 64 at most, a letter or digit first"
-        )
-    elif key.startswith("env["):
-        message += '; write each value in quotes: env = { PORT = "80" }'
-    elif first == "secrets":
-        key, (name, secret) = (
-            first,
-            ("Authorization", "token") if form is CheckSpec else ("DB_PASSWORD", "db"),
-        )
-        message = f'not the names of secrets; write secrets = {{ {name} = "{secret}" }}, and `qd secrets set {secret}`'
-    elif first in _CHECK_FORMS:
-        key, message = first, _CHECK_FORMS[first]
-    elif key == "readiness":
-        message += "; use exec, sd_notify or none"
-    elif key == "reboot":
-        message += '; use "needed", "always" or "never"'
-    elif (lacking := message.rpartition("missing required field ")[2]) in _REQUIRED:
-        message = f"no `{lacking}`; add one, such as {lacking} = {_REQUIRED[lacking]}"
-    elif key == "snapshot":
-        message += '; write snapshot = "host", or leave it out'
-    elif key == "resources":
-        message += '; write resources = { cpu = 0.5, memory = "512M" }'
-    elif first in _LIST_HINT and "expected a list" in message:
-        message += f'; write {first} = ["…", "…"]'
-    return f"`{key}`: {message}" if key else message
+            hint = key_hint(key, form, prefix, TABLES)
+            raise _WrongKey(f"{what}: no key `{prefix}{printable(key)}`; {hint}", prefix[:-1] or key)
 
 
 def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
@@ -421,8 +355,9 @@ def _check_programs(what: str, daemon: DaemonSpec) -> None:
             raise LocalError(f"{what}: `{key}`: its first item is empty; it has to be the program")
 
 
-def _check_chain(chain: ChainSpec) -> None:
-    what = f"chain {chain.name}"
+def _check_chain(chain: ChainSpec, what: str) -> None:
+    if chain.name in RESERVED:
+        raise _WrongKey(f"{what}: every mesh has one of that name; rename yours", "name")
     _checked(what, "keep_bytes", lambda: parse_keep_bytes(chain.keep_bytes))
     if (age := chain.keep_for) is not None:
         _checked(what, "keep_for", lambda: parse_keep_ms(age))
@@ -503,28 +438,35 @@ def _check_signal(what: str, key: str, name: str) -> None:
     known = [member.name for member in signal.Signals]
     if name in known:
         return
-    near = _nearest(name, known)
-    cure = f"did you mean {near}?" + ("" if key == "stop_signal" else ' A command is a list: ["…"]')
+    from agent.spec.key_hints import similar_word  # late: only for errors
+
+    similar = similar_word(name, known)
+    cure = f"did you mean {similar}?" if similar else "use a name such as SIGTERM."
+    if key != "stop_signal":
+        cure += ' A command is a list: ["…"]'
     raise LocalError(f"{what}: `{key}`: {printable(name)} is not a signal on this host; {cure}")
 
 
-def _check_order(daemons: Iterable[DaemonSpec]) -> None:
+def _check_order(daemons: Iterable[DaemonSpec], text: str) -> None:
     """Checks that every `after` names a daemon of the spec, and that there is no cycle."""
     after = {daemon.name: daemon.after for daemon in daemons}
-    for name, before in after.items():
+    for number, (name, before) in enumerate(after.items(), 1):
         for other in before:
             if other not in after:
-                near = f"did you mean {_nearest(other, after)}?"
-                raise LocalError(f"daemon {name}: `after`: no daemon {other}; {near}")
+                from agent.spec.key_hints import similar_word  # late: only for errors
+
+                similar = similar_word(other, after.keys() - {name})
+                hint = f"did you mean {similar}?" if similar else "name another [[daemon]] of this spec"
+                message = f"daemon {name}: `after`: no daemon {other}; {hint}"
+                raise LocalError(with_line(message, text, "daemon", number))
     try:
         TopologicalSorter(after).prepare()
     except CycleError as error:
         circle = list(reversed(error.args[1]))
         shown = circle if len(circle) <= 8 else [*circle[:6], "…", circle[-1]]
-        raise LocalError(
-            f"daemon {' → '.join(shown)}: `after`: each waits for the next one in a circle; remove "
-            f"one `after`"
-        ) from error
+        message = f"daemon {' → '.join(shown)}: `after`: each waits for the next one in a circle; remove one `after`"
+        number = list(after).index(circle[0]) + 1
+        raise LocalError(with_line(message, text, "daemon", number)) from error
 
 
 def _checked(what: str, key: str, check: Callable[[], Any]) -> Any:
@@ -542,19 +484,3 @@ def _float_settings(daemon: DaemonSpec) -> Iterable[tuple[str, float]]:
     if daemon.health is not None:
         yield "health.interval_s", daemon.health.interval_s
         yield "health.timeout_s", daemon.health.timeout_s
-
-
-def _nearest(word: str, legal: Iterable[str]) -> str:
-    """Returns the likely key: another program's name for it, a short form of it (`cmd`), or the most similar one."""
-    import difflib
-
-    choices = sorted(legal)
-    if _SYNONYMS.get(word) in choices:
-        return _SYNONYMS[word]
-    short = [choice for choice in choices if len(word) > 1 and _shortens(word, choice)]
-    return short[0] if len(short) == 1 else difflib.get_close_matches(word[:64], choices, n=1, cutoff=0.0)[0]
-
-
-def _shortens(word: str, whole: str) -> bool:
-    rest = iter(whole)
-    return word[0] == whole[0] and all(char in rest for char in word)

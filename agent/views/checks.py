@@ -170,6 +170,6 @@ VIEW: PolledView[CheckRow] = list_view(
     lead=STATES.lead,
     summary=STATES.summary,
     every_s=2,
-    none="no checks; put a `[[check]]` into a file, as in examples/homelab.toml, and run `qd apply FILE`",
+    none="no checks; add one with `qd checks add NAME URL`",
     empty=("no checks", "`qd checks add NAME URL` watches a web site or a port"),
 )  # fmt: skip

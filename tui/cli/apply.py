@@ -76,11 +76,23 @@ class Proposal:
     metavar="ID",
     help="Fail unless this spec (see `qd specs`) is still the active one, so that no newer change is lost.",
 )
+@click.option(
+    "--check", is_flag=True, help="Only validate the file, without keys or a mesh. Exit status 0 or 2."
+)
+@click.option("--schema", is_flag=True, help="Print the JSON Schema of spec files, for editors.")
 @confirm_option(
     "Go back to the previous spec after this time, such as 5m, unless you run `qd confirm` before."
 )
 @scoped("dry_run", "yes", "show", "timeout", dry_run="Show what would change, and change nothing.")
-def apply(scope: Scope, spec: str | None, restore: str | None, base: str | None, confirm: int | None) -> int:
+def apply(
+    scope: Scope,
+    spec: str | None,
+    restore: str | None,
+    base: str | None,
+    confirm: int | None,
+    check: bool,
+    schema: bool,
+) -> int:
     """Set up the checks, alerts, patch windows and daemons of a mesh as SPEC.toml says. It shows the changes first, and
     asks.
 
@@ -91,6 +103,12 @@ def apply(scope: Scope, spec: str | None, restore: str | None, base: str | None,
     Example:
       qd apply fleet.toml --dry-run
     """
+    if check or schema:
+        if (check and schema) or scope.more["show"] or restore is not None:
+            raise Fail(USAGE, "apply: give only one of --check, --schema, --show and --restore")
+        if base is not None:
+            raise Fail(USAGE, "apply: --base needs a mesh; use it with --dry-run instead")
+        return _check(scope, spec) if check else _print_schema(spec)
     if scope.more["show"]:
         if spec is not None:
             raise Fail(USAGE, "apply: --show prints the spec in force; leave out SPEC.toml")
@@ -109,6 +127,24 @@ def apply(scope: Scope, spec: str | None, restore: str | None, base: str | None,
     text = read_spec_file(spec)
     proposal = Proposal(spec, text, parse_spec(spec, text), condition, base)
     return run(_apply(choose_mesh(scope), proposal))
+
+
+def _check(scope: Scope, path: str | None) -> int:
+    from tui.cli.validate_spec import validate
+
+    if path is None:
+        raise Fail(USAGE, "apply: no file given; write `qd apply --check SPEC.toml`")
+    text = read_spec_file(path)
+    return validate(path, text, parse_spec(path, text), as_json=scope.json)
+
+
+def _print_schema(path: str | None) -> int:
+    from agent.spec.json_schema import spec_schema
+
+    if path is not None:
+        raise Fail(USAGE, "apply: --schema takes no file; write `qd apply --schema >spec.schema.json`")
+    document(spec_schema())
+    return OK
 
 
 async def _restore(scope: Scope, name: str, condition: Condition | None, base: str | None) -> int:

@@ -208,6 +208,15 @@ ANSWERS: dict[str, Answer] = {
             "reason": "why it can't be reached",
         },
     ),
+    "apply --check": Answer(
+        "`qd apply --check`",
+        ONE,
+        {
+            "file": "the file, which is valid",
+            "entries": "the number of entries, by table",
+            "warnings": "likely mistakes",
+        },
+    ),
     "config": Answer("`qd config`", MANY, {key: CONFIG.fields[key].described() for key in JSON_KEYS}),
     **{spec.command_name: _of_list(spec) for spec in LISTS.values() if spec.command_name},
     "events": Answer(

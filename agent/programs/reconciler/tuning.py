@@ -127,8 +127,9 @@ def with_overrides(overrides: dict[str, object]) -> EngineConfig:
         if name not in EngineConfig.__struct_fields__:
             import difflib
 
-            nearest = difflib.get_close_matches(name, EngineConfig.__struct_fields__, 1, 0.0)
-            raise LocalError(f"config has no field `{name}`; did you mean `{nearest[0]}`?")
+            nearest = difflib.get_close_matches(name, EngineConfig.__struct_fields__, 1)
+            hint = f"did you mean `{nearest[0]}`?" if nearest else "remove it"
+            raise LocalError(f"config has no field `{name}`; {hint}")
     try:
         return msgspec.convert(overrides, EngineConfig)
     except msgspec.ValidationError as error:

@@ -78,7 +78,7 @@ def names(args):
     ],
 )
 def test_wrong_entry_is_refused_by_its_key_with_advice(key, value):
-    with pytest.raises(LocalError, match=f"^patch night: .*`{key}`.*; "):
+    with pytest.raises(LocalError, match=rf"^line \d+: patch night: .*`{key}`.*; "):
         entry(**{key: value})
 
 

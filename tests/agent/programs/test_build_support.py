@@ -66,6 +66,23 @@ def test_nodes_that_cannot_read_a_spec_are_named_and_silent_ones_are_skipped() -
     assert refused.value.code == "old_build" and "a workstation with `qd update older`" in str(refused.value)
 
 
+@pytest.mark.parametrize(
+    "text", ["[[Host]]", "route = []", "[[check]]\nenabled = true", "[[alert]]\nseverity = 'warning'"]
+)
+def test_keys_of_0_6_are_refused_even_if_the_old_host_does_not_respond(text: str) -> None:
+    record = SimpleNamespace(id=1, name="old", is_host=True, level=5, back_within_s=180, fresh=False)
+    member = SimpleNamespace(id=1, present=True, record=record)
+
+    async def call(target, method, params):
+        raise Unreachable("no answer")
+
+    swim = SimpleNamespace(members={1: member}, local=None)
+    support = BuildSupport(swim, FanoutOver([member], call), None)
+    with pytest.raises(Refused, match="old runs an older version") as refused:
+        asyncio.run(support.refuse_unread(text.encode()))
+    assert refused.value.code == "old_build"
+
+
 def test_certificate_bound_to_an_address_is_refused_while_a_node_runs_version_0_1_0(tmp_path: Path) -> None:
     """Version 0.1.0 checks each record for an address, and would treat records as void that count elsewhere."""
     need("ssh-keygen")

@@ -258,3 +258,12 @@ def test_changes_in_one_line_name_entries_and_not_their_keys() -> None:
     old, new = read_spec(OLD), read_spec(NEW)
     assert changes_text(old, new) == "changed web, chain orders; added new, artifact model; removed gone"
     assert changes_text(old, read_spec("# a comment\n" + OLD)) == "only comments or layout"
+
+
+def test_entries_without_a_name_show_their_keys_and_a_new_order_of_hosts_is_a_change() -> None:
+    everywhere = "[[host]]\ndisk_full = 80\n"
+    databases = '[[host]]\non = "tag.role=db"\ndisk_full = 97\n'
+    both = read_spec(everywhere + databases)
+    added = diff_specs(read_spec(everywhere), both)
+    assert added.lines() == ["+ host tag.role=db", "    disk_full: 97", "= 1 unchanged"]
+    assert "    position: 1 → 2" in diff_specs(both, read_spec(databases + everywhere)).lines()

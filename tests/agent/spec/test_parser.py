@@ -124,7 +124,7 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
             daemon("control = { drain = 'SIGHUP' }"),
             "daemon a: no key `control.drain`; did you mean `control.drain",
         ),
-        ("[[chain]]\nname='c'\ncount=3", "chain c: no key `count`; did you mean"),
+        ("[[chain]]\nname='c'\ncount=3", "chain c: no key `count`; it belongs in [[daemon]] or [[check]]"),
         ("[[demon]]\nname='x'", "spec: no table `demon`; did you mean `[[daemon]]`?"),
         ("[daemon]\nname='x'", "daemon: not a list of tables; write [[daemon]]"),
         ("daemon = [3]", "daemon: not a list of tables"),
@@ -158,7 +158,7 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
         (daemon("on='kin=compute'"), "daemon a: `on`: no key 'kin'; use kind, node or tag.KEY"),
         (daemon("on='compute'"), "daemon a: `on`: 'compute' is not a term; write it as kind=compute"),
         (daemon("on='kind=a,kind=b'"), "daemon a: `on`: kind= appears twice"),
-        (daemon("after=['b']"), "daemon a: `after`: no daemon b; did you mean a?"),
+        (daemon("after=['b']"), "daemon a: `after`: no daemon b; name another"),
         (
             daemon("after=['a']"),
             "daemon a → a: `after`: each waits for the next one in a circle; remove one `after`",
@@ -179,7 +179,7 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
         (daemon("health={exec='a b'}"), "daemon a: `health.exec`: expected a list"),
         (
             daemon("stop_signal='SIGFOO'"),
-            "daemon a: `stop_signal`: SIGFOO is not a signal on this host; did you mean SIG",
+            "daemon a: `stop_signal`: SIGFOO is not a signal on this host; use a name such as SIGTERM",
         ),
         (
             daemon("control={drain_start='usr1'}"),
@@ -246,7 +246,9 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
 def test_invalid_spec_gives_one_line_with_entry_key_and_cure(text: str, printed: str) -> None:
     with pytest.raises(LocalError) as why:
         read_spec(text)
-    assert str(why.value).startswith(printed) and "\n" not in str(why.value) and len(str(why.value)) < 400
+    message = str(why.value)
+    assert re.match(rf"(line \d+: )?{re.escape(printed)}", message)
+    assert "\n" not in message and len(message) < 400
 
 
 def test_chain_without_limits_keeps_64_mebibytes_of_any_age() -> None:

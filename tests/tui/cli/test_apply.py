@@ -287,7 +287,10 @@ def test_same_spec_again_is_told_to_change_nothing(qd: Qd, agent: JudgingAgent) 
 @pytest.mark.parametrize(
     ("text", "printed"),
     [
-        ("[[daemon]]\nname='web'\ncmd=['x']", "spec.toml: daemon web: no key `cmd`; did you mean `command`?"),
+        (
+            "[[daemon]]\nname='web'\ncmd=['x']",
+            "spec.toml: line 3: daemon web: no key `cmd`; did you mean `command`?",
+        ),
         ("[[daemon]", "spec.toml: line 1: "),
         (
             "",

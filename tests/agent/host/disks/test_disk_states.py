@@ -42,6 +42,21 @@ def test_disk_is_full_from_90_percent_until_below_85() -> None:
     assert states(*(space(0.1, inodes=each) for each in (0.899, 0.9, 0.85, 0.849))) == "ok full full ok"
 
 
+def test_disk_full_replaces_the_space_rule_and_raising_it_resolves_at_once() -> None:
+    memory = DiskMemory()
+    for reading, percent, state in (
+        (space(0.96), None, "full"),
+        (space(0.96), 97, "ok"),
+        (space(0.97, 10_000), 97, "full"),
+        (space(0.95), 97, "full"),
+        (space(0.949), 97, "ok"),
+        (space(0.1, inodes=0.9), 97, "full"),
+        (space(0.01), 1, "full"),
+        (space(0.0), 1, "ok"),
+    ):
+        assert judge(Look(DATA, reading), memory, "a", 1000 * BEGIN_S, percent).row.state == state
+
+
 def test_large_disk_is_full_only_with_little_room() -> None:
     assert (
         states(*(space(1 - free / 10_000, 10_000) for free in (500, 100, 99, 150, 151)))

@@ -15,6 +15,7 @@ from agent.host.hardware.read_host import read_host
 from agent.host.hardware.readings import Hardware, HardwareRequest
 from agent.process.reader import Reader
 from tests.agent.host.hardware.fake_host import FakeHost, ata
+from tests.waiting import async_wait_until
 
 MDSTAT = "md0 : active raid1 sda[0] sdb[1]\n      100 blocks {}\n"
 
@@ -125,5 +126,23 @@ def test_failing_array_stays_while_mdstat_hangs_or_the_reader_fails(
         )
         report = await watched.rows(Query(refresh=True))
         assert report.rows[0].name == "md0" and [each.source for each in report.unread] == ["hardware"]
+
+    asyncio.run(play())
+
+
+def test_ignoring_hardware_applies_to_a_running_monitor(host: FakeHost) -> None:
+    async def play() -> None:
+        host.write({"proc/mdstat": MDSTAT.format("[2/1] [U_]")})
+        phrases = []
+        watched = HardwareMonitor(host.root / "hardware.json", ("*",), str, phrases.append, host.root)
+        running = asyncio.create_task(watched.run())
+        await asyncio.sleep(0)
+        for pattern in ("md0", "*"):
+            watched.set_ignored(())
+            await async_wait_until(lambda: phrases[-1:] == ["md0 is failing"], "the array is reported")
+            watched.set_ignored((pattern,))
+            assert phrases[-1] == ""
+            assert (await watched.rows(Query(brief=True))).rows == []
+        running.cancel()
 
     asyncio.run(play())

@@ -1,0 +1,46 @@
+"""`qd apply --check`: finds the mistakes in a spec that show without keys or a mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from agent.alerts.evaluate.matchers import can_never_fire
+from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.command_warnings import command_warnings
+from agent.spec.parser import TABLES
+from agent.spec.slips import Slip, find_slips
+from agent.spec.spec_file import FleetSpec
+from agent.spec.spec_lines import with_line
+from tui.cli.common import document, out
+from tui.exit_codes import OK, USAGE, Fail
+from tui.ops.scope import say
+
+
+def validate(path: str, text: str, spec: FleetSpec, *, as_json: bool) -> int:
+    """Prints the result for a parsed spec. Raises Fail for an entry that `qd apply` would refuse to add."""
+    warnings = []
+    for slip in (*find_slips(spec), *_alerts_that_never_fire(spec)):
+        table = next(name for name, struct in TABLES.items() if isinstance(slip.entry, struct))
+        number = getattr(spec, table).index(slip.entry) + 1
+        message = with_line(slip.text, text, table, number)
+        if slip.is_grave:
+            raise Fail(USAGE, f"{path}: {message}")
+        warnings.append(message)
+    warnings += command_warnings(spec)
+    counts = {table: len(getattr(spec, table)) for table in TABLES}
+    if as_json:
+        document({"file": path, "entries": counts, "warnings": warnings})
+        return OK
+    for warning in warnings:
+        say(f"{path}: warning: {warning}")
+    contents = ", ".join(f"{count} [[{table}]]" for table, count in counts.items() if count)
+    out(f"{path} is valid: {contents or 'no entries'}")
+    return OK
+
+
+def _alerts_that_never_fire(spec: FleetSpec) -> Iterator[Slip]:
+    entries = {alert.name: alert for alert in spec.alert}
+    for rule in rules_in_force(spec.alert):
+        reason = can_never_fire(rule)
+        if reason and rule.name in entries:
+            yield Slip(entries[rule.name], f"alert {rule.name}: {reason}", is_grave=True)
