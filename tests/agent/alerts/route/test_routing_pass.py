@@ -198,7 +198,7 @@ def test_missed_alert_is_replaced_only_by_a_newer_one_that_notifies(is_owed):
     [(DEAD, 988_001, True), (DEAD, 988_000, False), (MESH_LOST, 999_000, False)],
 )
 def test_doubtful_outage_stays_open_until_a_restart_would_be_known(cause, over_ms, is_held):
-    found = routed(replace(NEW, cause=cause, over_ms=over_ms, doubtful=True))
+    found = routed(replace(NEW, cause=cause, node_id=f"{2:016x}", over_ms=over_ms, doubtful=True))
     assert found.holds == ({"y": holds.OWN_NETWORK} if is_held else {})
     assert bool(found.changed) != is_held
 
