@@ -109,6 +109,12 @@ def test_short_failure_fires_only_matching_rules_without_for() -> None:
     assert sorted(name for name, _ in site.notifications()) == ["a", "a", "b", "b"]
 
 
+def test_short_failure_of_a_disabled_heartbeat_sends_nothing() -> None:
+    site = Site(keys="enabled = false")
+    site.fail_briefly()
+    assert site.titles() == []
+
+
 def test_short_failure_in_a_pause_sends_nothing() -> None:
     site = Site(keys='pause = { schedule = "0 15 * * *", for = "9m" }')
     assert site.checks[0]["paused"]

@@ -178,6 +178,15 @@ def check_cases() -> Iterator[Case]:
     yield "check with one probing host", played("checks", down(hosts=1))
     yield "checks fail together", played("checks", [down(name, group="proxy") for name in ("shop", "blog")])
     yield "check flaps", played("checks", *[down(), check("up")] * 2, down(), seconds=20)[-1:]
+    command = {"name": "queue", "kind": "command", "target": "check_mailq", "hosts": [about(2)]}
+    yield (
+        "command check",
+        played(
+            "checks",
+            check("down", reason="n2: 61 mails", **command),
+            check("up", reason="n2: 2 mails", **command),
+        ),
+    )
     yield "certificate", played("checks", certificate(9), certificate(90))
     line = {"hosts": [about(1)], "checks": ["shop", "blog"], "detail": "no answer", "mesh": "alpha"}
     yield "uplink fails", played("checks", CHECKS.more_rows({LINE_DOWN: line}), [])
