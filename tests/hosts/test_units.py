@@ -127,3 +127,16 @@ def test_units_of_a_login_or_one_run_do_not_count_as_starting_with_the_host(
         assert enabled[f"{name}.service"] is False, name
     for name in ("ssh", "dbus", "systemd-journald", "systemd-logind"):
         assert enabled[f"{name}.service"] is True, name
+
+
+def test_host_entry_ignores_a_failed_unit_until_it_is_removed(operator: Operator, host: NspawnHost) -> None:
+    def failing() -> list[bool]:
+        return [row["failing"] for row in operator.ask("services", "noisy")]
+
+    host.write("etc/systemd/system/noisy.service", "[Service]\nExecStart=/bin/false\n")
+    host.ssh("systemctl daemon-reload; systemctl start noisy")
+    operator.apply('[[host]]\nignore_services = ["noisy"]\n')
+    wait_until(lambda: failing() == [False], "the unit is ignored", 60)
+    operator.apply("host = []\n")
+    wait_until(lambda: failing() == [True], "the unit is failing", 60)
+    assert "ignore_services" in operator.output("qd config web-1")
