@@ -287,6 +287,7 @@ class CheckLoop:
             headers=tuple(check.headers.items()),
             secrets=tuple(headers),
             verify=check.verify,
+            tls_name=check.tls_name or "",
             if_untrusted="if that is intended, set verify = false",
             redirects=REDIRECTS if check.redirects is None else check.redirects,
         )

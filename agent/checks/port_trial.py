@@ -10,11 +10,12 @@ import re
 import msgspec
 
 from agent.core.lists.suggestions import Suggestion
-from agent.core.ops.endpoint import Endpoint
+from agent.core.ops.endpoint import Endpoint, parse_check_url
 from agent.core.ops.probe_result import Expectation
 from agent.host.services.listeners import EVERY_ADDRESS, SYSTEMD, Listener
 from agent.mesh.network.probe import ProbeFailed, probe
 from agent.mesh.network.probe.connection import connect
+from discovery.member import addr_text
 
 LOOPBACK = "127.0.0.1"
 CONNECT_TIMEOUT_S = 1.0
@@ -39,6 +40,8 @@ NO_HTTP_PORTS = {
     11211: "memcached", 27017: "mongodb", 515: "lpd", 631: "ipp", 9100: "printer", 9101: "printer", 9102: "printer",
 }  # fmt: skip
 """Well-known ports that are never sent an HTTP request, whichever program listens, with their protocols."""
+DNS_PORT = 53
+DNS_PROGRAMS = frozenset({"named", "unbound", "dnsmasq", "kresd", "pdns_recursor", "dnscrypt-proxy"})
 EXPORTERS = re.compile(r".*[-_]exporter|prometheus.*")
 """Names of Prometheus exporters, which speak HTTP although they use the printer ports 9100 to 9102."""
 TLS_PORTS = (2376, 5001, 8006, 8007, 8920, 10000, 10250)
@@ -65,8 +68,42 @@ def own_address(listener: Listener) -> str:
     return str(min(found, key=lambda each: (str(each) != LOOPBACK, not each.is_loopback, each.version)))
 
 
+def is_expectable(status: int) -> bool:
+    """Returns False for an HTTP status that a check must not expect: a bad request, or a temporary error."""
+    return status < 500 and status not in (400, 408, 429)
+
+
 async def try_port(listener: Listener) -> Suggestion:
-    """Tests a listening port, and returns a suggested check. Redirects aren't followed: they may lead to another host."""
+    """Tests a listening port, and returns a suggested check."""
+    is_dns_port = DNS_PORT in (listener.port, listener.inner_port)
+    if is_dns_port or listener.programs & DNS_PROGRAMS:
+        suggestion = await _by_dns(listener)
+        if suggestion is not None:
+            return suggestion
+    suggestion = await _try_connection(listener)
+    if is_dns_port:
+        advice = f"to test lookups, use {_dns_url(listener, 'NAME')} with a name that this server resolves"
+        return msgspec.structs.replace(suggestion, note=advice)
+    return suggestion
+
+
+async def _by_dns(listener: Listener) -> Suggestion | None:
+    """Suggests a DNS check if the server resolves `localhost`, which it does without asking another server."""
+    url = _dns_url(listener, "localhost")
+    response = await probe(parse_check_url(url), RESPONSE_TIMEOUT_S)
+    if not response.ok:
+        return None
+    note = "replace localhost with one of your names to test zones or forwarding too"
+    return Suggestion(service=_service(listener), port=listener.port, url=url, note=note)
+
+
+def _dns_url(listener: Listener, name: str) -> str:
+    server = addr_text((own_address(listener), listener.port)).removesuffix(f":{DNS_PORT}")
+    return f"dns://{server}/{name}"
+
+
+async def _try_connection(listener: Listener) -> Suggestion:
+    """Suggests an HTTP or TCP check. Redirects aren't followed: they may lead to another host."""
     address = own_address(listener)
     is_non_http = speaks_no_http(listener)
     # `_tcp` suggests a plain TCP check; `off` is the reason for leaving that check disabled.
@@ -83,7 +120,7 @@ async def try_port(listener: Listener) -> Suggestion:
                 is_non_http = True  # an HTTP server never sends first
         except ProbeFailed as error:
             if error.result == "refused" and listener.addresses == ("::",):  # the socket is IPv6-only
-                return await try_port(listener._replace(addresses=("::1",)))
+                return await _try_connection(listener._replace(addresses=("::1",)))
             return _tcp(listener, address, off=error.detail)
     if not is_non_http:
         return await _by_http(listener, address)
@@ -125,8 +162,8 @@ async def _by_http(listener: Listener, address: str) -> Suggestion:
             note = f"/ answers {response.detail}, so only the port is checked"
         if status is None or status == 400:
             continue  # many TLS ports respond to plain HTTP with 400
-        if status >= 500 or status in (408, 429):
-            break  # a check must not expect a temporary error
+        if not is_expectable(status):
+            break
         return Suggestion(
             service=_service(listener),
             port=listener.port,

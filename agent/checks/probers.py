@@ -85,6 +85,7 @@ class Target(NamedTuple):
         # Without the newer keys the checksum must equal that of 0.4.0, whose hosts may probe or aggregate the check.
         uses_newer_keys = any(each is not None for each in newer)
         stamp = zlib.crc32(msgspec.json.encode(keys + newer if uses_newer_keys else keys))
+        stamp = zlib.crc32((check.tls_name or "").encode(), stamp)  # unchanged without the key
         is_name = bool(host) and _ip(host) is None
         return cls(check, endpoint, host, is_name, every_ms(check) / 1000, stamp)
 

@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from agent.checks.port_trial import try_port
+from agent.checks.site_trial import (
+    READ_TIMEOUT_S,
+    Site,
+    WebServer,
+    checked_sites,
+    read_sites,
+    sites_at,
+    try_site,
+    web_server_of,
+)
 from agent.core.lists.checks import CHECKS, HostResult
 from agent.core.lists.listing import Query, Report
 from agent.core.lists.suggestions import Suggestion
@@ -26,9 +38,15 @@ from discovery.member import Record
 from discovery.swim import Swim
 
 PORTS_MAX = 96
-"""Maximum number of ports that a host tests for one `qd suggest` request."""
+"""Maximum number of ports and sites that a host tests for one `qd suggest` request."""
 AT_ONCE = 32
 """Number of ports tested concurrently. A port that never responds takes 7.5 s."""
+
+
+class _Trial(NamedTuple):
+    listener: Listener
+    site: Site | None = None
+    note: str = ""
 
 
 class Suggester:
@@ -47,14 +65,32 @@ class Suggester:
         if not query.refresh or not (me.is_host or query.all):
             return Report([])
         listeners, notes = await read_listeners(self._services)
-        wanted = await self._unchecked(listeners, me)
-        if len(wanted) > PORTS_MAX:
-            notes.append(f"tried {PORTS_MAX} of its {len(wanted)} ports; add these checks, then ask again")
-        found = await asyncio.gather(*map(self._try, wanted[:PORTS_MAX]))
+        trials = await self._plan_trials(listeners, me)
+        if len(trials) > PORTS_MAX:
+            notes.append(
+                f"tried {PORTS_MAX} of its {len(trials)} ports and sites; add these checks, then ask again"
+            )
+        found = await asyncio.gather(*map(self._try, trials[:PORTS_MAX]))
         if me.limit:
             reason = "a host with a max_role below admin probes no checks"
             found = [msgspec.structs.replace(each, off=each.off or reason) for each in found]
         return Report(found, notes)
+
+    async def _plan_trials(self, listeners: Sequence[Listener], me: Record) -> list[_Trial]:
+        """Returns a trial for each port and each virtual host that has no check."""
+        unchecked = await self._unchecked(listeners, me)
+        covered_sites = checked_sites(check for check in self._chains.spec.check if _may_reach(check, me))
+        sites_by_server = await _read_all_sites(listeners)
+        trials = []
+        for listener in listeners:
+            server = web_server_of(listener)
+            sites, note = sites_at(listener, sites_by_server.get(server) if server else None)
+            if listener in unchecked:
+                trials.append(_Trial(listener, note=note))
+            trials += [
+                _Trial(listener, site) for site in sites if (site.name, listener.port) not in covered_sites
+            ]
+        return trials
 
     async def _unchecked(self, listeners: Iterable[Listener], me: Record) -> list[Listener]:
         """Returns the listeners to which no existing check connects."""
@@ -68,9 +104,29 @@ class Suggester:
             checked.update(checked_here(check, results.get(check.name, ()), me, own))
         return [listener for listener in listeners if not is_covered(listener, checked, own)]
 
-    async def _try(self, listener: Listener) -> Suggestion:
+    async def _try(self, trial: _Trial) -> Suggestion:
         async with self._slots:
-            return await try_port(listener)
+            if trial.site is not None:
+                return await try_site(trial.listener, trial.site)
+            suggestion = await try_port(trial.listener)
+        notes = filter(None, (suggestion.note, trial.note))
+        return msgspec.structs.replace(suggestion, note="; ".join(notes))
+
+
+async def _read_all_sites(listeners: Iterable[Listener]) -> dict[WebServer, list[Site] | None]:
+    """Reads one configuration after the other. Servers that aren't read in time are left out."""
+    found: dict[WebServer, list[Site] | None] = {}
+    deadline = time.monotonic() + READ_TIMEOUT_S
+    for server in map(web_server_of, listeners):
+        if server is not None and server not in found and time.monotonic() < deadline:
+            found[server] = await read_sites(server)
+    return found
+
+
+def _may_reach(check: CheckSpec, me: Record) -> bool:
+    """Returns False for a check of an address that only other hosts probe, such as their own loopback."""
+    has_address = check.url is not None and is_numeric((parse_check_url(check.url).host, 0))
+    return not has_address or read_selector(check.on).matches(me)
 
 
 def checked_here(

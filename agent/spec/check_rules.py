@@ -25,7 +25,7 @@ BODY_MAX_BYTES = HEADER_MAX_BYTES = 8192
 PAUSE_MIN_MS = 1_000
 SECRET_HEADERS = ("authorization", "cookie")
 HTTP_KEYS = ("status", "secrets", "method", "body", "headers", "absent", "redirects")
-URL_KEYS = ("contains", *HTTP_KEYS, "every", "timeout", "count", "verify", "failures")
+URL_KEYS = ("contains", *HTTP_KEYS, "every", "timeout", "count", "verify", "tls_name", "failures")
 HEARTBEAT_KEYS = ("grace", "timezone", "good", "token")
 COMMAND_KEYS = ("user", "every", "timeout", "failures")
 KEYS_OF_KIND = {"url": URL_KEYS, "heartbeat": HEARTBEAT_KEYS, "command": COMMAND_KEYS}
@@ -35,6 +35,7 @@ _KINDS_OF_KEY = {
     "contains": ("http", "https", "dns"),
     **dict.fromkeys(HTTP_KEYS, ("http", "https")),
     "verify": ("http", "https", "tls"),  # http may redirect to https
+    "tls_name": ("https", "tls"),
 }
 TOKEN = re.compile(rb"[\w-]{10,64}")
 """Value of the secret that a heartbeat's `token` names."""
@@ -123,6 +124,7 @@ def check_rules(check: CheckSpec) -> Iterator[tuple[str, Callable[[], object]]]:
         if endpoint.scheme not in _KINDS_OF_KEY[key]:
             yield key, partial(_refuse, f"means nothing for {endpoint.scheme}://")
     yield "contains", partial(_check_contains, endpoint, check.contains)
+    yield "tls_name", partial(_check_tls_name, check.tls_name)
     yield "secrets", partial(_check_names, check.secrets)
     yield "headers", partial(_check_headers, check)
     yield "body", partial(_check_body, check.body or "")
@@ -191,6 +193,11 @@ def _check_pause(pause: Pause) -> None:
     _at_least(duration_ms(pause.for_), PAUSE_MIN_MS)
     if pause.timezone is not None:
         check_timezone(pause.timezone)
+
+
+def _check_tls_name(name: str | None) -> None:
+    if name is not None and not re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", name, re.ASCII):
+        raise ValueError('not a host name in ASCII; write tls_name = "shop.example.org"')
 
 
 def _check_body(body: str) -> None:

@@ -44,7 +44,7 @@ INNER: Mapping[str, frozenset[str]] = {
 }
 
 TABLES_SINCE_0_6 = ("host", "route", "silence")
-KEYS_SINCE_0_6 = {"alert": ("severity",), "check": ("command", "user", "enabled", "severity")}
+KEYS_SINCE_0_6 = {"alert": ("severity",), "check": ("command", "user", "enabled", "severity", "tls_name")}
 
 OLD_AGE = re.compile(r"[0-9]{1,15}(ms|s|m|h|d)")
 

@@ -304,6 +304,8 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     the URL's own origin only."""
     verify: bool = True
     """`false` accepts any certificate, and old versions of TLS."""
+    tls_name: Annotated[str, Meta(min_length=1, max_length=253)] | None = None
+    """The server name for the TLS handshake (SNI), which the certificate must match. Default: the URL's host."""
     heartbeat: str | int | float | None = None
     """When a job is due: as in a crontab (`"0 3 * * *"`), or a duration from `"5s"`, such as `"1d"`."""
     grace: str | int | float | None = None

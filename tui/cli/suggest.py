@@ -23,7 +23,8 @@ from tui.ops.scope import Scope, say
 def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Print checks for the TCP ports of services and containers that no check covers yet. Add them to your spec.
 
-    Each host tries its own ports: by HTTP(S) where that answers, else by TCP. Nothing is applied. Your key needs role
+    Each host tries its own ports: by HTTP(S) or DNS where that works, else by TCP. Each virtual host of nginx, Apache
+    or Caddy gets its own check. Nothing is applied. Your key needs role
     operate.
 
     NODE: the name of a node, or a filter such as tag.zone=a. Without it, all hosts of your mesh.

@@ -10,17 +10,30 @@ from tui.model.check_entries import Entry, Names, Value
 
 
 def suggested_entries(rows: Sequence[Suggestion], taken: Collection[str]) -> list[Entry]:
-    """Returns an entry for each row, by host and service. It is named `HOST-SERVICE`, and with its port if the service has
-    several."""
-    names, entries = Names(taken), []
-    uses = Counter([*taken, *(f"{row.node}-{row.service}" for row in rows)])
-    for row in sorted(rows, key=lambda row: (row.node or "", row.service, row.port)):
-        wish = f"{row.node}-{row.service}"
-        keys: dict[str, Value] = {"url": row.url, "on": f"node={row.node}"}
-        if row.status is not None:
-            keys["status"] = [row.status]
-        if row.url.startswith("https:"):
-            keys["verify"] = False  # its certificate is for a name, and the URL has an address
-        name = names.new(wish if uses[wish] == 1 else f"{wish}-{row.port}")
-        entries.append(Entry(name, keys, [row.note] * bool(row.note), row.off))
+    """Returns an entry for each row, by host and service. Its name is `HOST-SERVICE` or `HOST-SITE`, with the port
+    added if there are several."""
+    names = Names(taken)
+    uses = Counter([*taken, *map(_preferred_name, rows)])
+    entries = []
+    for row in sorted(rows, key=lambda row: (row.node or "", row.service, row.port, row.server_name)):
+        preferred = _preferred_name(row)
+        name = names.new(preferred if uses[preferred] == 1 else f"{preferred}-{row.port}")
+        entries.append(Entry(name, _keys(row), [row.note] if row.note else [], row.off))
     return entries
+
+
+def _preferred_name(row: Suggestion) -> str:
+    return f"{row.node}-{row.server_name or row.service}"
+
+
+def _keys(row: Suggestion) -> dict[str, Value]:
+    keys: dict[str, Value] = {"url": row.url, "on": f"node={row.node}"}
+    if row.server_name:
+        keys["headers"] = {"Host": row.server_name}
+    if row.status is not None:
+        keys["status"] = [row.status]
+    if row.url.startswith("https:"):
+        keys["verify"] = False  # as in the host's trial, since the certificate may be self-signed
+        if row.server_name:
+            keys["tls_name"] = row.server_name
+    return keys

@@ -18,13 +18,14 @@ class Suggestion(Listed, frozen=True, kw_only=True):
     status: Annotated[int | None, Doc("the HTTP status that the check has to name")] = None
     note: Annotated[str, Doc("advice for the reader")] = ""
     off: Annotated[str, Doc("the reason why the check would not be up; empty if it is")] = ""
+    server_name: Annotated[str, Doc("the virtual host to request; empty for the default site")] = ""
 
 
 SUGGESTIONS = ListSpec(
     "suggestions",
     Suggestion,
     "checks for the ports that have none; only with `Query.refresh`, and of a workstation only with `Query.all`",
-    identity=("node_id", "service", "url"),
+    identity=("node_id", "service", "url", "server_name"),
     role="operate",
     other_meshes=None,
     refresh_s=30.0,

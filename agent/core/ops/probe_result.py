@@ -29,6 +29,8 @@ class Expectation(msgspec.Struct, frozen=True, kw_only=True):
     secrets: tuple[tuple[str, bytes], ...] = ()
     """Headers that are sent to the origin of the first URL only."""
     verify: bool = True
+    tls_name: str = ""
+    """Replaces the host of the first URL in TLS handshakes."""
     if_untrusted: str = ""
     """Advice that follows the detail if this host doesn't trust the certificate's issuer, or the server's TLS is too old."""
     redirects: int = 0

@@ -33,6 +33,8 @@ class Listener(NamedTuple):
     """Names of the processes that listen, and of a container's image."""
     inner_port: int | None = None
     """The port inside a container."""
+    pid: int | None = None
+    """The oldest process that listens."""
 
 
 async def read_listeners(services: HostServices) -> tuple[list[Listener], list[str]]:
@@ -130,7 +132,7 @@ def _host_listeners(
         if service is None:
             unowned.add(bound.port)
         else:
-            found.append(Listener(service, bound.port, (bound.address,), programs))
+            found.append(Listener(service, bound.port, (bound.address,), programs, pid=held[0].pid))
     return found, unowned
 
 
@@ -156,16 +158,17 @@ def _published(
         container_port, _, protocol = key.partition("/")
         if protocol != "tcp" or not container_port.isdecimal() or not isinstance(bindings, list):
             continue
-        listening_processes = (
+        listening_processes = [
             each
             for bound in container_sockets
             if bound.port == int(container_port)
             for each in holders.get(bound, ())
-        )
+        ]
+        pid = listening_processes[0].pid if listening_processes else None
         programs = frozenset({image, *(ports.program(each.pid) for each in listening_processes)})
         for binding in map(mapping, bindings):
             port = str(binding.get("HostPort"))
             # An empty `HostIp` means all of the host's addresses.
             address = str(binding.get("HostIp") or "0.0.0.0")
             if port.isdecimal() and int(port) and is_numeric((address, 0)):
-                yield Listener(container.name, int(port), (address,), programs, int(container_port))
+                yield Listener(container.name, int(port), (address,), programs, int(container_port), pid)

@@ -123,3 +123,25 @@ def test_program_is_known_by_its_name_or_port(listener: Listener, is_quiet: bool
 )
 def test_loopback_comes_before_other_addresses(addresses: tuple[str, ...], chosen: str) -> None:
     assert own_address(Listener("shop", 80, addresses)) == chosen
+
+
+def test_name_server_gets_a_dns_check(monkeypatch):
+    monkeypatch.setattr(port_trial, "RESPONSE_TIMEOUT_S", 100)
+
+    class Resolver(asyncio.DatagramProtocol):
+        def connection_made(self, transport):
+            self.transport = transport
+
+        def datagram_received(self, query, sender):
+            header = query[:2] + bytes.fromhex("8180 0001 0001 0000 0000")
+            record = bytes.fromhex("c00c 0001 0001 00000000 0004 7f000001")
+            self.transport.sendto(header + query[12:] + record, sender)
+
+    async def run():
+        transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(Resolver, ("127.0.0.1", 0))
+        with contextlib.closing(transport):
+            port = transport.get_extra_info("sockname")[1]
+            return await try_port(Listener("pihole", port, ("127.0.0.1",), inner_port=53))
+
+    found = asyncio.run(run())
+    assert (found.url, found.off) == (f"dns://127.0.0.1:{found.port}/localhost", "")

@@ -106,7 +106,7 @@ class _Probe:
                     self._if_late = "tls", "no answer to the TLS handshake"
                     await shake_hands(
                         connection,
-                        endpoint.host,
+                        self._tls_name(endpoint),
                         self._expected.verify,
                         self._lifetimes,
                         is_redirected=bool(self._redirects),
@@ -116,6 +116,12 @@ class _Probe:
                 return outcome
             endpoint = outcome
             self._redirects += 1
+
+    def _tls_name(self, endpoint: Endpoint) -> str:
+        is_first_host = endpoint.host == self._endpoint.host
+        if is_first_host and self._expected.tls_name:
+            return self._expected.tls_name
+        return endpoint.host
 
     async def _http(self, connection: Connection, endpoint: Endpoint) -> str | Endpoint:
         """Returns the detail of a good answer, or the target of a redirect."""

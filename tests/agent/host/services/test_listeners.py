@@ -63,7 +63,8 @@ def test_ports_of_units_and_containers_are_found_and_those_of_logins_and_agents_
     found, others, high = find_listeners(
         ListeningPorts(tmp_path), processes, owners, [Container(engine, "ab", "db", details)]
     )
-    assert found == [
+    assert all(each.pid in processes for each in found)
+    assert [each._replace(pid=None) for each in found] == [
         Listener("ssh.service", 22, ("0.0.0.0",), frozenset({"sshd"})),
         Listener("cafe.service", 80, ("10.0.0.5",), frozenset({"caf\ufffd"})),
         Listener(SYSTEMD, 9090, ("0.0.0.0",), frozenset({"systemd"})),

@@ -256,3 +256,11 @@ def test_wildcard_stands_for_one_label(host: str, pattern: str, matches: bool) -
 
 def test_certificate_that_ends_before_its_start_is_expiring_at_its_end() -> None:
     assert Lifetime(2000, 1000).expiring_at_ms == 1000
+
+
+def test_certificate_is_matched_against_the_tls_name(trusted):
+    authority = issue("origin ca")
+    trusted.write_bytes(authority.pem)
+    server = server_with(trusted.parent, issue("origin", authority, "origin.test"))
+    assert probed("https://127.0.0.1:{}/", OK, server, tls_name="origin.test").ok
+    assert probed("https://127.0.0.1:{}/", OK, server, tls_name="other.test").result == "tls"
