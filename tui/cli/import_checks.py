@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import os
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 import click
 
@@ -13,7 +15,7 @@ from agent.core.lists.listing import Query
 from agent.core.lists.secrets import SECRETS
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.wording import counted
-from tui.cli.common import STDIN, json_out, read_input, run, scoped
+from tui.cli.common import STDIN, json_out, read_input, read_text, run, scoped
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.send_op import print_failure
@@ -22,8 +24,10 @@ from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.spec.spec_file import CheckSpec
+    from tui.client.client import Client
     from tui.model.importing.conversion import Secret
     from tui.model.importing.monitor import Source
+    from tui.model.importing.targets import MeshTargets
 
 MESH_WAIT_S = 10
 
@@ -35,8 +39,15 @@ MESH_WAIT_S = 10
     is_flag=True,
     help="Store the passwords and tokens of the file in the mesh. A secret that exists is never replaced.",
 )
+@click.option(
+    "--env-file",
+    "env_files",
+    metavar="FILE",
+    multiple=True,
+    help="NAME=VALUE lines for the variables of a Gatus configuration. They override your environment.",
+)
 @scoped("timeout", reach=("home", "via", "mesh", "operator_key"))
-def import_(scope: Scope, file: str, store_secrets: bool) -> int:
+def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, ...]) -> int:
     """Print the monitors of Uptime Kuma, Gatus or Healthchecks as checks, to be added to your spec. It needs no mesh,
     applies nothing, and prints no password.
 
@@ -50,10 +61,11 @@ def import_(scope: Scope, file: str, store_secrets: bool) -> int:
     from tui.model.check_entries import for_mesh
     from tui.model.importing.conversion import convert
 
-    source = _read(file)
+    source = _read(file, _environment(env_files))
     scope = choose_mesh(scope)
+    in_force, targets = run(_read_mesh(scope))
     try:
-        conversion = convert(source, run(_checks_in_force(scope)))
+        conversion = convert(source, in_force, targets)
     except LocalError as error:
         raise Fail(USAGE, f"{file}: {error}") from error
     if store_secrets and (status := run(_store(scope, conversion.secrets))):
@@ -69,7 +81,9 @@ def import_(scope: Scope, file: str, store_secrets: bool) -> int:
             say(f"secret {secret.name}: the file has no usable value for {secret.meaning}; {by_hand}")
         elif not store_secrets:
             say(f"secret {secret.name}: not stored; add --store-secrets, or {by_hand}")
-    if not conversion.carried:
+    if conversion.present:
+        say(f"{counted(conversion.present, 'monitor')} skipped, because the active spec has the same check")
+    elif not conversion.carried:
         raise Fail(FAILED, f"{file}: no monitor could be carried over; see the reasons above")
     say(
         f"{conversion.carried} of {counted(len(source.monitors), 'monitor')} carried over; nothing was applied"
@@ -77,7 +91,7 @@ def import_(scope: Scope, file: str, store_secrets: bool) -> int:
     return OK
 
 
-def _read(file: str) -> Source:
+def _read(file: str, environment: Mapping[str, str]) -> Source:
     from agent.process.system.textfiles import decode_text
     from tui.client.kuma_database import MAGIC, read_kuma_database
     from tui.model.importing.documents import JSON_MAX_BYTES, TAKES, read_document
@@ -89,7 +103,7 @@ def _read(file: str) -> Source:
         elif (data := read_input(file, JSON_MAX_BYTES, "file", f"; {TAKES}")).startswith(MAGIC):
             raise LocalError("a database can't be read from a pipe; name its file")
         else:
-            source = read_document(decode_text(data))
+            source = read_document(decode_text(data), environment)
     except ValueError as error:
         raise Fail(USAGE, f"{file}: {error} if it is text: {TAKES}") from error
     except LocalError as error:
@@ -100,20 +114,53 @@ def _read(file: str) -> Source:
     return source
 
 
-async def _checks_in_force(scope: Scope) -> Sequence[CheckSpec]:
-    """Returns the checks of the mesh's spec; none if no mesh answers."""
+def _environment(env_files: Sequence[str]) -> dict[str, str]:
+    """Returns this process's variables, overridden by those of each file."""
+    from tui.model.importing.variables import ENV_FILE_MAX_BYTES, parse_env_file
+
+    environment = dict(os.environ)
+    for file in env_files:
+        text = read_text(file, ENV_FILE_MAX_BYTES, "file", "; give a file of NAME=VALUE lines")
+        try:
+            environment |= parse_env_file(text)
+        except LocalError as error:
+            raise Fail(USAGE, f"{file}: {error}") from error
+    return environment
+
+
+async def _read_mesh(scope: Scope) -> tuple[Sequence[CheckSpec], MeshTargets]:
+    """Returns the checks of the active spec, and the mesh's hosts and containers. Both are empty without a mesh."""
+    from tui.model.importing.conversion import NO_MESH
     from tui.ops.apply_spec import find_target, read_current
 
+    spec = None
+    targets = NO_MESH
     try:
         async with asyncio.timeout(MESH_WAIT_S), await connect_to_mesh(scope) as client:
-            now = await read_current(await find_target(client, (), client.mesh), MESH_WAIT_S)
-        if now.spec is not None:
-            return now.spec.check
+            spec = (await read_current(await find_target(client, (), client.mesh), MESH_WAIT_S)).spec
+            targets = await _read_targets(client)
     except (QuarterdeckError, TimeoutError):
         if not (scope.via or scope.mesh or scope.home.meshes()):
-            return ()
-    say("the spec in force can't be read now, so it may have checks of the same names")
-    return ()
+            return (), NO_MESH
+    if spec is None:
+        say("the spec in force can't be read now, so it may have checks of the same names")
+        return (), targets
+    if targets is NO_MESH:
+        say("the mesh's hosts and containers can't be read now, so their names are not translated")
+    return spec.check, targets
+
+
+async def _read_targets(client: Client) -> MeshTargets:
+    from agent.core.lists.services import SERVICES
+    from tui.model.importing.targets import MeshTargets
+
+    addresses = {}
+    for node in await client.nodes(client.mesh):
+        address = urlsplit(f"//{node['addr'] or ''}").hostname
+        if address and node["kind"] != "console":
+            addresses[node["name"].lower()] = address
+    services = (await client.fetch(SERVICES, Query(mesh=client.mesh))).typed_rows()
+    return MeshTargets(addresses, [row for row in services if row.kind == "container"])
 
 
 async def _store(scope: Scope, secrets: Sequence[Secret]) -> int:

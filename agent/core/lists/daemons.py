@@ -129,6 +129,8 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
     project: str | None = None
     image: str | None = None
     engine: str | None = None
+    compose_service: str | None = None
+    published: dict[str, str] | None = None
     start_order: int | None = None
     container: str | None = None
     """Name of the container that this daemon adopts."""

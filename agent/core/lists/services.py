@@ -61,6 +61,11 @@ class ListedService(Listed, frozen=True, kw_only=True):
     project: Annotated[str | None, Doc("the Compose project of a container")] = None
     image: Annotated[str | None, Doc("the image of a container")] = None
     engine: Annotated[str | None, Doc("the engine of a container: docker or podman")] = None
+    compose_service: Annotated[str | None, Doc("a container's service in its Compose project")] = None
+    published: Annotated[
+        dict[str, str] | None,
+        Doc("a container's ports, such as `80/tcp`, with the address at which its host reaches each"),
+    ] = None
     start_order: Annotated[
         int | None, Doc("a container's turn when its project starts, from 0; null for one of `compose run`")
     ] = None
@@ -125,7 +130,10 @@ def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
                 more["dependents"] = found["dependents"]
             if found.get("kind") == "container":
                 more["container"] = found.get("name")
-                more |= {field: found.get(field) for field in ("project", "image", "engine", "start_order")}
+                more |= {
+                    field: found.get(field)
+                    for field in ("project", "image", "engine", "start_order", "compose_service", "published")
+                }
         rows.append({**row, **more} if more else row)
     rows += [
         {**row, "age_ms": row.get("since_ms")}

@@ -21,6 +21,13 @@ def project_of(container: Container) -> str | None:
     return _label(container, "project") or container.label("io.podman.compose.project") or None
 
 
+def service_of(container: Container) -> str | None:
+    """Returns the name by which the other containers of its Compose project reach a container, or None."""
+    if project_of(container) is None or _label(container, "oneoff") == "True":
+        return None
+    return _label(container, "service") or None
+
+
 def start_orders(containers: Sequence[Container]) -> dict[str, int]:
     """Maps container ids to their depth in their project's dependency graph, from 0.
 

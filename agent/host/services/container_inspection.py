@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from agent.host.services.container_state import container_state, mapping, parse_time_ms
@@ -12,7 +13,10 @@ from agent.host.services.container_units import BootRules
 from agent.host.services.docker_api import DockerApi
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
+from discovery.member import addr_text
 
+PUBLISHED_MAX = 32
+"""Limits the size of a row for a container that publishes a range of ports."""
 STORAGE_ID = re.compile(r"[0-9a-f]{64}")
 
 
@@ -87,15 +91,27 @@ class Container(NamedTuple):
     @property
     def published_ports(self) -> tuple[int, ...]:
         """Host ports that are forwarded to the container."""
-        ports = set()
-        for bindings in mapping(mapping(self.details.get("HostConfig")).get("PortBindings")).values():
+        return tuple(sorted({port for _, _, port in self._port_bindings()}))
+
+    @property
+    def published_addresses(self) -> dict[str, str]:
+        """Maps container ports, such as `80/tcp`, to an address at which the host reaches them."""
+        loopbacks = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
+        addresses: dict[str, str] = {}
+        for inner, address, port in islice(self._port_bindings(), PUBLISHED_MAX):
+            if port != 0:  # 0 gets another port at each start
+                addresses.setdefault(inner, addr_text((loopbacks.get(address, address), port)))
+        return addresses
+
+    def _port_bindings(self) -> Iterator[tuple[str, str, int]]:
+        """Yields the container port, host address and host port of each forwarding."""
+        for inner, bindings in mapping(mapping(self.details.get("HostConfig")).get("PortBindings")).items():
             if not isinstance(bindings, list):
                 continue
-            for binding in bindings:
-                port = str(mapping(binding).get("HostPort"))
+            for binding in map(mapping, bindings):
+                port = str(binding.get("HostPort"))
                 if port.isdecimal():
-                    ports.add(int(port))
-        return tuple(sorted(ports))
+                    yield inner, str(binding.get("HostIp") or ""), int(port)
 
     @property
     def joined_namespaces(self) -> dict[str, str]:

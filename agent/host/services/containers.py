@@ -19,7 +19,7 @@ from agent.core.daemon_health import DaemonHealth
 from agent.core.lists.daemons import PAUSED_REASON
 from agent.core.lists.listing import Report, Unread
 from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
-from agent.host.services.compose import all_dependencies, project_of, start_orders
+from agent.host.services.compose import all_dependencies, project_of, service_of, start_orders
 from agent.host.services.container_ends import WatchedEnds
 from agent.host.services.container_exit_causes import ExitCauses, is_just_created
 from agent.host.services.container_inspection import (
@@ -394,7 +394,9 @@ class Containers:
             bad=bad or (health is not None and health[0] is DaemonHealth.UNHEALTHY),
             one_off=container.policy == "no",
             ports=container.published_ports,
+            published=container.published_addresses or None,
             project=project_of(container),
+            compose_service=service_of(container),
             image=container.image_name,
             engine=container.engine.name,
             note=PAUSED_REASON if container.paused and container.name not in self._wanted_as() else None,

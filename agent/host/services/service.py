@@ -93,6 +93,8 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     project: str | None = None
     image: str | None = None
     engine: str | None = None
+    compose_service: str | None = None
+    published: dict[str, str] | None = None
     start_order: int | None = None
     """Depth of a container in the dependency graph of its Compose project."""
     depends_on: tuple[str, ...] = ()

@@ -14,6 +14,7 @@ import pytest
 from agent.process.home import Home
 from tests.tui.cli.run_qd import Qd, one_line
 from tests.tui.model.importing.imported import SHOP, backup, checks
+from tui.model.importing.kuma import ACCEPT
 
 SCHEMA = """
 PRAGMA journal_mode = WAL;
@@ -51,7 +52,9 @@ def qd(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.Mo
 def assert_imported_and_untouched(qd: Qd, folder: Path) -> None:
     before = {file: file.read_bytes() for file in folder.iterdir()}
     assert qd("import", str(folder / "kuma.db")) == 0, qd.err
-    assert checks(qd.out) == {"shop": {"url": SHOP, "verify": False, "status": [200], "pause": PAUSE}}
+    assert checks(qd.out) == {
+        "shop": {"url": SHOP, "verify": False, "status": [200], "pause": PAUSE, "headers": {"Accept": ACCEPT}}
+    }
     assert {file: file.read_bytes() for file in folder.iterdir()} == before
 
 

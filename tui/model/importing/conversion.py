@@ -4,13 +4,13 @@ unique, and an entry that can't work as its original did is commented out."""
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from http import HTTPStatus
 
-from agent.core.ops.endpoint import is_header_value, parse_check_url
+import msgspec
+
+from agent.core.ops.endpoint import is_header_value
 from agent.core.ops.secret_args import VALUE_MAX_BYTES
 from agent.core.safe_text import shorten
 from agent.spec.check_rules import TOKEN
@@ -20,18 +20,17 @@ from discovery.errors import LocalError
 from tui.model.check_entries import Entry, Names, Value, entry_text, spec_text
 from tui.model.importing.masks import TEXT_MAX, masked_text, masked_url
 from tui.model.importing.monitor import Monitor, Source
+from tui.model.importing.targets import MeshTargets, adapt_target
 
 TITLE_MAX, NOTE_MAX = 150, 300
-MYSQL_PORT = 3306
-DOCKER_NETWORK = ipaddress.ip_network("172.17.0.0/16")
-INNER_DOMAINS = (".localhost", ".docker.internal", ".containers.internal", ".svc", ".cluster.local")
-UNUSED_STATUSES = frozenset(range(200, 300)) - set(HTTPStatus)
-SHORTENED = "In place of 200 to 299, `status` has the ten of these that HTTP defines. Add others if a site sends them."
 BODIES = (
     "A check reads a page only for `contains` or `absent`, and then its first MiB. "
     "Without these, a page that stalls after its headers is up."
 )
 SECRET_STEM_MAX = 50
+NO_MESH = MeshTargets()
+_NUMBER = re.compile(r"(-\d+)+$")
+"""The suffix that makes a name unique."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +52,8 @@ class Conversion:
     secrets: Sequence[Secret]
     carried: int
     """The number of entries that aren't commented out."""
+    present: int
+    """The number of monitors that the active spec has already."""
 
 
 @dataclass(frozen=True)
@@ -62,12 +63,17 @@ class _Converted:
     title: str
     entry: Entry
     secrets: Sequence[Secret]
+    imported_as: str = ""
+    """The name of the active check that stands for this monitor, if there is one."""
 
     def explained(self) -> Entry:
         needs = [f"secret {secret.name}: {secret.meaning}" for secret in self.secrets]
         return replace(self.entry, notes=[f"From: {self.title}", *self.entry.notes, *needs])
 
     def remarks(self) -> Iterator[str]:
+        if self.imported_as:
+            yield f"{self.title}: skipped: it is carried over already, as the check {self.imported_as}"
+            return
         yield from (f"{self.title}: {note}" for note in self.entry.notes)
         if self.entry.off:
             yield f"{self.title}: {'commented out' if self.entry.keys else 'left out'}: {self.entry.off}"
@@ -77,25 +83,26 @@ class _SecretNames:
     """Names secrets. A name ends in a checksum of the URL or token that it is for. So a second import of a file gives the
     same names, and a monitor of the same title in another file never gets this one's password."""
 
-    def __init__(self, in_force: Sequence[CheckSpec]) -> None:
+    def __init__(self) -> None:
         self._names = Names()
-        self.tokens = {check.token: check.name for check in in_force if check.token}
-        """The heartbeats of the spec in force, by their secret."""
 
     def new(self, wish: str, purpose: str) -> str:
         checksum = hashlib.sha256(purpose.encode(errors="replace")).hexdigest()[:5]
         return self._names.new(f"{Names().new(wish)[:SECRET_STEM_MAX]} {checksum}")
 
 
-def convert(source: Source, in_force: Sequence[CheckSpec] = ()) -> Conversion:
-    """Adds what it finds to the monitors. Raises LocalError if the checks don't fit into a spec."""
-    names, secret_names = Names(check.name for check in in_force), _SecretNames(in_force)
-    converted = [_convert(monitor, names, secret_names) for monitor in source.monitors]
-    notes, entries = list(source.notes), [each.explained() for each in converted]
-    notes += [BODIES] * any(str(entry.keys.get("url")).startswith("http") for entry in entries)
-    if (shorter := [*map(_with_short_status, entries)]) != entries:
-        notes.append(SHORTENED)
-    text = spec_text([Entry("", {}, notes), *shorter])
+def convert(source: Source, in_force: Sequence[CheckSpec] = (), mesh: MeshTargets = NO_MESH) -> Conversion:
+    """Converts the monitors, and adds its findings to them. Raises LocalError if the checks don't fit into a spec."""
+    names = Names(check.name for check in in_force)
+    secret_names = _SecretNames()
+    converted = [_convert(monitor, names, secret_names, mesh) for monitor in source.monitors]
+    converted = list(_mark_imported(converted, in_force))
+    entries = [each.explained() for each in converted if not each.imported_as]
+    notes = list(source.notes)
+    if any(str(entry.keys.get("url")).startswith("http") for entry in entries):
+        notes.append(BODIES)
+    skipped = [remark for each in converted if each.imported_as for remark in each.remarks()]
+    text = spec_text([Entry("", {}, [*notes, *skipped]), *entries])
     if len(text.encode()) > SPEC_MAX_BYTES or len(entries) > ENTRIES_MAX:
         most = f"{ENTRIES_MAX} checks and {SPEC_MAX_BYTES // 1024} KiB"
         raise LocalError(f"its {len(entries)} monitors don't fit into a spec; one has {most} at most")
@@ -104,10 +111,11 @@ def convert(source: Source, in_force: Sequence[CheckSpec] = ()) -> Conversion:
         remarks=[*(remark for each in converted for remark in each.remarks()), *notes],
         secrets=[secret for each in converted for secret in each.secrets],
         carried=sum(not entry.off for entry in entries),
+        present=len(converted) - len(entries),
     )
 
 
-def _convert(monitor: Monitor, names: Names, secret_names: _SecretNames) -> _Converted:
+def _convert(monitor: Monitor, names: Names, secret_names: _SecretNames, mesh: MeshTargets) -> _Converted:
     title = re.sub(r"\w+://\S+", lambda url: masked_url(url[0]), monitor.title[:TEXT_MAX])[:TITLE_MAX]
     keys = _masked_keys(monitor)
     # A title in another script leaves no letter for a name, so the URL stands in.
@@ -122,11 +130,10 @@ def _convert(monitor: Monitor, names: Names, secret_names: _SecretNames) -> _Con
         token = (monitor.token or "").encode(errors="replace")
         usable = token if TOKEN.fullmatch(token) else None
         meaning = "its token (10 to 64 letters, digits, - and _)"
-        keys["token"] = held = secret("ping", usable.decode() if usable else name, meaning, usable)
-        if same := secret_names.tokens.get(held):
-            monitor.obstacles.append(f"it is carried over already, as the check {same}")
+        keys["token"] = secret("ping", usable.decode() if usable else Names().new(wish), meaning, usable)
     elif keys:
-        _judge_target(monitor, url := str(keys["url"]))
+        url = str(keys["url"])
+        adapt_target(monitor, keys, mesh)
         if headers := monitor.secret_headers.items():
             keys["secrets"] = {
                 header: secret(header, f"{header} {url}", f"its header {header}", _sendable(value))
@@ -161,30 +168,36 @@ def _sendable(value: str | None) -> bytes | None:
     return data if 0 < len(data) <= VALUE_MAX_BYTES and is_header_value(data) else None
 
 
-def _judge_target(monitor: Monitor, url: str) -> None:
-    try:
-        endpoint = parse_check_url(url)
-    except LocalError:
-        return  # `_errors` words it
-    host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
-    if host and _is_inner(host.removesuffix(".")):
-        monitor.obstacles.append(
-            f"{host} may exist only where the old monitor runs; give an address that your hosts reach, or `on`"
-        )
-    if endpoint.scheme == "tcp" and endpoint.port == MYSQL_PORT:
-        monitor.notes.append(
-            "MySQL and MariaDB block another host that keeps connecting without a login; "
-            'check tcp://127.0.0.1:3306 with on = "node=NAME"'
-        )
+def _mark_imported(converted: Sequence[_Converted], in_force: Sequence[CheckSpec]) -> Iterator[_Converted]:
+    """Marks the monitors for which an earlier import created a check. Each active check stands for one monitor."""
+    unclaimed: dict[tuple[object, ...], list[CheckSpec]] = {}
+    for check in in_force:
+        unclaimed.setdefault(_request_of(check), []).append(check)
+    for each in converted:
+        if each.entry.off or not in_force:
+            yield each
+            continue
+        wanted = read_spec(entry_text(each.entry)).check[0]
+        candidates = unclaimed.get(_request_of(wanted), [])
+        existing = next((check for check in candidates if _is_same_monitor(check, wanted)), None)
+        if existing is None:
+            yield each
+        else:
+            candidates.remove(existing)
+            yield replace(each, imported_as=existing.name)
 
 
-def _is_inner(host: str) -> bool:
-    """Returns True for the machine itself, and for what only containers can reach or resolve."""
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return "." not in host or host.endswith(INNER_DOMAINS)
-    return address.is_loopback or address.is_unspecified or address in DOCKER_NETWORK
+def _request_of(check: CheckSpec) -> tuple[object, ...]:
+    """Returns the keys that determine what a check tests."""
+    host_header = check.headers.get("Host")
+    return check.token, check.url, host_header, check.method, check.body, check.contains, check.absent
+
+
+def _is_same_monitor(existing: CheckSpec, wanted: CheckSpec) -> bool:
+    """Compares two checks with the same request. `existing` may have been tuned or renamed since its import."""
+    is_only_renamed = existing == msgspec.structs.replace(wanted, name=existing.name)
+    has_same_name = _NUMBER.sub("", existing.name) == _NUMBER.sub("", wanted.name)
+    return wanted.token is not None or is_only_renamed or has_same_name
 
 
 def _errors(entry: Entry) -> Iterator[str]:
@@ -193,9 +206,3 @@ def _errors(entry: Entry) -> Iterator[str]:
         read_spec(entry_text(entry))
     except LocalError as error:
         yield str(error).split(f"check {entry.name}: ", 1)[-1]
-
-
-def _with_short_status(entry: Entry) -> Entry:
-    if not isinstance(statuses := entry.keys.get("status"), list) or not set(statuses) >= UNUSED_STATUSES:
-        return entry
-    return replace(entry, keys={**entry.keys, "status": sorted(set(statuses) - UNUSED_STATUSES)})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import ClassVar
 
 import yaml
@@ -31,7 +32,7 @@ class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
     }
 
 
-def read_document(text: str) -> Source:
+def read_document(text: str, environment: Mapping[str, str] | None = None) -> Source:
     """Raises LocalError(`why; what to do`), which quotes nothing of the text: a wrong line may hold a password."""
     try:
         match _json(text) if text.lstrip().startswith(("{", "[")) else _yaml(text):
@@ -40,7 +41,7 @@ def read_document(text: str) -> Source:
             case {"checks": list(checks)}:
                 return healthchecks.read_checks(checks)
             case dict(document) if any(key in document for key in gatus.LISTS):
-                return gatus.read_config(document)
+                return gatus.read_config(document, environment or {})
             case {"error": str()}:
                 raise LocalError("it is an error message of the tool; check the API key, and fetch it again")
             case {"kind": "ConfigMap"}:

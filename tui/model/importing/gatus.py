@@ -18,8 +18,10 @@ import msgspec
 from agent.core.ops.probe_result import REDIRECTS_MAX
 from agent.core.quantities import UNIT_MS, duration_text
 from agent.spec.schedule import as_in_crontab
+from discovery.wording import some_names
 from tui.model.importing.masks import masked_text
 from tui.model.importing.monitor import ALL_STATUSES, Monitor, Source, place, read_each, typed
+from tui.model.importing.variables import Variables, unfilled_names
 
 Flag = bool | str
 
@@ -39,7 +41,6 @@ STAYS_BEHIND = (
     "Gatus' alert providers, status page, labels and history stay behind; `qd contacts add` sets who is told."
 )
 _DURATION = re.compile(r"(\d{1,12}(?:\.\d{1,9})?)(ms|s|m|h)")
-_VARIABLE = re.compile(r"\$(?:\{[^}]{1,100}\}|\w+)")
 
 
 class _Window(msgspec.Struct):
@@ -106,16 +107,26 @@ class _Demands:
     timeout_ms: int
 
 
-def read_config(document: Mapping[str, object]) -> Source:
+def read_config(document: Mapping[str, object], environment: Mapping[str, str]) -> Source:
     """Raises ValueError if the top level is not as Gatus takes it."""
-    config = typed(document, _Config)
+    variables = Variables(environment)
+    config = typed(variables.fill(document), _Config)
     monitors = [
         *read_each(config.endpoints, _Endpoint, partial(_probe, config)),
         *read_each(config.external_endpoints, _Endpoint, partial(_heartbeat, config)),
         *read_each(config.suites, _Endpoint, _suite),
     ]
-    remote = ["The endpoints of `remote` are in the files of those instances."] if config.remote else []
-    return Source(monitors, [STAYS_BEHIND, *remote])
+    notes = [STAYS_BEHIND]
+    if config.remote:
+        notes.append("The endpoints of `remote` are in the files of those instances.")
+    if variables.filled:
+        notes.append(f"Variables filled in: {some_names(sorted(variables.filled), 20)}.")
+    if variables.withheld:
+        names = some_names(sorted(variables.withheld), 20)
+        notes.append(
+            f"Credentials kept out of the spec, which every node can read: {names}. Send them as headers."
+        )
+    return Source(monitors, notes)
 
 
 def _monitor(endpoint: _Endpoint) -> Monitor:
@@ -139,6 +150,12 @@ def _heartbeat(config: _Config, endpoint: _Endpoint) -> Monitor:
     monitor.keys |= {"heartbeat": duration_text(period_ms), "grace": duration_text(min(period_ms, 60_000))}
     monitor.token = _literal(endpoint.token)
     monitor.notes.append("its job has to request /ping/TOKEN or /ping/TOKEN/fail in place of Gatus' address")
+    threshold = _lowest_threshold(config, endpoint)
+    if threshold is not None and threshold > 1:
+        monitor.notes.append(
+            f"Gatus alerts after {threshold} failures; here the first failed or missed run alerts. "
+            "A longer `grace` allows for missed runs"
+        )
     _read_windows(monitor, config, endpoint)
     return monitor
 
@@ -175,8 +192,9 @@ def _probe(config: _Config, endpoint: _Endpoint) -> Monitor:
     if client.network != "ip":
         monitor.weaker(f"insist on {client.network}")
     monitor.set_times(_duration_ms(endpoint.interval) or 60_000, demands.timeout_ms)
-    if thresholds := [_threshold(config, alert) for alert in endpoint.alerts if _is_on(alert.enabled)]:
-        monitor.set_failures(min(thresholds))
+    threshold = _lowest_threshold(config, endpoint)
+    if threshold is not None:
+        monitor.set_failures(threshold)
     _read_windows(monitor, config, endpoint)
     return monitor
 
@@ -207,7 +225,12 @@ def _read_condition(monitor: Monitor, demands: _Demands, scheme: str, condition:
             demands.timeout_ms = min(demands.timeout_ms, limit_ms)
             monitor.notes.append(f"`{condition}` is now an upper limit for the `timeout` of each probe")
         case "[CERTIFICATE_EXPIRATION]", ">" | ">=" if 0 < _limit_ms(right) <= CERTIFICATE_ALERT_MS:
-            monitor.notes.append(f"in place of `{condition}`, the alert `certificate expires` rings")
+            monitor.notes.append(f"in place of `{condition}`, the alert `certificate expires` fires")
+        case "[CERTIFICATE_EXPIRATION]", ">" | ">=" if _limit_ms(right):
+            rule = f'when = "checks cert_left<{duration_text(_limit_ms(right))}"'
+            monitor.notes.append(
+                f"`certificate expires` fires only two weeks ahead; to keep `{condition}`, add an [[alert]] with {rule}"
+            )
         case "[BODY]", "==" if scheme == "dns" and re.fullmatch(r"[0-9a-fA-F.:]+", right):
             return monitor.keys.setdefault("contains", right) == right
         case "[BODY]", "==" | "!=" if uses_http and (text := re.fullmatch(r"pat\(\*([^*?\[\\]+)\*\)", right)):
@@ -229,6 +252,12 @@ def _statuses(sign: str, value: str) -> set[int]:
     return named if sign == "==" else set(ALL_STATUSES) - named
 
 
+def _lowest_threshold(config: _Config, endpoint: _Endpoint) -> int | None:
+    return min(
+        (_threshold(config, alert) for alert in endpoint.alerts if _is_on(alert.enabled)), default=None
+    )
+
+
 def _threshold(config: _Config, alert: _Alert) -> int:
     match config.alerting.get(alert.type):
         case {"default-alert": dict(default)} if not alert.failure_threshold:
@@ -246,13 +275,20 @@ def _read_windows(monitor: Monitor, config: _Config, endpoint: _Endpoint) -> Non
 
 def _literal(text: str) -> str | None:
     """Returns a text as Gatus reads it; None if it has a variable of Gatus' environment."""
-    return None if _VARIABLE.search(text.replace("$$", " ")) else text.replace("$$", "$")
+    return None if unfilled_names(text) else text.replace("$$", "$")
 
 
 def _expanded(monitor: Monitor, text: str, what: str) -> str:
     if (literal := _literal(text)) is None:
-        monitor.obstacles.append(f"its {what} has a variable of Gatus' environment; write the value in")
+        monitor.obstacles.append(_missing_variable(text, what))
     return text if literal is None else literal
+
+
+def _missing_variable(text: str, what: str) -> str:
+    name = masked_text(unfilled_names(text)[0])
+    if not name.isupper():
+        name = "$…"  # this may be a part of a password that has a dollar sign
+    return f"its {what} has a variable, {name}, that is unset or a credential; give values with --env-file"
 
 
 def _is_on(flag: Flag) -> bool:
@@ -264,6 +300,8 @@ def _is_on(flag: Flag) -> bool:
 
 def _duration_ms(text: str) -> int:
     """Parses a duration of Go, such as `1h30m`."""
+    if unfilled_names(text):
+        raise ValueError(_missing_variable(text, "duration"))
     if text != "0" and _DURATION.sub("", text):
         raise ValueError("one of its durations is not written as 30s, 5m or 1h30m")
     return round(sum(float(number) * UNIT_MS[unit] for number, unit in _DURATION.findall(text)))

@@ -44,6 +44,8 @@ CONTENT_TYPES = {
     "form": "application/x-www-form-urlencoded",
     "xml": "text/xml; charset=utf-8",
 }
+ACCEPT = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"
+"""The header that Kuma sends like a browser, without its types for images and signed exchanges."""
 _JSON_PART = re.compile(r'"[:,]|[:,]"')
 GRACE_MIN_S = 60
 LATER_MAX_S = 300
@@ -278,6 +280,7 @@ def _read_http(monitor: Monitor, row: _Row) -> None:
         monitor.weaker("add a random parameter against caches")
     body = row.body if row.body.strip() else ""
     headers = {"Content-Type": CONTENT_TYPES.get(row.http_body_encoding, "text/plain")} if body else {}
+    headers["Accept"] = ACCEPT
     headers |= _login(monitor, row)
     for name, value in _json(
         row.headers.strip() or "{}", dict[str, str | int | float | bool], "headers"
@@ -285,6 +288,10 @@ def _read_http(monitor: Monitor, row: _Row) -> None:
         headers[name] = value if isinstance(value, str) else json.dumps(value)
     monitor.set_request(row.method, body, headers)
     monitor.set_answers(_statuses(row), row.max_redirects)
+    # Node.js takes the TLS server name from the Host header.
+    host_header = {name.lower(): value for name, value in headers.items()}.get("host", "")
+    if host_header and not host_header.startswith("[") and row.url.strip().lower().startswith("https:"):
+        monitor.keys["tls_name"] = host_header.partition(":")[0]
 
 
 def _login(monitor: Monitor, row: _Row) -> dict[str, str]:

@@ -87,7 +87,7 @@ class Monitor:
         if redirects != REDIRECTS:
             self.keys["redirects"] = min(redirects, REDIRECTS_MAX)
         if set(statuses) != set(GOOD_STATUSES):
-            self.keys["status"] = sorted(statuses)
+            self.keys["status"] = _as_ranges(statuses)
 
     def set_lookup(self, server: str, name: str, record: str) -> None:
         """Sets the URL of a DNS check. Call it after `contains` is set, which can tell the two kinds of address apart."""
@@ -116,6 +116,20 @@ class Source:
     monitors: Sequence[Monitor]
     notes: Sequence[str]
     """Sentences about the whole file."""
+
+
+def _as_ranges(statuses: Collection[int]) -> list[int | str]:
+    """Returns the value for `status`, with each run of more than three statuses as a range."""
+    runs: list[list[int]] = []
+    for status in sorted(statuses):
+        if runs and runs[-1][-1] == status - 1:
+            runs[-1].append(status)
+        else:
+            runs.append([status])
+    written: list[int | str] = []
+    for run in runs:
+        written += [f"{run[0]}-{run[-1]}"] if len(run) > 3 else run
+    return written
 
 
 def read_each(rows: Sequence[object], form: type[T], read: Callable[[T], Monitor]) -> list[Monitor]:

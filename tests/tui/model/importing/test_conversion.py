@@ -41,10 +41,10 @@ def test_monitor_without_a_latin_letter_is_named_after_its_url():
     assert 'name = "shop.example.org"' in conversion.text
 
 
-def test_second_import_has_new_names_of_checks_and_the_same_of_secrets():
+def test_second_import_adds_no_check_and_names_the_same_secrets():
     in_force = read_spec(imported(backup(WITH_KEY)).text).check
     again = convert(read_document(backup(WITH_KEY)), in_force)
-    assert checks(again.text) == {"shop-2": {"url": SHOP, "secrets": {"X-Key": "shop-x-key-28104"}}}
+    assert checks(again.text) == {} and list(values(again)) == ["shop-x-key-28104"]
 
 
 PUSH = {"type": "push", "pushToken": "Ab3dEf6hIj"}
@@ -67,7 +67,7 @@ def test_heartbeat_that_is_in_force_already_is_commented_out():
 def test_many_monitors_fit_into_a_spec_and_too_many_are_refused():
     usual = {"accepted_statuscodes": ["200-299"]}
     conversion = imported(backup(*({**usual, "name": f"m{at}"} for at in range(500))))
-    assert len(checks(conversion.text)) == 500 and "that HTTP defines" in conversion.remarks[-1]
+    assert len(checks(conversion.text)) == 500
     with pytest.raises(LocalError, match="more than 1000 monitors"):
         imported(backup(*[usual] * 1001))
 

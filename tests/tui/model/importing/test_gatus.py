@@ -2,6 +2,7 @@ import json
 
 import pytest
 
+from agent.spec.parser import read_spec
 from tests.tui.model.importing.imported import SHOP, assert_commented_out, checks, imported, values
 
 CONFIG = """
@@ -65,8 +66,8 @@ def test_configuration_with_anchors_defaults_and_variables_is_read_as_gatus_read
         (["[STATUS] < 400"], "status", None),
         (["[STATUS] == any(200, 429)"], "status", [200, 429]),
         (["[STATUS] >= 200", "[STATUS] <= 202", "[STATUS] != 201"], "status", [200, 202]),
-        (["[STATUS] == pat(2*)"], "status", [*range(200, 209), 226]),
-        (["[CONNECTED] == true"], "status", [*range(200, 209), 226, *range(300, 600)]),
+        (["[STATUS] == pat(2*)"], "status", ["200-299"]),
+        (["[CONNECTED] == true"], "status", ["200-599"]),
         (["[BODY] == pat(*<h1>a > b</h1>*)"], "contains", "<h1>a > b</h1>"),
         (["[BODY] != pat(*error*)"], "absent", "error"),
         (["[RESPONSE_TIME] < 300"], "timeout", "300ms"),
@@ -87,7 +88,6 @@ def test_condition_becomes_a_key(conditions, key, value):
         "len([BODY]) > 0",
         "[CONNECTED] == false",
         "[IP] == 192.0.2.1",
-        "[CERTIFICATE_EXPIRATION] > 720h",
         "[DOMAIN_EXPIRATION] > 720h",
     ],
 )
@@ -102,6 +102,13 @@ def test_other_protocols_get_their_urls():
     assert checks(endpoint("[CONNECTED] == true", url="icmp://example.org").text)["shop"] == {
         "url": "ping://example.org"
     }
+
+
+def test_long_certificate_limit_comes_with_a_valid_rule():
+    conversion = endpoint("[CERTIFICATE_EXPIRATION] > 720h")
+    rule = conversion.remarks[0].partition("[[alert]] with ")[2]
+    assert conversion.carried == 1
+    assert read_spec(f'[[alert]]\nname = "a"\nto = ["ops"]\n{rule}').alert[0].when.endswith("<30d")
 
 
 def test_graphql_body_is_wrapped():

@@ -2,7 +2,7 @@ import pytest
 
 from tests.tui.model.importing.imported import SHOP, assert_commented_out, backup, checks, imported, values
 from tui.model.importing.conversion import convert
-from tui.model.importing.kuma import Database, read_database
+from tui.model.importing.kuma import ACCEPT, Database, read_database
 
 DNS = {"type": "dns", "hostname": "example.org", "port": 53}
 PORT = {"type": "port", "hostname": "mail.example.org", "port": 465}
@@ -20,7 +20,7 @@ JSON = {"Content-Type": "application/json"}
     ("monitor", "keys"),
     [
         ({}, {}),
-        ({"accepted_statuscodes": ["200-299", "401"]}, {"status": [*range(200, 209), 226, 401]}),
+        ({"accepted_statuscodes": ["200-299", "401"]}, {"status": ["200-299", 401]}),
         ({"interval": 300, "timeout": 48, "maxretries": 0}, {"every": "5m", "timeout": "48s", "failures": 1}),
         ({"timeout": None}, {"timeout": "48s"}),
         ({"maxredirects": 0, "ignoreTls": True}, {"redirects": 0, "verify": False}),
@@ -46,6 +46,8 @@ JSON = {"Content-Type": "application/json"}
     ],
 )
 def test_monitor_becomes_the_check_that_does_the_same(monitor, keys):
+    if "url" not in keys:
+        keys = {**keys, "headers": {**keys.get("headers", {}), "Accept": ACCEPT}}
     assert checks(imported(backup(monitor)).text) == {"shop": {"url": SHOP, **keys}}
 
 
@@ -102,7 +104,12 @@ def test_login_headers_and_push_token_become_secrets():
     secrets = {"Authorization": basic, "X-Tenant": tenant}
     assert [name[:-6] for name in values(conversion)] == ["shop-authorization", "shop-x-tenant", "nas-ping"]
     assert checks(conversion.text) == {
-        "shop": {"url": SHOP, "headers": {"Host": "www.example.org"}, "secrets": secrets},
+        "shop": {
+            "url": SHOP,
+            "headers": {"Accept": ACCEPT, "Host": "www.example.org"},
+            "tls_name": "www.example.org",
+            "secrets": secrets,
+        },
         "nas": {"heartbeat": "1d", "grace": "10m", "token": token},
     }
     assert list(values(conversion).values()) == [b"Basic b3BzOmh1bnRlcjI=", b"4711", b"Ab3dEf6hIj"]

@@ -1,0 +1,102 @@
+"""Translates names that only the old monitor could resolve into addresses of the mesh's hosts and containers."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from urllib.parse import urlsplit
+
+from agent.core.lists.services import ListedService
+from agent.core.ops.endpoint import Endpoint, parse_check_url
+from discovery.errors import LocalError
+from discovery.wording import some_names
+from tui.model.check_entries import Value
+from tui.model.importing.monitor import Monitor, place
+
+MYSQL_PORT = 3306
+DOCKER_NETWORK = ipaddress.ip_network("172.17.0.0/16")
+INNER_DOMAINS = (".localhost", ".docker.internal", ".containers.internal", ".svc", ".cluster.local")
+
+
+@dataclass(frozen=True)
+class MeshTargets:
+    """The hosts and containers that a short name may refer to."""
+
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """The address of each host, by its lower-case name."""
+    containers: Sequence[ListedService] = ()
+
+
+def adapt_target(monitor: Monitor, keys: dict[str, Value], mesh: MeshTargets) -> None:
+    """Rewrites `keys` so that the mesh's hosts reach the target, or records in `monitor` why they can't."""
+    try:
+        endpoint = parse_check_url(str(keys["url"]))
+    except LocalError:
+        return  # validating the entry reports this
+    host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
+    if host and _is_inner(host.removesuffix(".")):
+        _translate(monitor, keys, endpoint, host.lower(), mesh)
+    if endpoint.scheme == "tcp" and endpoint.port == MYSQL_PORT and "on" not in keys:
+        monitor.notes.append(
+            "MySQL and MariaDB block another host that keeps connecting without a login; "
+            'check tcp://127.0.0.1:3306 with on = "node=NAME"'
+        )
+
+
+def _translate(
+    monitor: Monitor, keys: dict[str, Value], endpoint: Endpoint, host: str, mesh: MeshTargets
+) -> None:
+    containers = [row for row in mesh.containers if host in (row.name.lower(), row.compose_service)]
+    meanings = [f"{row.node}/{row.name}" for row in containers]
+    is_mesh_host = host in mesh.addresses and host != "localhost"
+    if is_mesh_host:
+        meanings.append(f"the host {host}")
+    if len(meanings) > 1:
+        monitor.obstacles.append(f"{host} may mean {some_names(meanings)}; give the right address")
+    elif is_mesh_host:
+        _point_at(keys, endpoint, place(mesh.addresses[host], urlsplit(str(keys["url"])).port))
+        monitor.notes.append(f"the host {host} is checked at its current address, {mesh.addresses[host]}")
+    elif containers:
+        _point_at_container(monitor, keys, endpoint, containers[0])
+    else:
+        monitor.obstacles.append(
+            f"{host} may exist only where the old monitor runs; give an address that your hosts reach, or `on`"
+        )
+
+
+def _point_at_container(
+    monitor: Monitor, keys: dict[str, Value], endpoint: Endpoint, container: ListedService
+) -> None:
+    protocol = "udp" if endpoint.scheme == "dns" else "tcp"
+    published = (container.published or {}).get(f"{endpoint.port}/{protocol}")
+    subject = f"the container {container.node}/{container.name}"
+    if published is None:
+        monitor.obstacles.append(
+            f"{subject} publishes no fixed port for this check; publish one, or rely on `service failed`"
+        )
+        return
+    _point_at(keys, endpoint, published)
+    keys["on"] = f"node={container.node}"
+    monitor.notes.append(f"{subject} is checked at its published port, {published}")
+    if endpoint.scheme == "tcp":
+        monitor.notes.append("Docker accepts connections there even if nothing listens inside the container")
+
+
+def _point_at(keys: dict[str, Value], original: Endpoint, address: str) -> None:
+    """Replaces the URL's host and port. The server still receives the original name."""
+    keys["url"] = urlsplit(str(keys["url"]))._replace(netloc=address).geturl()
+    if original.uses_tls:
+        keys.setdefault("tls_name", original.host)
+    headers = keys.get("headers", {})
+    if original.uses_http and isinstance(headers, Mapping) and "host" not in map(str.lower, headers):
+        keys["headers"] = {**headers, "Host": original.host_header}
+
+
+def _is_inner(host: str) -> bool:
+    """Returns True for the machine itself, and for what only containers can reach or resolve."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return "." not in host or host.endswith(INNER_DOMAINS)
+    return address.is_loopback or address.is_unspecified or address in DOCKER_NETWORK
