@@ -40,4 +40,4 @@ class SetupFlow:
         return [choice_field("mesh", "Mesh", meshes, self.view.mesh_name() or self.view.locator.mesh or "")]
 
     def chosen_mesh(self, values: Mapping[str, str]) -> str:
-        return values.get("mesh") or self.ctx.fleet.mesh
+        return values.get("mesh") or self.view.mesh_name() or self.view.locator.mesh or self.ctx.fleet.mesh
