@@ -20,7 +20,7 @@ class AlertReceiver:
     `word`. A test may set the answer's `status`, its delay (`delay_s`) and its `retry_after`. `pings` counts GET
     requests, which get `ping_answer`."""
 
-    def __init__(self) -> None:
+    def __init__(self, port: int = 0) -> None:
         self.received: list[dict[str, Any]] = []
         self.status = 200
         self.refused = 0
@@ -55,7 +55,7 @@ class AlertReceiver:
             def log_message(self, *_: Any) -> None:
                 """Says nothing."""
 
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self._server = ThreadingHTTPServer(("127.0.0.1", port), Handler)
         self._server.daemon_threads = True
         self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
 

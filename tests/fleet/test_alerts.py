@@ -13,6 +13,7 @@ import pytest
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
 from tests.fleet.node_files import stored_chains
+from tests.free_port import free_port
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -138,3 +139,28 @@ def test_single_host_pings_while_no_alert_is_in_force(fleet: Fleet) -> None:
         add_contact(fleet, "watchdog", watchdog.url.replace("json:", "http:"), "--ping", "5s", "--no-test")
         wait_until(lambda: watchdog.pings, "a ping", 60.0)
         assert alerts(fleet) == [] and watchdog.received == []
+
+
+def test_crash_of_an_agent_is_notified_late_if_the_receiver_was_unreachable(fleet: Fleet) -> None:
+    """To the sender this looks like a rejecting firewall, until the agent returns as a new process."""
+    port = free_port()
+    *_, victim = fleet.boot("a", "b", "c")
+    apply_alert(fleet, f"json://127.0.0.1:{port}/hook")
+
+    def states() -> set[str]:
+        return {
+            row["state"]
+            for row in alerts(fleet, "--via", "a")
+            if (row["name"], row["node"]) == ("host down", "c")
+        }
+
+    victim.signal(signal.SIGKILL)
+    wait_until(lambda: "firing" in states(), "the alert fires")
+    victim.start()
+    wait_until(lambda: states() == {"over"}, "the alert resolves")
+    with AlertReceiver(port) as receiver:
+        wait_until(
+            lambda: any("c is dead" in each["message"] for each in receiver.received),
+            "the late notification",
+            90,
+        )
