@@ -177,11 +177,11 @@ LOOPING_UNIT = (
     ),
     "systemctl start app",
 )
-START_USER_UNIT = "runuser -u ann -- env XDG_RUNTIME_DIR=/run/user/4000 systemctl --user start app"
+START_USER_UNIT = "runuser -u eva -- env XDG_RUNTIME_DIR=/run/user/4000 systemctl --user start app"
 USER_UNIT = (
     RESTORE_DATABASE,
     write("/etc/systemd/user/app.service", f"[Service]\nExecStart=sh -c '{APP}'\n"),
-    "useradd -m -u 4000 ann; loginctl enable-linger ann; systemctl start user@4000",
+    "useradd -m -u 4000 eva; loginctl enable-linger eva; systemctl start user@4000",
     START_USER_UNIT,
 )
 TIMER = (

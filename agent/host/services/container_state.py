@@ -46,7 +46,9 @@ def container_state(state: Mapping[str, object]) -> tuple[State, str | None, boo
     if status in ("removing", "stopping"):
         return "stopping", None, False
     if status in ("created", "configured", "initialized") or not state.get("FinishedAt"):
-        return "stopped", "was never started", False
+        # After a boot, Podman 4 reports a container that has run as `created` again.
+        has_run = parse_time_ms(state.get("StartedAt")) is not None
+        return "stopped", None if has_run else "was never started", False
     if status in ("exited", "dead", "stopped"):
         has_failed = bool(state.get("OOMKilled")) or status == "dead" or code not in CLEAN_EXIT_STATUSES
         return ("failed" if has_failed else "stopped"), _exit_reason(code, state), has_failed
