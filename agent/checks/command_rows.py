@@ -43,7 +43,7 @@ def with_command_results(
 
 
 def _may_be_offline(host: Host) -> bool:
-    return host.planned or not host.is_server
+    return host.planned or host.may_stay_off or not host.is_server
 
 
 def _host_result(state: HostState, now: Now) -> HostResult:
