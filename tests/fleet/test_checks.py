@@ -96,7 +96,7 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
     fleet, receiver = watched.fleet, watched.receiver
     row = watched.wait("shop", "down", 3)
     assert (row["kind"], row["mesh"], row["target"]) == ("http", "alpha", f"{watched.site.url}/shop")
-    assert row["reason"].endswith(" of 3: 502 Bad Gateway") and row["recent"].endswith("d")
+    assert row["reason"].endswith(" of 3 hosts: 502 Bad Gateway") and row["recent"].endswith("d")
     assert receiver.wait("502 Bad Gateway")["title"] == "check failed: shop"
     assert "down, partial" in fleet.qd("checks", "state:dwn").stderr
     table = fleet.qd("checks", "state:down").stdout
