@@ -214,7 +214,8 @@ def test_replaced_token_is_refused_and_an_unusable_one_is_named(site: Site, valu
 
 
 def test_failure_followed_at_once_by_a_success_is_notified(site: Site) -> None:
-    site.request("a", f"/ping/{NAS}")
+    site.set_secret("sync-ping", SYNC)  # Another test may have left both heartbeats with one token.
+    site.wait_for_status("a", f"/ping/{NAS}", 200)
     site.wait("nas", "up")
     with AlertReceiver() as receiver:
         assert site.fleet.qd("contacts", "add", "phone", receiver.url).returncode == 0

@@ -183,7 +183,8 @@ class DemoActivity:
                 data = await reader.readexactly(int(length[1]) if length else 0)
             body = msgspec.json.decode(data, type=WebhookBody)
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
-            self._show(Notice(f"Notification received by contact {CONTACT}", body.title, body.message))
+            text = body.message.replace("\nReason: ", ": ", 1)  # The panel is wide, but has few lines.
+            self._show(Notice(f"Notification received by contact {CONTACT}", body.title, text))
         except (OSError, EOFError, asyncio.LimitOverrunError, msgspec.MsgspecError) as error:
             logger.debug("ignoring a request that is no notification: %s", type(error).__name__)
         finally:
