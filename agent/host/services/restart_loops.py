@@ -25,6 +25,8 @@ class Run(NamedTuple):
     duration_ms: int
     delay_ms: int = 0
     """Configured pause before each restart."""
+    has_ended: bool = False
+    is_expected: bool = False
 
 
 class _Series(NamedTuple):
@@ -53,7 +55,16 @@ class RestartLoops:
         """Takes the latest runs by service name, and returns the services that are in a loop."""
         extended = {name: _extend(self._series.get(name), run) for name, run in runs.items()}
         self._series = {name: series for name, series in extended.items() if series is not None}
-        return {name for name, series in self._series.items() if series.is_loop}
+        return {
+            name
+            for name, series in self._series.items()
+            if series.is_loop or _failed_to_return(series, runs[name])
+        }
+
+
+def _failed_to_return(series: _Series, run: Run) -> bool:
+    """Returns True if a service that normally runs for long has exited again right after its restart."""
+    return run.is_expected and (run.has_ended or run.restarts > series.first.restarts)
 
 
 def _extend(series: _Series | None, run: Run) -> _Series | None:

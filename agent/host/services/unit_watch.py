@@ -191,7 +191,14 @@ class UnitWatch:
             return None
         is_between_runs = active != "active" and exited_us >= started_us
         until_us = exited_us if is_between_runs else monotonic_us()
-        return Run(restarts, started_us // 1000, (until_us - started_us) // 1000, delay_us // 1000)
+        return Run(
+            restarts=restarts,
+            started_ms=started_us // 1000,
+            duration_ms=(until_us - started_us) // 1000,
+            delay_ms=delay_us // 1000,
+            has_ended=is_between_runs,
+            is_expected=self._is_expected(name),
+        )
 
 
 async def _read_uptime_ms(manager: SystemdConnection, unit: UnitRow) -> int:

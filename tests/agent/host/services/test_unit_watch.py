@@ -300,3 +300,17 @@ def test_restarts_with_status_0_are_a_loop_only_if_runs_and_pauses_are_short(
         await host.run(30, NRestarts=5)
 
     play(scenario)
+
+
+def test_expected_service_that_exits_again_after_its_restart_fails_until_it_stays_up(play: Play) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run()
+        host.stamp("ExecMainExit")
+        host.set(ActiveState="activating", SubState="auto-restart", MainPID=0, NRestarts=1)
+        assert await host.failing() == {}
+        host.stamp("ExecMainStart", "ExecMainExit")
+        host.set(NRestarts=2)
+        assert list(await host.failing()) == [APP]
+        await host.run(10, NRestarts=3)
+
+    play(scenario)
