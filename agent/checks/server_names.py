@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import os
 import re
@@ -43,7 +44,7 @@ class ConfigFiles:
         file = self._resolve(path)
         if self._files_read > FILES_MAX or file.stat().st_size > FILE_MAX_BYTES:
             raise OSError("the configuration is too large")
-        return file.read_text(encoding="utf-8-sig", errors="replace")
+        return file.read_bytes().decode(errors="replace").removeprefix("\ufeff").replace("\r\n", "\n")
 
     def matching(self, pattern: PurePosixPath) -> list[PurePosixPath]:
         """Returns the regular files that an include pattern names."""
@@ -66,7 +67,7 @@ class ConfigFiles:
         while remaining:
             step = PurePosixPath(os.path.normpath(resolved / remaining.pop(0)))
             on_host = self._root.joinpath(*step.parts[1:])
-            # The root, /proc/PID/root, is itself a link, which only the kernel can follow.
+            # The root is itself a link in /proc, which only the kernel can follow.
             if on_host == self._root or not on_host.is_symlink():
                 resolved = step
                 continue
@@ -82,7 +83,31 @@ def read_sites(server: WebServer) -> Sites:
     process = Path("/proc", str(server.pid))
     # nginx rewrites its command line into one string.
     arguments = os.fsdecode((process / "cmdline").read_bytes()).replace("\0", " ").split()
-    return Sites(find_sites(server.kind, arguments, ConfigFiles(process / "root")))
+    # Opened first: a server's own user may not inspect a process that has capabilities.
+    root = os.open(process / "root", os.O_PATH)
+    with _rights_of(process):
+        return Sites(find_sites(server.kind, arguments, ConfigFiles(Path(f"/proc/self/fd/{root}"))))
+
+
+@contextlib.contextmanager
+def _rights_of(process: Path) -> Iterator[None]:
+    """Gives up root for the user and groups of a process.
+
+    Any user can start a server whose configuration includes a private file, and would receive that file's words as
+    `Host` headers.
+    """
+    if os.geteuid() != 0:
+        yield
+        return
+    status = (process / "status").read_bytes()
+    ids = {key: values.split() for key, values in re.findall(rb"(?m)^(Uid|Gid|Groups):(.*)$", status)}
+    os.setgroups([int(group) for group in ids[b"Groups"]])
+    os.setegid(int(ids[b"Gid"][0]))
+    os.seteuid(int(ids[b"Uid"][0]))
+    try:
+        yield
+    finally:
+        os.seteuid(0)  # later imports may need root
 
 
 def find_sites(kind: str, arguments: Sequence[str], files: ConfigFiles) -> list[Site]:

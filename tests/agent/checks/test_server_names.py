@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import tempfile
 
 import pytest
 
@@ -13,6 +14,7 @@ from agent.checks.site_trial import UNREADABLE, Site, WebServer, checked_sites, 
 from agent.host.services.listeners import Listener
 from agent.spec.parser import read_spec
 from tests.agent.mesh.network.probe.test_tls import issue, served, server_with
+from tests.needs import needs
 from tui.model.check_entries import spec_text
 from tui.model.suggested_checks import suggested_entries
 
@@ -124,3 +126,19 @@ def test_site_is_requested_by_its_name_and_covered_by_its_check(tmp_path, monkey
         assert checked_sites(read_spec(text).check) == {("shop.test", suggestion.port)}
     else:
         assert "Commented out: shop.test is down (502" in text
+
+
+@needs(root=True)
+def test_file_that_the_server_may_not_read_is_not_disclosed(monkeypatch):
+    monkeypatch.setattr(site_trial, "READ_TIMEOUT_S", 100)
+    with tempfile.NamedTemporaryFile(dir="/tmp", buffering=0) as private:
+        private.write(b"shop.test")
+        command = ["/bin/sh", "-c", "echo; read line", "--config", private.name]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen(command, user=65534, group=65534, extra_groups=[4242], **pipes) as process:
+            process.stdout.readline()
+            server = WebServer("caddy", process.pid)
+            os.fchmod(private.fileno(), 0o640)
+            assert asyncio.run(read_sites(server)) is None
+            os.fchown(private.fileno(), 0, 4242)
+            assert asyncio.run(read_sites(server)) == [Site("shop.test", 443, True)]
