@@ -22,8 +22,10 @@ def recent_failure(aggregator: Aggregator, check: CheckSpec, now: Now) -> tuple[
         return None
     # Resuming a disabled check restarts its schedule. Earlier failures were not to be reported.
     resumed_ms = max(aggregator.statuses[check.name].history.moves.values(), default=0)
+    # With a token, `runs_of` has only the latest ping's host, but another host may have received the failure.
+    runs_by_host = aggregator.runs.get(check.name, {}) if check.token else aggregator.runs_of(check)
     failures = []
-    for key, runs in aggregator.runs.get(check.name, {}).items():
+    for key, runs in runs_by_host.items():
         host = aggregator.roster.hosts.get(key)
         run = runs.failure
         if host is None or run is None or abs(now.ms - run.ended_at_ms) > FAILURE_SHOWN_MS:

@@ -155,3 +155,14 @@ def test_loss_of_the_ping_host_resolves_no_earlier_alert(state: str) -> None:
     assert len(site.titles(60)) == 1
     site.change(state, 2)
     assert not [title for title in site.titles(90) if "over" in title]
+
+
+@pytest.mark.parametrize(("node", "failures"), [("n2", 1), ("n3", 0)])
+def test_short_failure_counts_only_on_a_host_that_the_heartbeat_selects(node: str, failures: int) -> None:
+    site = Site()
+    spec = read_spec(f'[[check]]\nname = "dump"\nheartbeat = "1d"\non = "node={node}"')
+    site.node.set_checks(spec.check, Now(*site.now))
+    site.run(10)
+    site.ping("dump", 3)
+    site.ping("dump")
+    assert site.titles().count("a: check failed: dump") == failures
