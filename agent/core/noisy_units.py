@@ -32,7 +32,10 @@ NOISY_UNITS = (
 )
 """Units that fail on hosts that are well, as patterns for `matches_any`."""
 NOISY_USER_UNITS = (
-    *("app-*", "dbus", "dbus-*", "xdg-*", "gnome-*", "org.gnome.*", "plasma-*", "gvfs-*", "tracker-*"),
+    # A desktop names its applications like this. A server's `app-api` or `app-worker@1` must not match.
+    *("app-*[@-]autostart", "app-*[@-]" + "[0-9a-f]" * 8 + "*"),
+    *("tracker-miner-*", "tracker-extract*", "tracker-writeback*", "tracker-xdg-*"),
+    *("dbus", "dbus-*", "xdg-*", "gnome-*", "org.gnome.*", "plasma-*", "gvfs-*"),
     *("pulseaudio*", "pipewire*", "wireplumber", "filter-chain", "snap.*", "podman"),
 )
 """Units of a lingering user that belong to a desktop session or run on demand. Many fail without a display."""

@@ -75,7 +75,7 @@ class ExpectedContainers:
             # Engines use the wall clock, which often jumps just after a boot.
             run_ms = min(row.since_ms or 0, boot.age_ms)
             self._recheck_in(EXPECTED_AFTER_MS - run_ms)
-            return Observation("running", run_ms)
+            return Observation("running", run_ms, ends_at_boot=container.policy not in (rules.policies or ()))
         known = self._expectations.remembered(self._source).get(row.name)
         if known is None:
             return Observation("released")
@@ -89,6 +89,9 @@ class ExpectedContainers:
             return _after_boot(container, rules, boot)
         if known.missing and known.boot == boot.id and container.policy != "no":
             return Observation("unknown")  # the engine soon forgets the events behind that verdict
+        if await is_host_stopping(container.engine):
+            logger.debug("container %s stopped with its host, and stays remembered", row.name)
+            return Observation("unknown")
         if not known.is_expected:
             return Observation("released")
         return await self._after_exit(container, row, rules)
@@ -96,9 +99,6 @@ class ExpectedContainers:
     async def _after_exit(self, container: Container, row: Service, rules: BootRules) -> Observation:
         """Classifies an expected container that has exited since the boot."""
         engine = container.engine
-        if await is_host_stopping(engine):
-            logger.debug("container %s stopped with its host, and stays expected", row.name)
-            return Observation("unknown")
         if container.policy not in (rules.policies or ()):
             return Observation("released")
         ended_ago_ms = row.since_ms or 0

@@ -38,6 +38,8 @@ class Observation(NamedTuple):
     run_ms: int = 0
     """Duration of the current run; for `ended`, of the last run."""
     reason: str = ""
+    ends_at_boot: bool = False
+    """True for a running service that a reboot would leave stopped, which deserves a note at any age."""
 
 
 class Boot(NamedTuple):
@@ -61,6 +63,7 @@ class Remembered(msgspec.Struct, frozen=True, omit_defaults=True):
     is_expected: bool = False
     missing: str = ""
     note: str = ""
+    ends_at_boot: bool = False
 
 
 Stored = dict[str, dict[str, Remembered]]
@@ -123,11 +126,11 @@ class Expectations:
             self._store(after)
 
     def _lasting(self) -> Stored:
-        """Returns the state to store. Young services are left out, so that short tasks cause no disk writes."""
+        """Returns the state to store. Most young services are left out, to save disk writes."""
         lasting: Stored = {}
         for source, services in self._sources.items():
             for name, state in services.items():
-                if state.is_expected or state.note:
+                if state.is_expected or state.note or state.ends_at_boot:
                     lasting.setdefault(source, {})[name] = state
         return lasting
 
@@ -137,7 +140,7 @@ def _next_state(state: Remembered | None, seen: Observation, boot: Boot) -> Reme
     was_expected = state is not None and state.is_expected
     is_expected = was_expected or seen.run_ms >= EXPECTED_AFTER_MS
     if seen.status == "running":
-        return Remembered(boot.id, is_expected)
+        return Remembered(boot.id, is_expected, ends_at_boot=seen.ends_at_boot)
     if state is None or seen.status == "released":
         return None
     if seen.status == "ended":

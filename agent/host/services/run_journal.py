@@ -45,6 +45,12 @@ async def finished_runs(bus: Bus, name: str, since_ms: int) -> list[Run]:
     ]
 
 
+async def was_stopped(bus: Bus, name: str, run: Run) -> bool:
+    """Returns True if a stop request or a shutdown ended a run. Raises OSError or Refused."""
+    entries = await _read(bus, run.at_ms - SAME_STOP_MS, (STOPPED,), name)
+    return any(entry.run_id == run.id and entry.at_ms - run.at_ms <= SAME_STOP_MS for entry in entries)
+
+
 async def _read(bus: Bus, since_ms: int, message_ids: tuple[str, ...], unit: str = "") -> list[_Entry]:
     """Returns the manager's latest entries with these ids, newest first."""
     prefix = "USER_" if bus.own else ""

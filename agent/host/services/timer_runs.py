@@ -12,7 +12,7 @@ from math import inf
 from msgspec.structs import replace
 
 from agent.host.services.run_history import Failure, Run, RunHistory, after_failure, after_success
-from agent.host.services.run_journal import failed_units, finished_runs
+from agent.host.services.run_journal import failed_units, finished_runs, was_stopped
 from agent.host.services.service import Service
 from agent.host.services.systemd_dbus import MANAGER, PODMAN_CHECK, ROOT, SystemdConnection
 from agent.host.services.timer_jobs import TimerJob
@@ -42,6 +42,8 @@ class TimerRuns:
         self._jobs: dict[str, TimerJob] = {}
         """Schedules of the jobs that have a remembered failure."""
         self._failed: set[str] = set()
+        self._aborted: dict[str, str] = {}
+        """Id of each job's last run that a stop request ended."""
         self._changed_ns: int | None = None
         self._updated_s = -inf
         self._searched_ms: int | None = None
@@ -111,7 +113,9 @@ class TimerRuns:
             failure = None
         elif job is not None:
             runs = [] if since_ms is None else await _logged_runs(manager, name, since_ms, before)
-            runs += await _latest_run(manager, path, job, is_failed)
+            latest = await _latest_run(manager, path, job, is_failed)
+            if latest is not None and not await self._is_false_recovery(manager, name, before, latest):
+                runs.append(latest)
             failure = await _with_runs(manager, name, job, before, runs)
         if failure is not None:
             failure = await _with_schedule(manager, failure, job)
@@ -125,6 +129,25 @@ class TimerRuns:
         self._jobs.pop(name, None)
         if failure is not None and job is not None:
             self._jobs[name] = job
+
+    async def _is_false_recovery(
+        self, manager: SystemdConnection, name: str, failure: Failure | None, run: Run
+    ) -> bool:
+        """Returns True if a run would resolve `failure` only because the job exited cleanly at a stop request."""
+        if not run.ok or failure is None or failure.succeeded_ms is not None or run.id == failure.run_id:
+            return False
+        if self._aborted.get(name) == run.id:
+            return True
+        # With RemainAfterExit=, a completed run ends with a stop too.
+        (remains,) = await manager.get_all(await manager.load_unit(name), "Service.RemainAfterExit")
+        try:
+            if remains or not await was_stopped(manager.bus, name, run):
+                return False
+        except (OSError, Refused) as error:
+            logger.debug("can't tell whether %s was stopped: %s", name, type(error).__name__)
+            return False
+        self._aborted[name] = run.id
+        return True
 
     def apply(self, rows: list[Service], adopted: Container[str]) -> list[Service]:
         """Returns `rows` with the remembered failures. A unit that the spec adopts is evaluated by its daemon."""
@@ -159,7 +182,7 @@ async def _logged_runs(
     return [run for run in runs if last is None or run.at_ms > last.at_ms]
 
 
-async def _latest_run(manager: SystemdConnection, path: str, job: TimerJob, is_failed: bool) -> list[Run]:
+async def _latest_run(manager: SystemdConnection, path: str, job: TimerJob, is_failed: bool) -> Run | None:
     """Returns the run whose result systemd still has, if any."""
     run_id, ended_us, code, active, result = await manager.get_all(
         path,
@@ -172,8 +195,8 @@ async def _latest_run(manager: SystemdConnection, path: str, job: TimerJob, is_f
     has_failed = is_failed and active == "failed"
     has_succeeded = job.has_succeeded and result == "success" and code == EXITED_CODE
     if not run_id or not (has_failed or has_succeeded):
-        return []
-    return [Run(bytes(run_id).hex(), ended_us // 1000, ok=not has_failed)]
+        return None
+    return Run(bytes(run_id).hex(), ended_us // 1000, ok=not has_failed)
 
 
 async def _with_runs(

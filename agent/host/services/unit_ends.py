@@ -168,7 +168,8 @@ class UnitEnds:
 
 async def read_manager_entries(bus: Bus, name: str) -> list[ManagerEntry]:
     """Returns systemd's last entries about a unit in this boot; empty if the journal is unreadable. May time out."""
-    matches = [f"USER_UNIT={name}", f"_UID={_owner(bus)}"] if bus.own else [f"UNIT={name}", "_PID=1"]
+    uid = os.geteuid() if bus.uid is None else bus.uid
+    matches = [f"USER_UNIT={name}", f"_UID={uid}"] if bus.own else [f"UNIT={name}", "_PID=1"]
     lines = read_entries(("JOB_TYPE",), ["--boot", f"--lines={JOURNAL_ENTRIES}", *matches])
     async with asyncio.timeout(JOURNAL_TIMEOUT_S), contextlib.aclosing(lines):
         try:
@@ -176,12 +177,6 @@ async def read_manager_entries(bus: Bus, name: str) -> list[ManagerEntry]:
         except (OSError, Refused, msgspec.DecodeError) as error:
             logger.debug("can't read the journal of %s: %s", name, type(error).__name__)
             return []
-
-
-def _owner(bus: Bus) -> int:
-    """Returns the uid of a user's service manager, whose socket is below /run/user/UID."""
-    parts = bus.path.parts if bus.path is not None else ()
-    return next((int(part) for part in parts if part.isdecimal()), os.geteuid())
 
 
 async def _dependencies(manager: SystemdConnection, path: str, *properties: str) -> list[str]:

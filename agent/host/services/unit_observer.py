@@ -26,6 +26,8 @@ from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
+NEVER_IDLE = ("docker.service",)
+"""Services that have to run although they have a socket. While Docker is down, nothing reports its missing containers."""
 REQUIRES = "it requires {}, which is not active"
 UNKNOWN_INTENT = "the agent can't tell from the journal whether the stop was requested"
 
@@ -106,7 +108,7 @@ class UnitObserver:
         if await read_lifetime(manager, name, path) != "long_running":
             return False
         # CUPS and libvirtd start at boot, but exit when idle.
-        if await active_triggers(manager, name):
+        if name not in NEVER_IDLE and await active_triggers(manager, name):
             return False
         if manager.bus.uid is not None:  # a direct connection can't ask the user's bus what it activates
             return not bus_name

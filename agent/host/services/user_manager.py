@@ -14,8 +14,9 @@ from agent.host.services.expectations import Expectations
 from agent.host.services.journalctl import read_journal
 from agent.host.services.run_history import RunHistory
 from agent.host.services.service import USER_SEPARATOR, FoundService, Service, not_looked_up
-from agent.host.services.systemd_dbus import Bus, find_bus, open_systemd
+from agent.host.services.systemd_dbus import ROOT, Bus, find_bus, open_systemd
 from agent.host.services.systemd_services import LIST_TIMEOUT_S, ListUnits, SystemdServices
+from agent.process.process_id import boot_id
 from agent.spec.unit_names import possible_names
 from discovery.errors import Refused, Unreachable
 
@@ -55,12 +56,17 @@ class UserManager(SystemdServices):
             if await self._is_stopped():
                 reading.succeed([])
                 return
-            was_watched = bool(self.sources() or self._expectations.remembered(self._name))
+            remembered = self._expectations.remembered(self._name) or self._run_history.failures(self._name)
+            was_watched = bool(self.sources() or remembered)
             reason = f"{self._name}: no response; see `systemctl status user@{self.bus.uid}`"
             reading.fail(reason, is_absent=not was_watched)
 
     async def _is_stopped(self) -> bool:
-        """Returns True if the user's manager was stopped on request, or hasn't been started yet."""
+        """Returns True if the user's manager was stopped on request, and isn't merely down because of a reboot."""
+        boots = {each.boot for each in self._expectations.remembered(self._name).values() if each.is_expected}
+        if boots and not any(boot.startswith(boot_id()[:8]) for boot in boots):
+            logger.debug("%s hasn't come back since the boot", self._name)
+            return False
         system = await find_bus(own=False)
         if system is None:
             return True
@@ -68,9 +74,10 @@ class UserManager(SystemdServices):
             async with open_systemd(system) as manager:
                 path = await manager.load_unit(f"user@{self.bus.uid}.service")
                 (state,) = await manager.get_all(path, "Unit.ActiveState")
+                (system_state,) = await manager.get_all(ROOT, "Manager.SystemState")
         except (Refused, Unreachable):
             return False
-        return state in ("inactive", "deactivating")
+        return state in ("inactive", "deactivating") and system_state in ("running", "degraded")
 
     async def find(self, name: str) -> FoundService | None:
         """Resolves a name with or without its suffix. Raises Refused `no_answer` if the manager doesn't respond."""

@@ -255,3 +255,18 @@ def test_container_that_keeps_exiting_with_status_0_is_in_a_loop(host, run_s, is
         )
         problems = host.problems()
     assert problems == ([("alert", "exits within seconds of each start")] if is_loop else [])
+
+
+@pytest.mark.parametrize(
+    ("policy", "problems"),
+    [("no", [("note", "not running since the boot: no restart policy")]), ("always", [])],
+)
+def test_young_container_that_a_reboot_ends_is_at_most_a_note(host, monkeypatch, policy, problems):
+    host.engine.policy = policy
+    host.engine.state["StartedAt"] = ago(410)
+    host.problems()
+    monkeypatch.setattr(container_expectations, "is_host_stopping", AsyncMock(return_value=True))
+    host.exits(0, on_request=True)
+    assert host.problems() == []
+    host.start_agent("second", 300)
+    assert host.problems() == problems

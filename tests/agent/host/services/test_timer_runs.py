@@ -205,3 +205,18 @@ def test_job_that_can_no_longer_succeed_stops_alerting(
         assert await host.verdict() == verdict
 
     play(scenario)
+
+
+@pytest.mark.parametrize("status", [0, 143])
+def test_run_that_a_stop_request_ends_is_no_success(play: Play, status: int) -> None:
+    async def scenario(host: Host) -> None:
+        host.run(3)
+        assert await host.verdict() == "alert"
+        host.run(status)
+        host.log(run_journal.STOPPED)
+        host.reset_failed()
+        assert await host.verdict() == "alert"
+        host.run(0)
+        assert await host.verdict() == "note"
+
+    play(scenario)

@@ -314,3 +314,17 @@ def test_expected_service_that_exits_again_after_its_restart_fails_until_it_stay
         await host.run(10, NRestarts=3)
 
     play(scenario)
+
+
+def test_docker_is_expected_after_a_boot_despite_its_socket(
+    play: Play, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(host: Host) -> None:
+        host.systemd.add("docker.socket")
+        await host.run()
+        host.boot(TriggeredBy=["docker.socket"], Requires=["srv.mount"])
+        host.wait(300)
+        assert list(await host.failing()) == ["docker.service"]
+
+    monkeypatch.setitem(globals(), "APP", "docker.service")
+    play(scenario)

@@ -4,16 +4,17 @@ import asyncio
 import contextlib
 import os
 import struct
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from agent.core.ops.message import Service as ServiceArgs
 from agent.host.services import journalctl, unit_ends, user_manager, user_units
-from agent.host.services.expectations import Expectations, Remembered
+from agent.host.services.expectations import Boot, Expectations, Observation, Remembered
 from agent.host.services.host_services import HostServices
 from agent.host.services.systemd_dbus import Bus
 from agent.host.services.user_connection import UserConnection, connect_to_user
+from agent.process.process_id import boot_id
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd
 
@@ -105,3 +106,30 @@ def test_socket_of_another_user_is_refused(ann, socket_folder):
 def test_stored_secret_in_the_quoted_journal_line_is_masked(ann, monkeypatch):
     monkeypatch.setattr("agent.process.log_masking._spellings", ("database",))
     assert ann.failing() == [("ann+sync.service", "exit status 2: no •••")]
+
+
+def test_only_desktop_applications_are_ignored_by_their_prefix(ann):
+    servers = ["app-api", "app-worker@1", "tracker-web"]
+    for name in (*servers, "app-nm@autostart", f"app-kate@{'3f' * 16}", "tracker-miner-fs-3"):
+        ann.manager.add(f"{name}.service", "failed")
+    assert {name for name, _ in ann.failing()} == {f"ann+{name}.service" for name in (*servers, "sync")}
+
+
+@pytest.mark.parametrize(
+    ("system_state", "ran_in_this_boot", "is_gap"),
+    [("running", True, False), ("stopping", True, True), ("starting", True, True), ("running", False, True)],
+)
+def test_manager_that_is_down_because_of_a_reboot_resolves_nothing(
+    ann, monkeypatch, system_state, ran_in_this_boot, is_gap
+):
+    before = ann.failing()
+    boot = Boot(f"{boot_id()[:8]}-1" if ran_in_this_boot else "earlier-1", 0)
+    ann.expectations.update("systemd of ann", boot, {"web.service": Observation("running", 600_000)})
+    # The same fake now plays the system's manager, and the user's socket refuses connections.
+    bus = user_units.find_user_buses.return_value["ann"]
+    connections = [ConnectionRefusedError(), user_manager.open_systemd(bus, 30)]
+    monkeypatch.setattr(user_manager, "open_systemd", Mock(side_effect=connections))
+    monkeypatch.setattr(user_manager, "find_bus", AsyncMock(return_value=bus))
+    ann.manager.add(f"user@{bus.uid}.service", "inactive")
+    ann.manager.manager["SystemState"] = system_state
+    assert (ann.failing(), ann.gaps()) == ((before, ["systemd of ann"]) if is_gap else ([], []))
