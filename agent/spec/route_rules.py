@@ -37,7 +37,8 @@ def unknown_contact(routes: Sequence[RouteSpec], contacts: Container[str]) -> st
         for to in route.to:
             if not is_url(to) and to not in contacts:
                 return (
-                    f"route {number}: `to`: the mesh has no contact {to} that takes messages; "
+                    f"route {number}: `to`: the mesh has no contact {to} that takes messages "
+                    "(a contact file doesn't count, because only its host could send); "
                     f"run `qd contacts add {to} URL`, or name one of `qd contacts`"
                 )
     return ""

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+from agent.alerts.evaluate.view_rows import ViewRows
+from agent.core.lists.checks import CHECKS
 from agent.core.lists.problem import Problem
 from agent.spec.placement import Candidate
 from agent.spec.selector import Matched
@@ -19,7 +24,18 @@ def selectable(row: NodeRow) -> Matched:
     )
 
 
-def host_ids_of(match: Problem) -> set[str]:
+def host_ids_of(match: Problem, views: Mapping[str, ViewRows[Any]]) -> set[str]:
+    """Returns the ids of the hosts that a match is about."""
+    hosts = _named_hosts(match)
+    if match.check and match.is_blind_spot and not hosts and CHECKS.name in views:
+        # The row of an unwatched check names no host, but the check's own row does.
+        for row in views[CHECKS.name].rows.values():
+            if row.name == match.check:
+                hosts |= _named_hosts(row.problems[0])
+    return hosts
+
+
+def _named_hosts(match: Problem) -> set[str]:
     # `needs` adds the hosts that probe their own loopback address, and `missing` the host of a lost daemon.
     probed = (port.partition(":")[0] for port in match.needs)
     return {node_id for node_id in (match.node_id, *match.hosts, *match.missing, *probed) if node_id}

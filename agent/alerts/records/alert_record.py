@@ -137,6 +137,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Stored only if routes or the severities of checks affect the alert's rule."""
     deferred: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] = []
     """Receivers for which a notification has had to wait for a route's `hours`."""
+    was_routed: bool = False
+    """True if routes have affected the alert's rule at some time since the alert fired."""
     unmuted_ms: UnixMs | None = None
     """Time at which the alert's latest silence or planned work ended. Stored only if routes affect the rule."""
 
@@ -182,6 +184,7 @@ def merge_records(alert: Alert, other: Alert) -> Alert:
         }
     if other.deferred:
         fields["deferred"] = sorted({*alert.deferred, *other.deferred})[:RECEIVERS_MAX]
+    fields["was_routed"] = alert.was_routed or other.was_routed
     fields["scopes"] = alert.scopes or other.scopes
     fields["unmuted_ms"] = max(alert.unmuted_ms or 0, other.unmuted_ms or 0) or None
     if other.steps is not None:

@@ -123,9 +123,8 @@ class Deduplicator:
             if self._router.was_notified(service, receiver):
                 return holds.COVERED
             if self._router.timetable(alert) is not None and (receiver.target, service.id) in self._due:
-                return (
-                    holds.OTHER_ALERT_DUE
-                )  # A route has released both, maybe long after the deadline below.
+                # A route has released both, maybe long after the deadline below.
+                return holds.OTHER_ALERT_DUE
             # The service's alert requires a notification (`owed`), and is neither muted (`quiet`) nor acknowledged.
             is_due = service.owed and not service.quiet and service.id not in self._tracker.state.acks
             will_notify = is_due and self._routes_to([service.name], receiver, service)

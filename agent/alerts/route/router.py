@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from agent.alerts.records.alert_record import Alert, Scope
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED
 from agent.alerts.route.notices import name_of
-from agent.alerts.route.receivers import Receiver
+from agent.alerts.route.receivers import PROGRAM, Receiver
 from agent.alerts.route.scopes import scopes_of
 from agent.alerts.track.tracker import SOON_S, AlertTracker
-from agent.spec.alert_rules import AlertRule
+from agent.spec.alert_rules import AlertRule, is_url
 
 if TYPE_CHECKING:
     from agent.alerts.route.timetable import Timetable
@@ -62,11 +62,24 @@ class Router:
         """Returns the receivers to notify about an alert, at once or later."""
         receivers = self.for_rule(alert.name)
         timetable = self.timetable(alert)
-        if timetable is None:
-            return receivers
         # A receiver that got the alert needs its resolution, even if no route matches any more.
+        if timetable is not None:
+            notified = alert.notified or {}
+            receivers = [each for each in receivers if timetable.includes(each) or name_of(each) in notified]
+        if alert.was_routed and not alert.is_firing:
+            return receivers + self._dropped_contacts(alert)
+        return receivers
+
+    def _dropped_contacts(self, alert: Alert) -> list[Receiver]:
+        """Returns the contacts that got the alert and still exist, but have since lost their last route for its rule."""
+        rule = self._tracker.rule(alert.name)
+        if rule is None:
+            return []
         notified = alert.notified or {}
-        return [each for each in receivers if timetable.includes(each) or name_of(each) in notified]
+        # A contact with several URLs has receivers such as `dba 2`.
+        contacts = {name.partition(" ")[0] for name in notified if name != PROGRAM and not is_url(name)}
+        receivers = self._receivers_for(replace(rule, to=sorted(contacts.difference(rule.to)), run=[]))
+        return [each for each in receivers if name_of(each) in notified and not each.problem]
 
     def without_delay(self, alert: Alert, now_ms: int) -> list[Receiver]:
         """Returns the alert's receivers that wait neither for a route's `hours` nor for its `after`."""

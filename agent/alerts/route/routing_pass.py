@@ -116,7 +116,10 @@ class RoutingPass:
             alert = self._router.upgrade_record(alert)
         was_muted = alert.quiet
         alert = self._update_muting(with_scopes(self._tracker, alert))
-        if was_muted and not alert.quiet and self._router.timetable(alert) is not None:
+        has_routes = self._router.timetable(alert) is not None
+        if has_routes and not alert.was_routed:
+            alert = replace(alert, was_routed=True)
+        if has_routes and was_muted and not alert.quiet:
             alert = replace(alert, unmuted_ms=self._now.ms)  # Escalation starts again.
         if self._tracker.timers.is_resolution_delayed(alert.key, self._now):
             self.holds[alert.id] = holds.FLAPPING
@@ -321,7 +324,8 @@ class RoutingPass:
             return self._decide_first(alert, receiver)
         latest = self._known.latest(alert.key)
         # A newer alert counts only if it requires a notification itself (`owed`).
-        if latest is not None and latest.id != alert.id and latest.owed:
+        is_replaced = latest is not None and latest.id != alert.id and latest.owed
+        if is_replaced and not _is_postponed_event(alert):
             return Skip("a newer alert about the same row replaces this alert")
         if alert.name not in self._tracker.rules:
             return Skip("the rule was removed")
@@ -367,6 +371,12 @@ class RoutingPass:
             is_incomplete = any(self._router.was_notified(alert, first.receiver) for alert in related)
             start_ms = min(notice.alert.over_ms or 0 for notice in batch)
         return is_incomplete and not self._deadlines.has_passed(start_ms + GROUP_WAIT_MS, GROUP_WAIT_MS)
+
+
+def _is_postponed_event(alert: Alert) -> bool:
+    """Returns True if an event waits, or has waited, for the end of a maintenance window or a later silence."""
+    became_due_later = (alert.owed_ms or 0) > (alert.over_ms or 0)
+    return alert.is_event and (alert.quiet or became_due_later)
 
 
 def _resolved_while_deferred(alert: Alert, receiver: Receiver) -> bool:

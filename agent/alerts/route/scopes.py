@@ -7,8 +7,6 @@ from msgspec.structs import replace
 from agent.alerts.evaluate.match_hosts import host_ids_of, selectable
 from agent.alerts.records.alert_record import SCOPES_MAX, Alert, Scope
 from agent.alerts.track.tracker import AlertTracker
-from agent.core.lists.checks import CHECKS
-from agent.core.lists.problem import Problem
 from agent.spec.selector import Matched
 
 
@@ -35,15 +33,8 @@ def hosts_of(tracker: AlertTracker, scope: Scope) -> list[Matched]:
 def _known_scopes(tracker: AlertTracker, alert: Alert) -> list[Scope]:
     if alert.scopes and not alert.is_firing:
         return alert.scopes  # Rows that match now belong to a newer alert.
-    current = [_scope_of(tracker, match) for match in tracker.matches_behind(alert.key)]
-    return list(dict.fromkeys([*alert.scopes, *current]))
-
-
-def _scope_of(tracker: AlertTracker, match: Problem) -> Scope:
-    hosts = host_ids_of(match)
-    if match.check and match.is_blind_spot and not hosts and CHECKS.name in tracker.views:
-        # The row of an unwatched check names no host, but the check's own row does.
-        for row in tracker.views[CHECKS.name].rows.values():
-            if row.name == match.check:
-                hosts |= host_ids_of(row.problems[0])
-    return Scope(match.check, tuple(sorted(hosts)[:SCOPES_MAX]))
+    scopes = list(alert.scopes)
+    for match in tracker.matches_behind(alert.key):
+        hosts = tuple(sorted(host_ids_of(match, tracker.views))[:SCOPES_MAX])
+        scopes += [Scope(check, hosts) for check in match.replaced_checks or [match.check]]
+    return list(dict.fromkeys(scopes))

@@ -95,7 +95,7 @@ class Timetable:
     def _timings_of(self, receiver: Receiver) -> set[Timing]:
         contact = _contact_of(receiver)
         if receiver.program or contact not in self._rule.to:
-            return {ALWAYS}  # Routes don't affect a rule's `run`.
+            return {ALWAYS}  # A rule's `run`, or a contact whose routes are gone.
         return self._timings.get(contact, set())
 
 

@@ -609,7 +609,7 @@ class AlertTracker:
         matches = self.matches_behind(key)
         if about.cause == DEAD or not matches:
             return {about.node_id or ""}
-        return {node_id for match in matches for node_id in host_ids_of(match) or [""]}
+        return {node_id for match in matches for node_id in host_ids_of(match, self.views) or [""]}
 
     def _may_still_be_silenced(self, alert: Alert) -> bool:
         """Returns True if an alert was muted, and a silence can't be tested without a row that this node hasn't read.

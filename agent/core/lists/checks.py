@@ -264,7 +264,11 @@ def check_problems(check: ListedCheck) -> Iterator[Problem]:
     base = _base_problem(check)._replace(hosts=tuple(host.node_id for host in check.hosts))
     if check.kind == LINE:
         yield base._replace(
-            title=f"{check.name} is down", text=check.reason or "", more="qd checks", state=LINE_STATE
+            title=f"{check.name} is down",
+            text=check.reason or "",
+            more="qd checks",
+            state=LINE_STATE,
+            replaced_checks=tuple(check.fault.checks) if check.fault else (),
         )
         return
     lag_periods = max(LAG_PERIODS, (check.failures or 0) + 1)
@@ -510,6 +514,7 @@ def _uplink_rows(more: ListExtras) -> list[Row]:
         "target": "",
         "state": DOWN,
         "paused": line.paused,
+        "fault": {"step": CONNECT, "address": "", "checks": line.checks},
     }
     return [{**row, "reason": reason, "hosts": msgspec.to_builtins(line.hosts)}]
 

@@ -83,6 +83,8 @@ class Problem(NamedTuple):
     """Name of a contact that must not be notified about the problem."""
 
     # --- routing
+    replaced_checks: tuple[str, ...] = ()
+    """Names of the checks that raise no alert of their own, because this problem explains their failure."""
     check: str = ""
     """Name of the check that the problem is about, if any."""
     hosts: tuple[str, ...] = ()
