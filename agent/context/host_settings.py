@@ -35,6 +35,13 @@ class HostSettings:
         self.current = own
         self.changed: Topic[[Settings]] = Topic()
 
+    @property
+    def tolerated_disk_permille(self) -> int | None:
+        """The usage up to which `disk_full` keeps the node from being degraded. An explicit `disk_budget` wins."""
+        if self.current.disk_full is None or "disk_budget" in self.own.sources:
+            return None
+        return round(self.current.disk_full * 10)
+
     def update(self, entries: Sequence[HostSpec], node: Matched) -> None:
         """Recomputes the settings after the spec or the node's tags have changed."""
         if self.own.max_role != ADMIN:

@@ -292,7 +292,10 @@ class Engine:
         if (folders := full_folders(self.loop.state)) and not self._disk_checks:
             self._disk_checks.spawn(self._publish_freed_disks(folders))
         problem = self._context.place.problem() or replaced_python()
-        self.publish_nowait(SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=problem))
+        disk_full = self._context.host_settings.tolerated_disk_permille
+        self.publish_nowait(
+            SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=problem, disk_full=disk_full)
+        )
         self._history.record_vitals(vitals)
 
     async def _publish_freed_disks(self, folders: list[str]) -> None:

@@ -162,7 +162,8 @@ def _update_failed(state: EngineState, event: UpdateFailed) -> Transition | None
 
 def _self_health(state: EngineState, event: SelfHealth) -> Transition | None:
     before = state.life.reason
-    recovered = state.own_health.sample(event.cpu, event.mem, state.config, event.disk)
+    recovered = state.own_health.set_disk_full(event.disk_full, state.config)
+    recovered += state.own_health.sample(event.cpu, event.mem, state.config, event.disk)
     state.own_health.problem = event.problem
     move = state.life.update_state(state.causes, state.now_ms, ", ".join(recovered))
     if state.life.reason != before:

@@ -110,6 +110,8 @@ class SelfHealth(Stamped, frozen=True, tag="self_health"):
     disk: int | None = None
     problem: str = ""
     """Another reason for Degraded that holds at this moment."""
+    disk_full: int | None = None
+    """Disk usage below which the node isn't Degraded, even above its budget."""
 
 
 class RttSample(Stamped, frozen=True, tag="rtt_sample"):

@@ -35,6 +35,8 @@ class NodeHealthMonitor(msgspec.Struct):
     disk: Hysteresis = msgspec.field(default_factory=Hysteresis)
     disk_permille: int | None = None
     """Last measured disk usage."""
+    disk_full_permille: int | None = None
+    """The setting `disk_full`, which can raise the disk budget."""
     cpu: Hysteresis = msgspec.field(default_factory=Hysteresis)
     mem: Hysteresis = msgspec.field(default_factory=Hysteresis)
     loop: Hysteresis = msgspec.field(default_factory=Hysteresis)
@@ -48,6 +50,20 @@ class NodeHealthMonitor(msgspec.Struct):
         if late_ms >= config.late_tick_ms:
             self.late = True
 
+    def set_disk_full(self, permille: int | None, config: EngineConfig) -> list[str]:
+        """Applies the setting `disk_full`; returns the recoveries, in words."""
+        previous_budget = self._disk_budget(config)
+        self.disk_full_permille = permille
+        budget = self._disk_budget(config)
+        # Hysteresis must not keep a node Degraded that never reached the new budget.
+        if self.disk.on and budget > previous_budget and (self.disk_permille or 0) <= budget:
+            self.disk = Hysteresis()
+            return [f"disk_full raised to {_percent(budget)} %"]
+        return []
+
+    def _disk_budget(self, config: EngineConfig) -> int:
+        return max(config.disk_budget_permille, self.disk_full_permille or 0)
+
     def sample(
         self, cpu: int | None, mem: int | None, config: EngineConfig, disk: int | None = None
     ) -> list[str]:
@@ -57,7 +73,7 @@ class NodeHealthMonitor(msgspec.Struct):
         self.disk_permille = self.disk_permille if disk is None else disk
         margin = config.budget_margin_permille
         for name, cause, load, budget, below in (
-            ("disk", self.disk, disk, config.disk_budget_permille, config.disk_margin_permille),
+            ("disk", self.disk, disk, self._disk_budget(config), config.disk_margin_permille),
             ("cpu", self.cpu, cpu, config.cpu_budget_permille, margin),
             ("memory", self.mem, mem, config.mem_budget_permille, margin),
         ):
@@ -76,7 +92,7 @@ class NodeHealthMonitor(msgspec.Struct):
         causes = {CauseCode.OTHER: self.problem} if self.problem else {}
         if self.disk.on and self.disk_permille is not None:
             used = f"{self.disk_permille // 10} %"
-            budget = config.disk_budget_permille
+            budget = self._disk_budget(config)
             over = self.disk_permille > budget
             causes[CauseCode.DISK] = (
                 f"disk {used} full" if over else f"disk was over {_percent(budget)} % full, now {used}"

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 
 from agent.context.host_settings import HostSettings
+from agent.core.lists.listing import Query
 from agent.core.settings.config import load
+from agent.rpc import unwatched
 from agent.rpc.setting_rows import setting_rows
 from agent.spec.parser import read_spec
 from agent.spec.placement import Candidate
@@ -56,3 +61,25 @@ def test_host_below_admin_ignores_the_spec():
 )
 def test_credentials_are_masked(flags):
     assert "Sesame" not in str(effective(**flags))
+
+
+@pytest.mark.parametrize(("flags", "permille"), [({}, 975), ({"disk_budget": "90"}, None)])
+def test_disk_full_is_tolerated_unless_the_host_has_its_own_budget(flags, permille):
+    settings = HostSettings(load({"mesh": "lab", **flags}, None, {}))
+    settings.update(read_spec(SPEC).host, Candidate(1, "db-1", "compute", {"role": "db"}))
+    assert settings.tolerated_disk_permille == permille
+
+
+def test_ignore_unwatched_follows_the_spec_without_a_restart(monkeypatch):
+    monkeypatch.setattr(unwatched, "is_planned", lambda record, state: False)
+    settings = HostSettings(load({"mesh": "lab"}, None, {}))
+    sources = Mock(unread=lambda: [unwatched.Unread("docker", "no answer")], twins=dict, waiting=dict)
+    gaps = unwatched.Unwatched(Mock(host_settings=settings), Mock(), Mock(), Mock(), sources)
+
+    def lost_with(patterns):
+        spec = read_spec(f"[[host]]\nignore_unwatched = {patterns}")
+        settings.update(spec.host, Candidate(1, "db-1", "compute", {}))
+        return [row.subject for row in asyncio.run(gaps.own(Query(brief=True))).rows if row.lost]
+
+    assert lost_with(["dock*"]) == []
+    assert lost_with(["podman"]) == ["docker"]

@@ -105,3 +105,19 @@ def test_hysteresis_reports_exactly_its_changes() -> None:
     cause = Hysteresis()
     turns = [cause.update(over, not over, 2) for over in (True, True, True, False, True, False, False)]
     assert turns == [False, True, False, False, False, False, True]
+
+
+def test_disk_full_raises_the_disk_budget_at_once_and_never_lowers_it() -> None:
+    health = NodeHealthMonitor()
+
+    def is_degraded(used: int, disk_full: int | None) -> bool:
+        for _ in range(3):
+            health.set_disk_full(disk_full, CONFIG)
+            health.sample(0, 0, CONFIG, used)
+        return bool(health.causes(CONFIG))
+
+    assert not is_degraded(900, disk_full=800)
+    assert is_degraded(965, disk_full=None)
+    assert not is_degraded(965, disk_full=970)
+    assert is_degraded(975, disk_full=970)
+    assert is_degraded(965, disk_full=970)
