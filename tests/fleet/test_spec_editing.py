@@ -169,3 +169,33 @@ def test_console_forms_change_only_the_chosen_mesh(fleet: Fleet, spec_file: str)
     assert (fleet.home / "config/specs/beta.toml").read_text() == beta
     assert active_text(fleet, "--mesh", "alpha") == SPEC
     assert fleet.qd_json("contacts", "--mesh", "alpha") == []
+
+
+def test_console_pauses_resumes_and_removes_a_check(fleet: Fleet, spec_file: str) -> None:
+    scope = Scope(Home.open(fleet.home), None, None, None, False, {})
+
+    async def main() -> None:
+        async with console(
+            clients=[scope.attach_across], size=(130, 40), find_signer=scope.signer, home=scope.home
+        ) as here:
+            entries = here.app.ctx.sent_ops.entries
+
+            async def change(key: str, title: str) -> str:
+                count = len(entries)
+                await here.press(key)
+                await here.shows(title)
+                await here.press("enter")
+                await here.until(
+                    lambda: len(entries) > count and entries[-1].succeeded, "the spec is applied"
+                )
+                return await asyncio.to_thread(active_text, fleet)
+
+            await here.press(":", "=checks", "enter")
+            await here.shows(URL)
+            assert await change("x", "Pause check shop") == f"{SPEC}enabled = false\n"
+            await here.shows("1 disabled")
+            assert await change("x", "Resume check shop") == SPEC
+            assert "shop" not in await change("X", "Remove check shop")
+
+    with patch.dict(os.environ, fleet.env):
+        asyncio.run(main())

@@ -382,3 +382,11 @@ def test_missing_manager_is_absent_and_a_source_is_lost_from_its_third_day(host)
     gaps = [(each.source, each.reason, each.since_ms, each.is_absent) for each in host.watch.unread()]
     assert gaps == [("packages", "no apt", 0, True), ("lost", "401", 0, False), ("down", "503", 7, True)]
     assert host.watch.names() == ["good"]
+
+
+def test_changed_never_restart_applies_to_the_next_request(host):
+    host.ask()
+    host.settings.never_restart = ["postgresql"]
+    host.watch.rescan_units()
+    host.ask()
+    assert host.requests[UNITS] == ["postgresql", "adopted.service", "agent.service"]

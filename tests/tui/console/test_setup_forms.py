@@ -3,12 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock, patch
 
+from agent.spec.parser import read_spec
+from agent.spec.spec_file import FleetSpec, HostSpec
+from tests.tui.console.console_fixture import Console
 from tests.tui.console.sample_fleet import on_host
 from tests.tui.console.snapshot import sample_console
 from tests.tui.console.test_spec_editor import serve_spec
 
 SPEC = '[[check]]\nname = "shop"\nurl = "https://shop.example/"\n'
+
+
+async def confirm(here: Console) -> FleetSpec:
+    """Accepts the open preview, and returns the spec that the console sends."""
+    send = AsyncMock(
+        return_value={
+            "result": "done",
+            "reason": None,
+            "code": None,
+            "nodes": {"reached": ["a"], "missed": []},
+        }
+    )
+    entries = here.app.ctx.sent_ops.entries
+    with patch("tui.ops.spec_coordinator.send_in_order", send):
+        await here.press("enter")
+        await here.until(lambda: send.called and entries[-1].succeeded, "the spec is applied")
+    target, _, text, *_ = send.call_args.args
+    assert target.mesh == "lab"
+    serve_spec(here, text)
+    return read_spec(text)
 
 
 def test_invalid_check_stays_in_the_form_with_its_error() -> None:
@@ -42,7 +66,7 @@ def test_selected_check_is_paused_or_removed_unless_read_only() -> None:
 
 def test_only_the_selected_suggestions_are_added() -> None:
     async def main() -> None:
-        async with sample_console(locator="checks @lab") as here:
+        async with sample_console(locator="checks @lab", find_signer=AsyncMock()) as here:
             serve_spec(here, SPEC)
             here.client.lists["suggestions"] = [
                 on_host("db-1", service="redis", port=6379, url="tcp://127.0.0.1:6379"),
@@ -53,21 +77,28 @@ def test_only_the_selected_suggestions_are_added() -> None:
             await here.shows("Suggested checks for mesh lab", "1 port left out")
             await here.press("space", "enter")
             await here.shows("Add 1 check to mesh lab?", '+ name = "db-1-redis"')
+            spec = await confirm(here)
+            assert [check.name for check in spec.check] == ["shop", "db-1-redis"]
 
     asyncio.run(main())
 
 
 def test_disk_is_ignored_on_its_host_and_unit_on_all_hosts() -> None:
     async def main() -> None:
-        async with sample_console(locator="disks state:full") as here:
+        async with sample_console(locator="disks state:full", find_signer=AsyncMock()) as here:
             serve_spec(here, SPEC)
             await here.shows("/srv")
             await here.press("I", "enter")
             await here.shows('+ on = "node=nas"', '+ ignore_disks = ["/srv"]')
-            await here.press("escape", ":", "=daemons state:failed", "enter")
+            await confirm(here)
+            await here.press(":", "=daemons state:failed", "enter")
             await here.shows("nginx.service")
             await here.press("I", "down", "enter")
             await here.shows('+ ignore_services = ["nginx.service"]')
-            assert "+ on =" not in here.text
+            spec = await confirm(here)
+            assert spec.host == [
+                HostSpec(on="node=nas", ignore_disks=["/srv"]),
+                HostSpec(ignore_services=["nginx.service"]),
+            ]
 
     asyncio.run(main())
