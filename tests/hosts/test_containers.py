@@ -96,3 +96,14 @@ def test_start_of_container_that_crashes_within_a_second_fails(operator: Operato
     (started,) = operator.ask("start", "web-1/typo")
     assert "typo did not start: exit status 2" in started["reason"]
     host.ssh("podman rm -f -t 0 typo")
+
+
+def test_import_finds_the_published_port_of_a_container(operator: Operator, host: NspawnHost) -> None:
+    host.output("podman create --name wiki --network bridge -p 8082:3000 box /bin/sleep 1000")
+    operator.write("gatus.yaml", 'endpoints: [{name: wiki, url: "http://wiki:3000/"}]')
+    wait_until(
+        lambda: '\nurl = "http://127.0.0.1:8082/"' in operator.output("qd import gatus.yaml || true"),
+        "the container's name is translated",
+        90,
+        2,
+    )

@@ -159,7 +159,9 @@ async def _read_targets(client: Client) -> MeshTargets:
         address = urlsplit(f"//{node['addr'] or ''}").hostname
         if address and node["kind"] != "console":
             addresses[node["name"].lower()] = address
-    services = (await client.fetch(SERVICES, Query(mesh=client.mesh))).typed_rows()
+    services = (
+        await client.fetch(SERVICES, Query(mesh=client.mesh, all=True, usage=False, units=()))
+    ).typed_rows()
     return MeshTargets(addresses, [row for row in services if row.kind == "container"])
 
 
