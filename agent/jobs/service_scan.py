@@ -8,6 +8,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from agent.core.reading import READ_TIMEOUT_S
 from agent.host.services.failing import STABLE_RUN_MS
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
@@ -33,7 +34,8 @@ class ServiceScan(NamedTuple):
 
 async def scan_services(host: HostServices) -> ServiceScan:
     """Reads all services of the host, and their listening ports."""
-    report = await host.observe(every=True, usage=False)
+    # A slow host can miss the timeout for clients every time, which would hold the job up for good.
+    report = await host.observe(every=True, usage=False, wait_s=READ_TIMEOUT_S)
     ports = await asyncio.to_thread(_read_ports, report.rows)
     services = [
         _to_seen_service(row, ports.get(_key(row), NO_PORTS), host.is_ignored(row))

@@ -141,12 +141,18 @@ class HostServices:
         return service.kind != "daemon" and self._failing.is_ignored_by_name(service)
 
     async def observe(
-        self, every: bool, names: Sequence[str] | None = None, *, usage: bool = True
+        self,
+        every: bool,
+        names: Sequence[str] | None = None,
+        *,
+        usage: bool = True,
+        wait_s: float | None = None,
     ) -> Report[Service]:
         """Lists the host's daemons, units and containers as `Service` objects, with fields that clients don't receive."""
         # `every` is `--all`. `names` limits which units are read; None means no selection by name.
+        # `wait_s` replaces the short time for which clients wait for systemd's list of units.
         if names is None:
-            unit_request = self._users.rows(self._units.rows(every), every)
+            unit_request = self._users.rows(self._units.rows(every, wait_s), every)
         else:
             unit_request = self._users.named(self._units.named(names), names)
         units, containers = await asyncio.gather(unit_request, self._containers.rows())

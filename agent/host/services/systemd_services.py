@@ -73,10 +73,10 @@ class SystemdServices:
         self._readings: dict[str, dict[bool, Reading[list[Service]]]] = {}
         """Last result of each kind of request, for the user's systemd (key True) and the system's (key False)."""
 
-    async def rows(self, every: bool) -> Report[Service]:
+    async def rows(self, every: bool, wait_s: float | None = None) -> Report[Service]:
         """Lists the failed, recently crashed and adopted services; with `every`, all installed services."""
         request = "all" if every else "short"
-        found = await self._read(request, partial(self._rows, every=every))
+        found = await self._read(request, partial(self._rows, every=every), wait_s)
         for own, reading in self._readings[request].items():
             if any(row.bad for row in reading.value) and not await may_read_journal(own=own):
                 note = f"the log lines that say why a service failed are missing: {no_permission()}"

@@ -56,7 +56,7 @@ def test_silent_systemd_blocks_the_gate_before_and_after_a_turn(
             assert unmet_text(unmet) == "systemd not read (systemd: no answer in time)"
         os.kill(there.bus_pid, signal.SIGCONT)
 
-    monkeypatch.setattr("agent.host.services.systemd_services.LIST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("agent.jobs.service_scan.READ_TIMEOUT_S", 0.05)
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
     run_scenario(socket_folder, monkeypatch, scenario)
 

@@ -44,7 +44,8 @@ DAILY = {
 @pytest.fixture(autouse=True)
 def patient_readers(monkeypatch, socket_folder):
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
-    monkeypatch.setattr("agent.host.services.systemd_services.LIST_TIMEOUT_S", 60)
+    # Only the timeout for clients is short: the gate must wait longer.
+    monkeypatch.setattr("agent.host.services.systemd_services.LIST_TIMEOUT_S", 1e-6)
     monkeypatch.setattr("agent.host.services.containers.LIST_TIMEOUT_S", 60)
 
 
