@@ -98,13 +98,13 @@ class HealthGate:
 
     async def unmet_locally(self, state: TurnState, settle_ms: int) -> list[UnmetCondition]:
         """Returns the services and daemons of this host that are in a worse state than before the job."""
-        seen, unread = await scan_services(self._services)
+        seen, unread = await scan_services(self._services, state.services or ())
         return unread or await _compare_with_baseline(state, seen, settle_ms)
 
     async def unmet(self, state: TurnState, settle_ms: int, batch: Collection[str]) -> list[UnmetCondition]:
         """Returns the local services that the job left worse, and the daemons with fewer healthy copies in the
         mesh."""
-        seen, unread = await scan_services(self._services)
+        seen, unread = await scan_services(self._services, state.services or ())
         if unread:
             return unread
         unmet = await _compare_with_baseline(state, seen, settle_ms)

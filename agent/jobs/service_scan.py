@@ -8,6 +8,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from agent.core.lists.listing import Report
 from agent.core.reading import READ_TIMEOUT_S
 from agent.host.services.failing import STABLE_RUN_MS
 from agent.host.services.host_services import HostServices
@@ -16,7 +17,7 @@ from agent.host.services.process_table import Process, process_tree, scan_proces
 from agent.host.services.service import EXITED, USER_SEPARATOR, Service
 from agent.host.services.systemd_dbus import open_systemd
 from agent.host.services.unit_lifetime import Lifetime, is_idle, read_lifetime
-from agent.host.services.user_units import find_named_buses
+from agent.host.services.user_units import USER_SOURCE, find_named_buses
 from agent.jobs.gate_conditions import SeenService, UnmetCondition, has_settled
 from discovery.errors import Refused, Unreachable
 
@@ -32,10 +33,11 @@ class ServiceScan(NamedTuple):
     """Service managers and container engines that didn't respond."""
 
 
-async def scan_services(host: HostServices) -> ServiceScan:
-    """Reads all services of the host, and their listening ports."""
+async def scan_services(host: HostServices, baseline: Collection[str] = ()) -> ServiceScan:
+    """Reads all services of the host, and their listening ports. `baseline` has the keys of those that the gate awaits."""
     # A slow host can miss the timeout for clients every time, which would hold the job up for good.
     report = await host.observe(every=True, usage=False, wait_s=READ_TIMEOUT_S)
+    report = _without_unreadable_users(report, baseline)
     ports = await asyncio.to_thread(_read_ports, report.rows)
     services = [
         _to_seen_service(row, ports.get(_key(row), NO_PORTS), host.is_ignored(row))
@@ -50,6 +52,20 @@ async def scan_services(host: HostServices) -> ServiceScan:
     return ServiceScan(services, unread)
 
 
+def _without_unreadable_users(report: Report[Service], baseline: Collection[str]) -> Report[Service]:
+    """Drops each user whose systemd doesn't respond and has no unit in `baseline`. Otherwise any user could block jobs."""
+    rows = report.rows
+    unread = []
+    for gap in report.unread:
+        prefix = f"unit:{gap.source.removeprefix(USER_SOURCE)}{USER_SEPARATOR}"
+        if gap.source.startswith(USER_SOURCE) and not any(key.startswith(prefix) for key in baseline):
+            logger.debug("the health gate skips the unresponsive %s", gap.source)
+            rows = [row for row in rows if not _key(row).startswith(prefix)]
+        else:
+            unread.append(gap)
+    return report._replace(rows=rows, unread=unread)
+
+
 async def read_lifetimes(units: Collection[str]) -> dict[str, Lifetime]:
     """Classifies each unit as long-running, temporary and so on. Raises Unreachable or Refused if systemd can't be
     read."""
@@ -57,6 +73,8 @@ async def read_lifetimes(units: Collection[str]) -> dict[str, Lifetime]:
     if not units:
         return lifetimes
     for prefix, bus in await find_named_buses():
+        if not any(name.startswith(prefix) for name in units):
+            continue
         try:
             async with open_systemd(bus) as manager:
                 for unit in await manager.services("active", "reloading", "refreshing"):
@@ -79,6 +97,8 @@ async def find_idle_units(stopped_units: Collection[str]) -> set[str]:
     if not stopped_units:
         return idle
     for prefix, bus in await find_named_buses():
+        if not any(name.startswith(prefix) for name in stopped_units):
+            continue
         try:
             async with open_systemd(bus) as manager:
                 for name in stopped_units:

@@ -168,7 +168,7 @@ def _alert_card(row: _ShownAlert, check_names: set[str]) -> _Card:
     about = row.subject if row.subject in check_names else row.node
     name = f"{row.name}: {about}" if about else row.name
     if row.cause == CUT_OFF:
-        name = f"{about} lost contact to its mesh"
+        name = f"{about} lost contact with its mesh"
     state = row.state
     if state == "silenced" and row.planned:  # one that was sent is older than the work
         state = "planned work" if row.told_at_ms is None else "firing"

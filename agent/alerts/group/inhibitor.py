@@ -181,7 +181,7 @@ class Inhibitor:
             f"{name} sees only {partition.seen} of {partition.total} nodes, so its own network may be down; "
             f"no answer from {', '.join(names)}"
         )
-        titles = (f"{name} lost contact to {some_names(names, most)}" for most in range(8, 0, -1))
+        titles = (f"{name} lost contact with {some_names(names, most)}" for most in range(8, 0, -1))
         title = next((each for each in titles if len(each) <= TITLE_NAMES_CHARS), f"{name} lost contact")
         match = Problem(
             name,

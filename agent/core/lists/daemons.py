@@ -268,7 +268,7 @@ def _words(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
     state = (row.state or row.last_state or "unknown").replace("_", " ")
     if row.wanted is not None:
         share = f"{row.placed or 0} of {row.wanted} nodes"
-        return f"runs on {share}", f"runs on only {share}" if row.placed else "runs nowhere"
+        return f"runs on {share}", f"runs on only {share}" if row.placed else "is not running on any host"
     if row.last_run == "succeeded" and not row.is_failing:
         return "recovered", "has recovered"
     if row.note == PAUSED_REASON:

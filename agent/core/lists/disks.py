@@ -33,6 +33,8 @@ _TITLES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: " hangs"
 _FAILING = (FULL, READ_ONLY, HANGING, MISSING)
 _ALWAYS_FULL = "If this is normal: `qd ack` it, or raise disk_full in a [[host]] (`qd edit`)"
 WANTED_BY_FSTAB = "fstab wants it mounted; what is written there now fills the disk below"
+"""Hosts of all versions report exactly this reason."""
+_NOT_MOUNTED = "it is in /etc/fstab but not mounted, so writes now fill the parent file system"
 """The reason of a missing file system that is no pool."""
 _ON_PURPOSE = "If that is intended: add noauto to its line in /etc/fstab"
 NO_ROOM_BYTES = 1 << 30
@@ -90,6 +92,7 @@ def disk_problems(disk: ListedDisk) -> Iterator[Problem]:
     has_nothing_left = state == FULL and left < min(NO_ROOM_BYTES, (disk.size_bytes or 0) / 100)
     looks_inside = state not in _TITLES and disk.mount.startswith("/")
     is_in_fstab = disk.reason == WANTED_BY_FSTAB
+    reason = _NOT_MOUNTED if is_in_fstab else disk.reason
     cause = disk.dataset_id or group
     if is_in_fstab and (disk.device or "").startswith("/dev/"):  # the subvolumes of one disk
         cause = f"{disk.machine or disk.node_id} {disk.device}"
@@ -107,7 +110,7 @@ def disk_problems(disk: ListedDisk) -> Iterator[Problem]:
         disk.reason,
         disk.since_ms,
         title=where + _TITLES.get(state, ""),
-        text=f"{where} ({what}){verb}: {disk.reason or f'{formatting.fill(disk.used)} used, {free}'}",
+        text=f"{where} ({what}){verb}: {reason or f'{formatting.fill(disk.used)} used, {free}'}",
         more=f"qd du {shlex.quote(f'{disk.node}:{disk.mount}')}" if looks_inside else f"qd disks {disk.node}",
         state=state,
         details=tuple(advice),

@@ -25,6 +25,7 @@ SHOWN_MS = 80_000
 NOTICED_MS = 30_000
 """Time that the alert sender gets to see a failure that was found late."""
 NOTE_MS = 86_400_000
+NOT_STARTED = "not started at "
 
 
 class Run(NamedTuple):
@@ -33,6 +34,8 @@ class Run(NamedTuple):
     id: str
     at_ms: int
     ok: bool
+    start_error: str = ""
+    """Why systemd didn't start the job. Such a run has no invocation, so its id begins with NOT_STARTED."""
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -108,7 +108,12 @@ class SystemdServices:
         return [row for row in rows if row.name in wanted]
 
     async def _with_failed_runs(
-        self, manager: SystemdConnection, rows: list[Service], *, has_all_failures: bool = True
+        self,
+        manager: SystemdConnection,
+        rows: list[Service],
+        *,
+        has_all_failures: bool = True,
+        is_asked: bool = False,
     ) -> list[Service]:
         """Returns `rows` with the remembered failures of timer jobs marked or added."""
         from agent.host.services.timer_runs import TimerRuns  # a host without systemd doesn't need it
@@ -117,7 +122,7 @@ class SystemdServices:
         if own not in self._timer_runs:
             self._timer_runs[own] = TimerRuns(self._source(own=own), self._run_history)
         if has_all_failures:
-            await self._timer_runs[own].update(manager, rows)
+            await self._timer_runs[own].update(manager, rows, is_asked=is_asked)
         return self._timer_runs[own].apply(rows, self._wanted_as())
 
     async def _watch(
@@ -238,7 +243,8 @@ class SystemdServices:
         rows += await asyncio.gather(*(describe(unit, None) for unit in others))
         if every:
             rows = await with_installed_services(manager, rows, loaded)
-        return await self._with_failed_runs(manager, await self._watch(manager, rows, with_notes=True))
+        rows = await self._watch(manager, rows, with_notes=True)
+        return await self._with_failed_runs(manager, rows, is_asked=True)
 
     async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:
         """Starts, stops or restarts a unit. Raises Refused if the command is not allowed or fails."""

@@ -11,7 +11,14 @@ from math import inf
 
 from msgspec.structs import replace
 
-from agent.host.services.run_history import Failure, Run, RunHistory, after_failure, after_success
+from agent.host.services.run_history import (
+    NOT_STARTED,
+    Failure,
+    Run,
+    RunHistory,
+    after_failure,
+    after_success,
+)
 from agent.host.services.run_journal import failed_units, finished_runs, was_stopped
 from agent.host.services.service import Service
 from agent.host.services.systemd_dbus import MANAGER, PODMAN_CHECK, ROOT, SystemdConnection
@@ -26,7 +33,9 @@ from discovery.errors import Refused
 logger = logging.getLogger(__name__)
 
 SEARCH_EVERY_S = 20.0
-"""Shortest time between two searches of the journal while no job has failed. Units must have changed, too."""
+"""Interval of searching the journal while a client asks, or while units change and a failure is remembered."""
+IDLE_SEARCH_EVERY_S = 300.0
+"""The interval otherwise. It finds failures between two polls, and failed starts, which change no unit."""
 OVERLAP_MS = 10_000
 """Time that journald may need to store an entry."""
 EXITED_CODE = 1
@@ -45,24 +54,26 @@ class TimerRuns:
         self._aborted: dict[str, str] = {}
         """Id of each job's last run that a stop request ended."""
         self._changed_ns: int | None = None
-        self._updated_s = -inf
+        self._tried_s = -inf
         self._searched_ms: int | None = None
 
-    async def update(self, manager: SystemdConnection, rows: list[Service]) -> None:
-        """Records the runs since the last call. `rows` must include all failed units."""
+    async def update(self, manager: SystemdConnection, rows: list[Service], *, is_asked: bool) -> None:
+        """Records the runs since the last call. `rows` must include all failed units. `is_asked`: by a client."""
         async with self._lock:
             failed = {row.name for row in rows if row.state == "failed" and row.bad}
             changed_ns = await call_on_path(
                 "the folder of systemd's units", lambda: manager_changed_ns(manager.bus)
             )
-            if not self._is_due(failed, changed_ns):
+            should_search = self._is_search_due(failed, changed_ns, is_asked)
+            if not should_search and not self._is_due(failed):
                 return
             now_ms = wall_ms()
             since_ms = self._history.recorded_since_ms(now_ms)
             if self._searched_ms is not None:
                 since_ms = min(self._searched_ms, now_ms) - OVERLAP_MS
             remembered = set(self._history.failures(self._source))
-            found = None if changed_ns in (None, self._changed_ns) else await self._search(manager, since_ms)
+            is_local = changed_ns is not None  # Otherwise this journal belongs to another systemd.
+            found = await self._search(manager, since_ms) if should_search and is_local else None
             logged = set(found or ())
             if found is not None and self._searched_ms is None:
                 logged |= remembered  # A job may have succeeded just before a shutdown.
@@ -73,24 +84,26 @@ class TimerRuns:
                             manager, name, since_ms if name in logged else None, name in failed
                         )
             self._failed = failed
-            self._changed_ns = changed_ns
-            self._updated_s = time.monotonic()
+            if should_search:
+                self._changed_ns = changed_ns
+                self._tried_s = time.monotonic()
             if found is not None:
                 self._searched_ms = now_ms
 
-    def _is_due(self, failed: set[str], changed_ns: int | None) -> bool:
+    def _is_due(self, failed: set[str]) -> bool:
+        """Returns True if the states of the failed and remembered jobs have to be read."""
         failures = self._history.failures(self._source).values()
         # A job's state may change a moment after the folder, so a failed job is always read again.
         has_open_failure = any(each.succeeded_ms is None and each.unscheduled_ms is None for each in failures)
-        if (
-            has_open_failure
-            or failed != self._failed
-            or any(failure.has_expired(wall_ms()) for failure in failures)
-        ):
+        has_expired_failure = any(each.has_expired(wall_ms()) for each in failures)
+        return has_open_failure or has_expired_failure or failed != self._failed
+
+    def _is_search_due(self, failed: set[str], changed_ns: int | None, is_asked: bool) -> bool:
+        has_changed = changed_ns != self._changed_ns
+        if has_changed and self._is_due(failed):
             return True
-        if changed_ns is not None and changed_ns == self._changed_ns:
-            return False
-        return time.monotonic() - self._updated_s >= SEARCH_EVERY_S
+        is_urgent = is_asked or (has_changed and bool(self._history.failures(self._source)))
+        return time.monotonic() - self._tried_s >= (SEARCH_EVERY_S if is_urgent else IDLE_SEARCH_EVERY_S)
 
     async def _search(self, manager: SystemdConnection, since_ms: int) -> set[str] | None:
         try:
@@ -206,7 +219,11 @@ async def _with_runs(
     for run in runs:
         if failure is not None and run.id == failure.run_id:
             continue  # After `reset-failed`, the failed run even looks like a success.
-        if not run.ok:
+        if failure is not None and failure.run_id.startswith(NOT_STARTED) and run.at_ms <= failure.at_ms:
+            continue  # After a failed start, the unit still has the result of the previous run.
+        if run.start_error:
+            failure = after_failure(failure, run, run.start_error, job, wall_ms())
+        elif not run.ok:
             reason = reason or await _last_reason(manager, name, run) or job.failure or "see its log"
             failure = after_failure(failure, run, reason, job, wall_ms())
         elif failure is not None:

@@ -36,6 +36,8 @@ SYSTEM_RUNTIME_FOLDER = Path("/run")
 _FAILED = "Failed with result"
 _RESULT = re.compile(rf"{_FAILED} '([a-z-]+)'")
 _EXIT = re.compile(r"Main process exited, code=(exited|killed|dumped), status=(\d+)")
+_RUNTIME_LIMIT = "Service reached runtime time limit"
+TIME_IS_UP = "reached its RuntimeMaxSec="
 _EXIT_CODES = {"exited": 1, "killed": 2, "dumped": 3}
 
 
@@ -114,9 +116,11 @@ async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) 
     with contextlib.suppress(Refused):
         (restarts,) = await manager.get_all(await manager.load_unit(name), "Service.NRestarts")
         if restarts:
-            return await last_crash(
+            reason = await last_crash(
                 name, started_ms - CRASH_SHOWN_MS, own=manager.bus.own, uid=manager.bus.uid
             )
+            # With Restart=, that limit is the usual way to restart a service regularly.
+            return None if reason == TIME_IS_UP else reason
     return None
 
 
@@ -139,13 +143,19 @@ async def last_crash(name: str, since_ms: int, *, own: bool, uid: int | None = N
 def crash_reason(lines: list[JournalLine]) -> str | None:
     """Returns the exit status and the error line of the last crash in these journal lines; None if they have none."""
     reason = status = code = None
+    is_time_up = False
     for at, line in enumerate(lines):
         if line.by != "systemd":
             continue
-        if ended := _EXIT.search(line.line):
+        if _RUNTIME_LIMIT in line.line:
+            is_time_up = True
+        elif ended := _EXIT.search(line.line):
             status = int(ended[2])
             code = _EXIT_CODES[ended[1]]
         elif result := _RESULT.search(line.line):
             reason = with_message(unit_reason(result[1], status, code), failure_line(lines[:at]))
+            if is_time_up:
+                reason = TIME_IS_UP
+            is_time_up = False
             status = code = None
     return reason

@@ -2,7 +2,7 @@
 
 A user's message bus refuses root, and servers often have none. systemd's private socket accepts root.
 dbus-fast can only connect to a bus, so this module uses just its codec. The user controls the other end, so responses are
-bounded.
+bounded. The codec isn't public API: if a release changes it, the units of other users show up as not watched.
 """
 
 from __future__ import annotations

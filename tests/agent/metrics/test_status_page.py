@@ -117,7 +117,7 @@ def test_busy_host_is_no_trouble_and_a_lost_contact_is_one_alert() -> None:
     ]
     assert words_of(render_status(SEEN._replace(hosts=[], checks=[], alerts=alerts))) == [
         "host down: nas firing | ",
-        "web-1 lost contact to its mesh firing | ",
+        "web-1 lost contact with its mesh firing | ",
     ]
 
 

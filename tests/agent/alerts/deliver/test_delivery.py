@@ -206,14 +206,14 @@ def test_host_without_its_line_is_not_blamed_and_ends_it_only_after_an_answer() 
     mesh = Mesh(HOST)
     mesh.answers = False
     mesh.change("dead", 2)  # a busy host takes minutes for the other verdicts
-    assert mesh.titles(150) == ["a: n1 lost contact to n2, n3, n4"]
+    assert mesh.titles(150) == ["a: n1 lost contact with n2, n3, n4"]
     mesh.change("dead", 3, 4)
     assert mesh.titles(100) == []
     mesh.restart()
     assert mesh.titles(100) == []
     mesh.answers = True
     mesh.change("alive", 2, 3, 4)
-    assert mesh.titles() == ["a: over: n1 lost contact to n2, n3, n4"]
+    assert mesh.titles() == ["a: over: n1 lost contact with n2, n3, n4"]
 
 
 def test_workstation_sends_nothing_about_itself_or_while_it_sees_no_host() -> None:

@@ -77,7 +77,7 @@ def failure(source: str, age_s: float, node: int = 1, **more: Any) -> FailureRow
         ({"last_state": "crash_looping"}, None),
         (
             {"node": None, "node_id": None, "wanted": 1, "placed": 0, "reason": "none fits"},
-            "api runs nowhere: none fits",
+            "api is not running on any host: none fits",
         ),
         ({"node": None, "node_id": None, "wanted": 3, "placed": 2}, None),
         ({"node": None, "node_id": None, "wanted": 1, "placed": 0, "held_for": "drain"}, None),

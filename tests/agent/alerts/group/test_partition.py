@@ -103,9 +103,9 @@ def test_peers_that_stay_silent_after_a_loss_mean_a_partition() -> None:
 def test_last_host_has_a_minute_to_rejoin_after_a_partition() -> None:
     mesh = Mesh(rule("host", "fleet state:dead"))
     mesh.change("dead", 2, 3, 4)
-    assert mesh.titles() == ["a: n1 lost contact to n2, n3, n4"]
+    assert mesh.titles() == ["a: n1 lost contact with n2, n3, n4"]
     mesh.change("alive", 2, 3)
-    assert mesh.titles(55) == ["a: over: n1 lost contact to n2, n3, n4"]
+    assert mesh.titles(55) == ["a: over: n1 lost contact with n2, n3, n4"]
     assert mesh.titles(10) == ["a: host: n4"]
 
 

@@ -110,6 +110,7 @@ def play(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
 
     monkeypatch.setattr("agent.host.services.systemd_services.LIST_TIMEOUT_S", 30.0)
     monkeypatch.setattr(timer_runs, "SEARCH_EVERY_S", 0.0)
+    monkeypatch.setattr(timer_runs, "IDLE_SEARCH_EVERY_S", 0.0)
     monkeypatch.setattr(timer_runs, "last_crash", no_message)
     monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", socket_folder)
     monkeypatch.setattr(FailureMessages, "message_of", no_message)
@@ -218,5 +219,40 @@ def test_run_that_a_stop_request_ends_is_no_success(play: Play, status: int) -> 
         assert await host.verdict() == "alert"
         host.run(0)
         assert await host.verdict() == "note"
+
+    play(scenario)
+
+
+def test_idle_agent_leaves_the_journal_alone_until_a_client_asks(
+    play: Play, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(host: Host) -> None:
+        monkeypatch.setattr(timer_runs, "IDLE_SEARCH_EVERY_S", DAY_S)
+        host.run(3)
+        host.run(0)
+        assert await host.verdict() == "healthy"
+        await host.units.rows(False)
+        assert await host.verdict() == "note"
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("result", "verdict"), [("dependency", "alert"), ("assert", "alert"), ("canceled", "healthy")]
+)
+def test_job_that_systemd_cannot_start_has_failed_although_no_unit_changes(
+    play: Play, monkeypatch: pytest.MonkeyPatch, result: str, verdict: str
+) -> None:
+    async def scenario(host: Host) -> None:
+        monkeypatch.setattr(timer_runs, "manager_changed_ns", lambda bus: 1)
+        host.run(0)
+        assert await host.verdict() == "healthy"
+        host.log(run_journal.START_FAILED)
+        del host.journal[-1]["INVOCATION_ID"]
+        host.journal[-1]["JOB_RESULT"] = result
+        for _ in range(2):
+            assert await host.verdict() == verdict
+        host.run(0)
+        assert await host.verdict() != "alert"
 
     play(scenario)

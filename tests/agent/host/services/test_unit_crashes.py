@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -135,3 +137,20 @@ def test_restart_is_a_crash_while_the_journal_is_late(
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", tmp_path)
     run_scenario(socket_folder, monkeypatch, scenario)
+
+
+@pytest.mark.parametrize("crashes_later", [False, True])
+def test_restart_at_the_runtime_limit_is_no_crash(
+    monkeypatch: pytest.MonkeyPatch, crashes_later: bool
+) -> None:
+    lines = journal_of_run("code=exited, status=143", "timeout")
+    lines.insert(
+        2, JournalLine(wall_ms(), "web.service: Service reached runtime time limit. Stopping.", "systemd", 0)
+    )
+    if crashes_later:
+        lines += journal_of_run("code=exited, status=3", "exit-code")
+    monkeypatch.setattr(unit_crashes, "last_crash", AsyncMock(return_value=crash_reason(lines)))
+    monkeypatch.setattr(unit_crashes, "recent_starts", lambda bus: [("web.service", 0)])
+    manager = AsyncMock()
+    manager.get_all.return_value = [2]
+    assert bool(asyncio.run(unit_crashes.UnitCrashes().recent(manager))) == crashes_later

@@ -14,6 +14,7 @@ from agent.host.services.expectations import Boot, Expectations, Observation, Re
 from agent.host.services.host_services import HostServices
 from agent.host.services.systemd_dbus import Bus
 from agent.host.services.user_connection import UserConnection, connect_to_user
+from agent.jobs.service_scan import scan_services
 from agent.process.process_id import boot_id
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd
@@ -133,3 +134,12 @@ def test_manager_that_is_down_because_of_a_reboot_resolves_nothing(
     ann.manager.add(f"user@{bus.uid}.service", "inactive")
     ann.manager.manager["SystemState"] = system_state
     assert (ann.failing(), ann.gaps()) == ((before, ["systemd of ann"]) if is_gap else ([], []))
+
+
+@pytest.mark.parametrize("baseline", [[], ["unit:ann+sync.service"]])
+def test_unreadable_manager_blocks_a_job_only_if_it_worked_before_the_job(ann, monkeypatch, baseline):
+    monkeypatch.setattr(user_manager.UserManager, "_is_stopped", AsyncMock(return_value=False))
+    ann.failing()
+    ann.garbage = bytes(16)
+    scan = ann.run(scan_services(ann.host, baseline))
+    assert bool(scan.unread) == bool(scan.services) == bool(baseline)
