@@ -76,7 +76,7 @@ def test_failure_followed_by_a_success_notifies_once(success_on: int) -> None:
     site.ping("job1", node=success_on)
     assert [row.state for row in site.node.rows(Query(brief=True), Now(*site.now))] == ["up"]
     (_, failed), (_, over) = site.notifications()
-    assert "exit status 3" in failed.text and "output 3" in failed.text
+    assert "exit status 3" in failed.text and failed.text.count("output 3") == 1
     assert over.title == "over: check failed: job1"
     site.restart()
     assert site.titles() == []

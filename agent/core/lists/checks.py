@@ -456,7 +456,7 @@ def _reachable_ms(check: ListedCheck) -> float | None:
 def ports_of(check: ListedCheck) -> tuple[str, ...]:
     """Returns a key for each port of a mesh host that a check connects to. If the check has an `on` selector, a
     loopback address refers to the probing hosts."""
-    if check.kind in ("heartbeat", "ping", "dns", COMMAND, LINE):
+    if check.kind in ("heartbeat", "ping", "dns", COMMAND, LINE) or check.state == DISABLED:
         return ()
     hosts = [host.node_id for host in check.hosts]
     if check.on:
@@ -473,7 +473,9 @@ def ports_of(check: ListedCheck) -> tuple[str, ...]:
 def _output(check: ListedCheck) -> tuple[str, ...]:
     """Returns the last output lines of a heartbeat's job under a heading, while the heartbeat is down."""
     head = "Last lines of the last good run:" if all(result.ok for result in check.results) else "Last lines:"
-    return last_lines(head, check.last_lines or []) if check.state == DOWN else ()
+    lines = check.last_lines or []
+    is_in_reason = len(lines) == 1 and (check.reason or "").endswith(f": {lines[0].strip()}")
+    return last_lines(head, lines) if check.state == DOWN and not is_in_reason else ()
 
 
 def _same_port(check: ListedCheck) -> tuple[tuple[str, ...], tuple[str, ...]]:

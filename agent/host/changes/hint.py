@@ -21,6 +21,10 @@ IMAGE_LATE_MS = 30_000
 """A new image is dated when the agent notices it, which can be this long after its container first crashed."""
 FOR_PEOPLE = re.compile(r"^/etc/(profile|bash|zsh|vim|nano|inputrc|motd|update-motd|issue|skel/|logrotate)")
 """Files that no service reads."""
+OF_OTHER_TOOLS = re.compile(
+    r"/etc/(apt|dpkg|dnf|yum|logrotate|logcheck|cron|bash_completion|needrestart)[./]"
+)
+"""Configuration of package managers and housekeeping tools."""
 NEEDS_NO_CHANGE = re.compile(r"no space left|already in use|out of memory", re.IGNORECASE)
 STORAGE_ERROR = re.compile(
     r"input/output|i/o error|no such (file|device)|read-only|\b(mount|disk)",
@@ -51,6 +55,10 @@ def hint_text(row: RelatedChange, before_ms: int) -> str:
 
 def _belongs(row: RelatedChange, service: str, error: str) -> bool:
     """Returns True if a change has the name of a service, as smb.conf has that of smbd, or is the file in its error."""
+    # Packages name these files after their service. A job such as logrotate does read its own.
+    other_tool = OF_OTHER_TOOLS.match(str(row.subject))
+    if other_tool and not service.startswith(other_tool[1]):
+        return str(row.subject) in error
     if service in row.affects:
         return True
     if row.kind == "disk":  # a disk belongs to a service that mentions it, whatever its name

@@ -372,8 +372,25 @@ class HostServices:
     async def control(self, verb: str, found: FoundService) -> Outcome:
         """Starts, stops or restarts a service and returns (result, state, reason)."""
         if found.kind == "unit":
-            return await self._control_unit(verb, found.name)
-        return await self.container_control.control(verb, found.name)
+            result, state, reason = await self._control_unit(verb, found.name)
+        else:
+            result, state, reason = await self.container_control.control(verb, found.name)
+        ports = await self._checked_ports(found) if verb == "stop" and result != "failed" else []
+        if ports:
+            outcome = reason or f"{found.name} is {state}"
+            listed = " or ".join(map(str, ports))
+            reason = (
+                f"{outcome}; any check of its port {listed} will alert, unless you run `qd checks pause NAME`"
+            )
+        return result, state, reason
+
+    async def _checked_ports(self, found: FoundService) -> list[int]:
+        """Returns the ports of a service that occur in the URL of a check, which may be about another host."""
+        ports = set(self.ports.of(found.name))
+        if found.kind == "container" and self.ports.wanted:
+            container = await self._containers.find(found.name)
+            ports.update(container.published_ports if container else ())
+        return sorted(ports.intersection(self.ports.wanted))
 
     async def _control_unit(self, verb: str, name: str) -> Outcome:
         return await self._units.control(verb, name, own_unit(), self._node)

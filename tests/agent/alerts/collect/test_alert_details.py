@@ -75,7 +75,8 @@ async def test_service_gets_only_details_about_itself(known, lines):
 @pytest.mark.parametrize(("port", "names"), [(443, ["shop"]), (80, [])])
 @virtual_time
 async def test_service_names_the_checks_on_its_ports(port, names):
-    alert = await with_details(SERVICE, sources(checks=[check("up", hosts=on(2))]), [f"{N2}:{port}"])
+    checks = [check("up", hosts=on(2)), check("disabled", "paused", hosts=on(2))]
+    alert = await with_details(SERVICE, sources(checks=checks), [f"{N2}:{port}"])
     assert alert.checks == names
 
 

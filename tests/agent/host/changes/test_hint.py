@@ -41,6 +41,9 @@ def change(subject: str, before_s: int, kind: str = "file") -> RelatedChange:
     [
         ("nginx.service", "", change("/etc/nginx/nginx.conf", 600), True),
         ("nginx.service", "", change("/etc/nginx/nginx.conf", 1000), False),
+        ("postgresql.service", "", change("/etc/apt/apt.conf.d/02autoremove-postgresql", 600), False),
+        ("nginx.service", "", change("/etc/logrotate.d/nginx", 600), False),
+        ("logrotate.service", "", change("/etc/logrotate.d/nginx", 600), True),
         ("smbd.service", "", change("/etc/samba/smb.conf", 600), True),
         ("shop.service", "bad line in app.yml", change("/etc/app/app.yml", 600), True),
         ("shop.service", "", change("/etc/hosts", 5), True),

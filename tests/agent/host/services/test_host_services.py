@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,6 +16,7 @@ from agent.host.log_query import LogQuery
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HIDDEN, HostServices, ProcessOwners, unseen_notes
 from agent.host.services.process_table import Process, ProcessScan
+from agent.host.services.service import FoundService
 from agent.host.services.service import Service as ServiceRow
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd
@@ -185,3 +187,17 @@ def test_list_without_usage_scans_no_processes(socket_folder: Path, monkeypatch:
     )
     (row,) = asyncio.run(services.services(False, usage=False)).rows
     assert (row["name"], row["failing"], row["cpu"]) == ("web", True, None)
+
+
+@pytest.mark.parametrize(
+    ("verb", "checked", "warns"), [("stop", 80, True), ("stop", 22, False), ("restart", 80, False)]
+)
+def test_stop_warns_that_a_check_will_alert(
+    monkeypatch: pytest.MonkeyPatch, verb: str, checked: int, warns: bool
+) -> None:
+    host = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+    host.ports.wanted = {checked}
+    monkeypatch.setattr(host.ports, "of", lambda name: [80])
+    monkeypatch.setattr(host, "_control_unit", AsyncMock(return_value=("done", "stopped", None)))
+    _, _, reason = asyncio.run(host.control(verb, FoundService("unit", "nginx.service")))
+    assert ("port 80 will alert" in str(reason)) == warns
