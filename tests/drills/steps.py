@@ -180,7 +180,11 @@ LOOPING_UNIT = (
 START_USER_UNIT = "runuser -u eva -- env XDG_RUNTIME_DIR=/run/user/4000 systemctl --user start app"
 USER_UNIT = (
     RESTORE_DATABASE,
-    write("/etc/systemd/user/app.service", f"[Service]\nExecStart=sh -c '{APP}'\n"),
+    # journald can attribute a line to a user's unit only while the process exists, so the process delays its exit.
+    write(
+        "/etc/systemd/user/app.service",
+        f"[Service]\nExecStart=sh -c '{APP.replace('exit', 'sleep 3; exit')}'\n",
+    ),
     "useradd -m -u 4000 eva; loginctl enable-linger eva; systemctl start user@4000",
     START_USER_UNIT,
 )
