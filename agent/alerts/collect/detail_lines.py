@@ -11,7 +11,7 @@ from agent.core import formatting
 from agent.core.api.node_page import LastSeen
 from agent.core.formatting import mappings, number
 from agent.core.lists.changes import KINDS, RelatedChange
-from agent.core.lists.checks import CHECKS, DOWN
+from agent.core.lists.checks import CHECKS, DISABLED, DOWN
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.disks import DELETED, DISKS, DU, STATE_WORDS, ListedEntry
 from agent.core.lists.failures import FAILED, FAILURES
@@ -183,7 +183,7 @@ def sharing_lines(disks: Sequence[Row], alert: Alert) -> list[str]:
 
 def owned_lines(rows: list[Row], node_id: str) -> list[str]:
     """Returns lines about the checks that belong to a dead host, and the heartbeats that ping it."""
-    rows = CHECKS.split_rows(rows)
+    rows = [row for row in CHECKS.split_rows(rows) if row.get("state") != DISABLED]
     found = sorted((CheckRow(row, 0.0) for row in rows), key=lambda row: (row.state != DOWN, row.name))
     names = [
         f"{row.name} (down)" if row.state == DOWN else row.name for row in found if row.belongs_to(node_id)

@@ -140,8 +140,13 @@ def _make_shared(alerts: Sequence[Alert], kind: str, mesh: str, now_ms: int) -> 
 
 
 def _urgency(alert: Alert, kind: str) -> tuple[bool, bool, bool, int]:
-    """Returns a sort key that puts firing before resolved alerts, and lost hosts before other problems."""
-    return kind == RESOLVED, not alert.is_firing, alert.cause not in (DEAD, CUT_OFF), alert.began_ms
+    """Returns a sort key that puts firing before resolved alerts, and lost hosts and meshes before other problems."""
+    return (
+        kind == RESOLVED,
+        not alert.is_firing,
+        alert.cause not in (DEAD, CUT_OFF, MESH_LOST),
+        alert.began_ms,
+    )
 
 
 def _age(alert: Alert, kind: str, now_ms: int) -> str:

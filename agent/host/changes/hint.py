@@ -77,6 +77,8 @@ def _counts_for_ms(row: RelatedChange, service: str, error: str) -> int:
     is_of_another = bool(service) and row.kind in ("unit", "image", "agent")
     if is_of_another or FOR_PEOPLE.match(str(row.subject)) or NEEDS_NO_CHANGE.search(error):
         return -1
+    if row.kind == "command" and str(row.subject).startswith("start "):
+        return -1  # Stopping or restarting one service often breaks another, but starting one rarely does.
     if row.kind == "disk":
         # USB sticks come and go, so an unrelated disk counts only if its loss fits the error.
         is_lost = row.to is None and not str(row.subject).startswith("/media/")

@@ -93,7 +93,8 @@ class UserManager(SystemdServices):
         command = shlex.join([*login, "systemctl", "--user", "restart", unit])
         return Refused(
             "off_limits",
-            f"{name} is a user's unit, which the agent only watches; on {node}, use for example `{command}`",
+            f"{name} is a user's unit, which the agent only watches; on {node}, use for example `{command}`; "
+            "if the unit is no longer needed, `disable --now` and `reset-failed` end its alert",
         )
 
     async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:

@@ -84,7 +84,7 @@ async def test_service_names_the_checks_on_its_ports(port, names):
 async def test_dead_host_names_its_checks_and_those_that_pass_a_new_probe():
     checks = [
         check(state, name, hosts=on(2), group=N2, every_ms=1000)
-        for name, state in (("a", "up"), ("b", "up"), ("c", "down"))
+        for name, state in (("a", "up"), ("b", "up"), ("c", "down"), ("d", "disabled"))
     ]
     alert = await with_details(
         DEATH, sources(checks=[*checks, check("up", "other", every_ms=1000)], failing=["b"])

@@ -20,7 +20,7 @@ from agent.alerts.evaluate.view_rows import ViewRows
 from agent.alerts.records.alert_record import Alert, causes_of
 from agent.alerts.records.moment import Now
 from agent.core.lists.listing import Listing
-from agent.core.lists.problem import DAEMON, DEAD, Problem, death
+from agent.core.lists.problem import DAEMON, DEAD, MESH_LOST, Problem, death
 from agent.core.lists.services import with_services
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN, rules_in_force
@@ -207,6 +207,12 @@ def test_message_about_several_alerts_begins_with_the_host_that_is_still_down() 
         "service failed: shop.service on web-1 (for 7 min)",
         "host down: web-3 (resolved 18 min ago)",
     ]
+
+
+def test_lost_mesh_gives_a_digest_its_title() -> None:
+    disk = Alert(id="a", name="disk full", row="a", subject="/srv", text="full", began_ms=0)
+    mesh = Alert(id="b", name="mesh down", row="b", subject="shop", text="lost", began_ms=1, cause=MESH_LOST)
+    assert make_digest([(disk, "firing"), (mesh, "firing")], "lab", 2).title.startswith("mesh down")
 
 
 def test_kills_of_one_program_are_one_row_and_wait_for_its_service() -> None:

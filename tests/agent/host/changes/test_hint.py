@@ -44,6 +44,8 @@ def change(subject: str, before_s: int, kind: str = "file") -> RelatedChange:
         ("postgresql.service", "", change("/etc/apt/apt.conf.d/02autoremove-postgresql", 600), False),
         ("nginx.service", "", change("/etc/logrotate.d/nginx", 600), False),
         ("logrotate.service", "", change("/etc/logrotate.d/nginx", 600), True),
+        ("worker.service", "", change("start unit:dump.service", 5, "command"), False),
+        ("worker.service", "", change("stop unit:db.service", 5, "command"), True),
         ("smbd.service", "", change("/etc/samba/smb.conf", 600), True),
         ("shop.service", "bad line in app.yml", change("/etc/app/app.yml", 600), True),
         ("shop.service", "", change("/etc/hosts", 5), True),

@@ -86,7 +86,9 @@ def test_unit_is_found_by_name_but_not_controlled(ann):
     report = ann.run(ann.host.observe(True, ["ann+sync.service", "test-1.service"], usage=False))
     assert [row.name for row in report.rows] == ["ann+sync.service"]
     found = ann.run(ann.host.find(ServiceArgs("ann+sync")))
-    with pytest.raises(Refused, match=r"runuser -u ann .* systemctl --user restart sync\.service"):
+    with pytest.raises(
+        Refused, match=r"runuser -u ann .* systemctl --user restart sync\.service.*disable --now"
+    ):
         ann.run(ann.host.check(found))
 
 
