@@ -8,6 +8,7 @@ import fcntl
 import logging
 import os
 import pwd
+import signal
 import time
 from functools import partial
 
@@ -60,6 +61,8 @@ class CommandRunner:
                 program = await call_on_path("/etc/passwd", partial(_program, check))
                 stdout = stack.enter_context(contextlib.closing(_OutputPipe(program.account)))
                 stderr = stack.enter_context(contextlib.closing(_OutputPipe(program.account)))
+                lifeline = stack.enter_context(contextlib.closing(_Lifeline()))
+                program = program._replace(pass_fds=(lifeline.read_fd,))
                 started_s = time.monotonic()
                 child = await start_program(
                     program, stdin=None, stdout=stdout.write_fd, stderr=stderr.write_fd
@@ -67,6 +70,7 @@ class CommandRunner:
             except START_ERRORS as error:
                 logger.debug("check %s: can't start: %s", check.name, type(error).__name__)
                 return Outcome(DOWN, sanitize_line(_start_failure(check, error)))
+            lifeline.attach(child.pid)
             end = await _wait_and_kill(child, timeout_ms(check) / 1000)
             took_ms = round((time.monotonic() - started_s) * 1000, 1)
             line = stdout.first_line() or stderr.first_line()
@@ -78,6 +82,23 @@ class CommandRunner:
         cause = f"timed out after {duration_text(timeout_ms(check))}" if end is None else end.words()
         logger.debug("check %s: %s", check.name, cause)
         return Outcome(DOWN, f"{cause}: {line}" if line else cause, took_ms)
+
+
+class _Lifeline:
+    """A pipe that the command inherits. When the agent dies, its write end closes, and the kernel kills the group."""
+
+    def __init__(self) -> None:
+        self.read_fd, self._write_fd = os.pipe()
+
+    def attach(self, group: int) -> None:
+        with contextlib.suppress(OSError):  # The timeout still applies.
+            fcntl.fcntl(self.read_fd, fcntl.F_SETOWN, -group)
+            fcntl.fcntl(self.read_fd, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(self.read_fd, fcntl.F_SETFL, os.O_ASYNC)
+
+    def close(self) -> None:
+        os.close(self.read_fd)
+        os.close(self._write_fd)
 
 
 class _OutputPipe:

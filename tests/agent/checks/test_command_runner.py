@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import pwd
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -94,6 +96,20 @@ def test_cancellation_kills_the_group(tmp_path: Path) -> None:
         await async_wait_until(lambda: not any_of_groups([group]), "the group has ended")
 
     asyncio.run(start_and_cancel())
+
+
+def test_command_dies_with_its_agent() -> None:
+    script = """
+import os
+from tests.agent.checks.test_command_runner import command_runner, run
+async def crash(child, timeout_s):
+    print(child.pid, flush=True)
+    os._exit(0)
+command_runner._wait_and_kill = crash
+run("sleep", "600")
+"""
+    group = int(subprocess.check_output([sys.executable, "-c", script], cwd=Path(__file__).parents[3]))
+    wait_until(lambda: not any_of_groups([group]), "the group has ended")
 
 
 def test_unkillable_run_blocks_the_next_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
