@@ -130,7 +130,8 @@ def test_disabled_check_stops_and_its_alert_ends_as_removed(check: CheckSpec) ->
     world.apply(replace(check, enabled=False))
     world.probed.clear()
     assert len(watched.titles()) == 1
-    assert [alert.removed for alert in watched.mesh.known_alerts.alerts.values()] == [True]
+    [alert] = watched.mesh.known_alerts.alerts.values()
+    assert alert.removed and f"qd checks resume {check.name}" in alert.end
     before = world.rows()[check.name]
     assert watched.titles(300) == [] and not world.probed
     assert before.state == "disabled" and world.rows()[check.name].uptime == before.uptime

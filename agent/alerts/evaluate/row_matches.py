@@ -9,6 +9,7 @@ from agent.alerts.collect.mesh_problems import mesh_problem
 from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.records.alert_record import FUTURE_MS, Alert
 from agent.core.lists import LISTS
+from agent.core.lists.checks import CHECKS, DISABLED
 from agent.core.lists.problem import CUT_OFF, DAEMON, Problem, failing, place
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments, plain_reason
@@ -66,6 +67,8 @@ def end_text(alert: Alert, view: str, problem: Problem | None) -> str:
         return f"{alert.subject} has reconnected to its mesh {after}"
     if alert.removed and view == "meshes":
         return removal_text(alert, "it was forgotten, undeployed or shut down")
+    if alert.removed and view == CHECKS.name and problem is not None and problem.state == DISABLED:
+        return removal_text(alert, f"it is paused until `qd checks resume {problem.check}`")
     if alert.removed:
         return removal_text(alert)
     watch = LISTS[view].watch if view in LISTS else None

@@ -137,6 +137,8 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Stored only if routes or the severities of checks affect the alert's rule."""
     deferred: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] = []
     """Receivers for which a notification has had to wait for a route's `hours`."""
+    is_failed_run: bool = False
+    """True if a heartbeat's job has reported a failure."""
     was_routed: bool = False
     """True if routes have affected the alert's rule at some time since the alert fired."""
     unmuted_ms: UnixMs | None = None
@@ -146,6 +148,11 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def unmuted_since_ms(self) -> int:
         """Time since which the alert has fired without a silence."""
         return self.unmuted_ms or self.owed_ms or self.began_ms
+
+    @property
+    def outlasts_windows(self) -> bool:
+        """True if the alert is notified at the end of a maintenance window, even if it is over by then."""
+        return self.is_event or (self.is_failed_run and self.told_ms is None)
 
     @property
     def key(self) -> AlertKey:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from agent.alerts.records.alert_record import LISTED_MAX, Alert
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED, WORSE
 from agent.alerts.route.receivers import Receiver
+from discovery.wording import span_text
 
 NAME_CHARS = 256
 
@@ -24,11 +25,17 @@ class Notice(NamedTuple):
     is_worse: bool = False
     is_summary: bool = False
     """True if the alert resolved outside the receiver's hours. One message reports both its start and its end."""
+    escalated_after_ms: int = 0
+    """If only a route's `after` makes the notice due: the time for which the alert has gone unacknowledged."""
 
     @property
     def digest_item(self) -> tuple[Alert, str]:
         """The alert and the kind of notification, in the form that `make_digest` takes."""
-        return self.alert, WORSE if self.is_worse else self.kind
+        alert = self.alert
+        if self.escalated_after_ms:
+            line = f"Escalated: not acknowledged for {span_text(self.escalated_after_ms)} (qd ack {alert.id})"
+            alert = replace(alert, details=[line, *alert.details])
+        return alert, WORSE if self.is_worse else self.kind
 
 
 def name_of(receiver: Receiver) -> str:
@@ -39,7 +46,7 @@ def name_of(receiver: Receiver) -> str:
 
 def batch_key(notice: Notice) -> object:
     """Returns a key that is equal for notices that may share a message, or None if the notice is sent alone."""
-    alert, kind, receiver, is_worse, _ = notice
+    alert, kind, receiver, is_worse, *_ = notice
     if not alert.batch_key or not receiver.takes_digests or is_worse:
         return None
     is_first = kind == FIRING and alert.is_firing and name_of(receiver) not in (alert.notified or ())

@@ -162,7 +162,7 @@ class RoutingPass:
         if not alert.owed and not is_muted and self._tracker.is_confirmed(alert):
             # The problem has outlasted its silence, so a notification is due after all.
             alert = replace(self._tracker.as_of_now(alert), owed=True, owed_ms=self._now.ms)
-        if alert.is_event and alert.owed and alert.quiet and not is_muted:
+        if alert.outlasts_windows and alert.owed and alert.quiet and not is_muted:
             # The wait for the end of a maintenance window doesn't count as a delayed delivery.
             alert = replace(alert, owed_ms=self._now.ms)
         is_planned = self._tracker.is_planned(alert.name, alert.node_id)
@@ -207,8 +207,19 @@ class RoutingPass:
             self.notices.append(Notice(alert, RESOLVED, receiver))
         else:
             is_summary = _resolved_while_deferred(alert, receiver) and receiver.takes_digests
-            self.notices.append(Notice(alert, FIRING, receiver, kind == WORSE, is_summary))
+            escalated_after_ms = self._escalated_after_ms(alert, receiver)
+            self.notices.append(
+                Notice(alert, FIRING, receiver, kind == WORSE, is_summary, escalated_after_ms)
+            )
             self._deduplicator.claim_causes(alert, receiver)
+
+    def _escalated_after_ms(self, alert: Alert, receiver: Receiver) -> int:
+        """Returns how long the alert has fired unhandled if its due notification is an escalation, or else 0."""
+        timetable = self._router.timetable(alert)
+        is_first = name_of(receiver) not in (alert.notified or ())
+        if timetable is None or not is_first or timetable.is_open(receiver, self._now.ms):
+            return 0
+        return max(0, self._now.ms - alert.unmuted_since_ms)
 
     def _explain(self, alert: Alert, text: str, receiver: Receiver | None = None) -> None:
         self.explanations[alert.id, alert.name, receiver.log_name if receiver else "all receivers"] = text

@@ -272,6 +272,7 @@ def described_by(match: Problem) -> dict[str, Any]:
         "more": match.more,
         "causes": list(match.causes),
         "is_event": match.is_event,
+        "is_failed_run": match.is_failed_run,
         "batch_key": match.batch_key[:256],
         "not_to": match.not_to[:256],
     }

@@ -593,9 +593,9 @@ class AlertTracker:
             return None
         if isinstance(about, Problem):
             # An event that is muted when it fires is never sent. A window only delays the event's alert.
-            is_exempt = about.is_event
-        elif about.is_event:
-            is_exempt = now_ms - (about.over_ms or 0) >= EVENT_HELD_MS
+            is_exempt = about.is_event or about.is_failed_run
+        elif about.outlasts_windows:
+            is_exempt = now_ms - (about.over_ms or now_ms) >= EVENT_HELD_MS
         else:
             is_exempt = not about.is_firing  # Alerts from before the window still resolve.
         if is_exempt:

@@ -321,6 +321,7 @@ def _state_problem(check: ListedCheck, base: Problem) -> Problem:
         causes=causes,
         missing=tuple(host.node_id for host in check.hosts) if are_hosts_absent else (),
         answers_ms=_reachable_ms(check),
+        is_failed_run=check.kind == "heartbeat" and not all(result.ok for result in check.results),
         last_healthy_ms=check.up_ms,
         needs=ports_of(check),
         batch_key=check.group or "",

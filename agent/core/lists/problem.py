@@ -83,6 +83,8 @@ class Problem(NamedTuple):
     """Name of a contact that must not be notified about the problem."""
 
     # --- routing
+    is_failed_run: bool = False
+    """True if a heartbeat's job has reported a failure. A maintenance window only delays its notification."""
     replaced_checks: tuple[str, ...] = ()
     """Names of the checks that raise no alert of their own, because this problem explains their failure."""
     check: str = ""

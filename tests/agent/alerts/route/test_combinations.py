@@ -57,8 +57,11 @@ def test_escalation_counts_from_the_end_of_a_window():
     kill_host_of_shop(mesh)
     assert mesh.titles(120) == []
     skip_to(mesh, WINDOW_END_MS)
-    assert mesh.titles(55) == ["a: host down: n2"]
-    assert mesh.titles() == ["b: host down: n2"]
+    [(name, first)] = mesh.notifications(55)
+    assert name == "a" and "Escalated" not in first.fields["text"]
+    [(name, second)] = mesh.notifications()
+    assert (name, second.title) == ("b", "host down: n2")
+    assert "Escalated: not acknowledged for 60 s (qd ack " in second.fields["text"]
 
 
 def test_alert_that_resolved_in_a_window_is_in_no_summary():
@@ -149,6 +152,22 @@ def test_brief_failed_run_outside_the_hours_is_in_the_summary():
     mesh.restart()
     skip_to(mesh, EVENING_MS)
     assert mesh.titles() == ["a: summary: 1 alert resolved outside your hours"]
+
+
+@pytest.mark.parametrize("was_seen_down", [False, True])
+def test_failed_run_in_a_window_is_notified_at_its_end(was_seen_down):
+    mesh = routed(WINDOW, route("b", after="30s"))
+    fail_backup_briefly(mesh)
+    [recovered] = mesh.checks
+    if was_seen_down:
+        mesh.checks = [recovered | {"state": "down", "results": [{"node": "n2", "ok": False}]}]
+    mesh.run(40)
+    mesh.checks = [recovered]
+    mesh.run(5)
+    mesh.restart()
+    assert mesh.titles() == []
+    skip_to(mesh, WINDOW_END_MS)
+    assert mesh.titles(60) == ["a: check failed: backup", "a: over: check failed: backup"]
 
 
 # --- alerts that stand for several hosts or checks
