@@ -22,6 +22,18 @@ def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[Matched] = ())
             yield from (f"check {check.name}: {why}" for why in _of_url(check, hosts))
 
 
+def host_name_warnings(checks: Iterable[CheckSpec], nodes: Iterable[Matched]) -> Iterator[str]:
+    """Yields a sentence for each check whose URL has a node's short name, which DNS may not know."""
+    names = {node.name.lower() for node in nodes if "." not in node.name} - {"localhost"}
+    for check in checks:
+        host = parse_check_url(check.url).host.lower() if check.url else ""
+        if host in names:
+            yield (
+                f"check {check.name}: {host} is looked up in DNS, not in the mesh; "
+                f"if your hosts can't resolve it, use the address from `qd node {host}`"
+            )
+
+
 def _of_url(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
     endpoint = parse_check_url(check.url or "")
     host = endpoint.server if endpoint.scheme == "dns" else endpoint.host

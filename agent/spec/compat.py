@@ -78,6 +78,9 @@ def _keys_since_0_6(tables: Mapping[str, Any]) -> Iterator[str]:
                     yield f"`{key}` in [[{table}]]"
             if table == "check" and _has_status_range(entry):
                 yield "a range in `status` of a [[check]]"
+    for table in ("daemon", "patch", "check"):
+        if any(read_selector(str(entry.get("on") or "")).is_filter for entry in tables.get(table, ())):
+            yield "the spelling of filters in `on`"
 
 
 def _has_status_range(check: Mapping[str, Any]) -> bool:
@@ -87,9 +90,6 @@ def _has_status_range(check: Mapping[str, Any]) -> bool:
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
     yield from _keys_since_0_6(tables)
-    for table in ("daemon", "patch", "check"):
-        if any(read_selector(str(entry.get("on") or "")).is_filter for entry in tables.get(table, ())):
-            yield "the spelling of filters in `on`"
     yield from (f"[[{table}]]" for table in ("patch", "check") if table in tables)
     for alert in tables.get("alert", ()):  # early, because 0.3.0 reads other alerts
         keys = {key.lower() for key in alert}

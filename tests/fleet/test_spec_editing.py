@@ -199,3 +199,10 @@ def test_console_pauses_resumes_and_removes_a_check(fleet: Fleet, spec_file: str
 
     with patch.dict(os.environ, fleet.env):
         asyncio.run(main())
+
+
+def test_preview_warns_of_doubtful_host_names_once(fleet: Fleet, spec_file: str) -> None:
+    Path(spec_file).write_text(SPEC + '[[host]]\non = "node=ad"\ndisk_full = 97\n')
+    assert "no host matches" in succeeds(fleet, "apply", spec_file)
+    preview = succeeds(fleet, "checks", "add", "site", "http://add/", "--dry-run")
+    assert "add is looked up in DNS" in preview and "no host matches" not in preview

@@ -432,3 +432,12 @@ def test_old_host_that_cannot_read_the_spec_leaves_commands_and_alerts_to_a_newe
 
     new.stop()
     wait_until(lambda: fleet.qd("nodes").returncode == 0, "the old one answers when it is alone")
+
+
+def test_new_key_sent_to_an_old_agent_is_refused_as_old_build(
+    fleet: Fleet, released: dict[str, Path]
+) -> None:
+    released_agent(fleet, "old", released["0.5.0"]).start().wait("node.ready")
+    assert fleet.qd("checks", "add", "port", f"tcp://127.0.0.1:{closed_port()}").returncode == 0
+    [result] = fleet.qd_json("checks", "pause", "port")
+    assert result["code"] == "old_build" and "qd deploy" in result["reason"]

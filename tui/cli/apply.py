@@ -192,7 +192,7 @@ async def review_and_send(
         raise Fail(USAGE, f"{proposal.source}: {refusal}")
 
     diff = diff_with_current(now, proposal.spec, goal.rows)
-    warnings = await spec_warnings(goal, now, proposal.spec, proposal.text)
+    warnings = await spec_warnings(goal, now, proposal.spec, proposal.text, is_edit=proposal.is_edit)
     has_known_base = proposal.base is not None or proposal.is_edit
     if not has_known_base:
         warnings += await revert_warnings(goal, now, proposal.spec, scope.signer)

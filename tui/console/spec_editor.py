@@ -315,7 +315,7 @@ class SpecEditor:
             if refusal:
                 raise LocalError(refusal)
         diff = diff_with_current(current, spec, target.rows)
-        preview = change_lines(current, diff, await spec_warnings(target, current, spec, text))
+        preview = change_lines(current, diff, await spec_warnings(target, current, spec, text, is_edit=True))
         is_old_draft = edit is not None and self._draft_bases.get(target.mesh) != current.op_id
         if is_old_draft:
             preview += await revert_warnings(target, current, spec, None)

@@ -15,7 +15,7 @@ import msgspec
 
 from agent.core.api.specs import SPEC, SpecReach, SpecRequest, SpecResponse, UnconfirmedChange
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import STAYING_DAEMONS, supports
+from discovery.levels import SPEC_0_6, STAYING_DAEMONS, supports, too_old
 from discovery.rpc import Empty
 from discovery.wording import some_names
 from tui.ops.condition import Condition, with_condition
@@ -230,10 +230,14 @@ def _candidate(row: NodeInfo, now: CurrentSpec) -> Candidate | None:
     )
 
 
-async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, text: str) -> list[str]:
-    """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants."""
+async def spec_warnings(
+    goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, text: str, *, is_edit: bool = False
+) -> list[str]:
+    """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants.
+
+    The preview of an edit doesn't repeat what unchanged entries cover."""
     from agent.spec.builtin_alerts import BUILTIN
-    from agent.spec.check_warnings import check_warnings
+    from agent.spec.check_warnings import check_warnings, host_name_warnings
     from agent.spec.command_warnings import command_warnings
     from agent.spec.slips import find_slips
 
@@ -248,8 +252,11 @@ async def spec_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, tex
     lines = (*slips, *command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)
     lines += tuple(await _security_warnings(goal, now, spec)) + tuple(await _token_warnings(goal, spec))
     lines += tuple(await _route_warnings(goal, now, spec))
+    known_urls = {check.url for check in now.spec.check} if now.spec else set()
+    lines += tuple(host_name_warnings((check for check in spec.check if check.url not in known_urls), nodes))
+    unchanged = set(_coverage(goal, now, now.spec)) if is_edit and now.spec else set()
     return [
-        *_coverage(goal, now, spec),
+        *(line for line in _coverage(goal, now, spec) if line not in unchanged),
         *(f"! {line}" for line in lines),
         *await _receiver_warnings(goal, spec, text),
     ]
@@ -277,13 +284,16 @@ async def _route_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -
 def _coverage(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> Iterator[str]:
     """Yields lines about the hosts that rules and maintenance windows cover, and about `on` values that mislead."""
     from agent.spec.rule_coverage import coverage_lines
-    from agent.spec.selector import space_warning
+    from agent.spec.selector import read_selector, space_warning
     from agent.spec.silence_rules import plan_line
 
     yield from coverage_lines(spec.alert, goal.rows)
     nodes = list(filter(None, (_candidate(row, now) for row in goal.rows)))
     for window in spec.silence:
         yield plan_line(window, nodes, now.now_ms())
+    for entry in spec.host:
+        if entry.on and not any(map(read_selector(entry.on).matches, nodes)):
+            yield f"! [[host]]: no host matches on = {entry.on!r} now; `qd nodes` lists them"
     tables = (spec.daemon, spec.patch, spec.check, spec.host, spec.route, spec.silence)
     for on in sorted({entry.on or "" for entries in tables for entry in entries}):
         warning = space_warning(on)
@@ -391,6 +401,17 @@ def blank_apply(goal: SpecTarget, now: CurrentSpec, sent: OpResult | None = None
     return {**result, "confirm_id": None, "diff": None, "nodes": {"reached": [], "missed": []}}
 
 
+def _why_too_old(goal: SpecTarget, text: str) -> str:
+    """Returns why the target node can't read a valid spec, or an empty string. It takes a new key for a typo itself."""
+    from agent.spec.compat import key_since_0_6
+
+    node = next((row for row in goal.rows if row["id"] == goal.target), None)
+    if node is None or supports(node, SPEC_0_6):
+        return ""
+    key = key_since_0_6(text)
+    return too_old(node["name"], to=f"read {key}") if key else ""
+
+
 async def send_spec(
     goal: SpecTarget,
     now: CurrentSpec,
@@ -414,6 +435,10 @@ async def send_spec(
         "apply", goal.target, fields, timeout_s, content=content, id_bytes=id_bytes
     )
     result = blank_apply(goal, now, sent)
+    outdated = _why_too_old(goal, text) if result["code"] == "bad_spec" else ""
+    if outdated:
+        result["code"] = "old_build"
+        result["reason"] = outdated
     if result["result"] in TAKEN:
         result["confirm_id"] = condition["id"] if condition else None
         try:

@@ -154,7 +154,9 @@ class ListSpec(Generic[R]):
         try:
             return msgspec.convert(row, self.row)
         except msgspec.ValidationError:
-            return None
+            # `complete` gives null to the fields that an older agent omits. They get their defaults.
+            given = {key: value for key, value in row.items() if value is not None}
+            return self.parse_one(given) if len(given) < len(row) else None
 
     def problems(self, row: Mapping[str, object]) -> list[Problem]:
         """Returns the problems of a row; at least one, which may have the rank HEALTHY."""

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sqlite3
 import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from agent.core.lists.listing import Listing
 from agent.process.home import Home
 from tests.tui.cli.run_qd import Qd, one_line
 from tests.tui.model.importing.imported import SHOP, backup, checks
+from tui.cli.import_checks import _read_targets
 from tui.model.importing.kuma import ACCEPT
 
 SCHEMA = """
@@ -107,3 +111,12 @@ def test_store_secrets_without_a_mesh_fails_and_prints_no_checks(qd: Qd, tmp_pat
 def test_file_that_is_no_text_gets_what_is_taken(qd: Qd, tmp_path: Path) -> None:
     (tmp_path / "data.tar.gz").write_bytes(b"\x1f\x8b\x08\x00")
     assert qd("import", str(tmp_path / "data.tar.gz")) == 2 and "kuma.db" in one_line(qd.err)
+
+
+def test_healthy_containers_are_among_the_targets() -> None:
+    async def fetch(spec, query):
+        healthy = [{"node": "web-1", "name": "app", "kind": "container", "state": "running"}]
+        return Listing(healthy if query.all else [], row_type=spec.row)
+
+    client = Mock(mesh="lab", nodes=AsyncMock(return_value=[]), fetch=fetch)
+    assert [row.name for row in asyncio.run(_read_targets(client)).containers] == ["app"]
