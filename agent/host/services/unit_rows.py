@@ -14,7 +14,7 @@ from agent.host.services.journalctl import FailureMessages, with_message
 from agent.host.services.service import EXITED, Service, State, unit_reason, unit_state
 from agent.host.services.systemd_dbus import SystemdConnection, UnitRow
 from agent.host.services.unit_details import BY_OTHERS, read_job, starts_with_host, unmet_condition
-from agent.host.services.unit_ends import UnitEnds
+from agent.host.services.unit_ends import UnitEnds, read_snapshot
 from agent.host.services.unit_lifetime import is_lost_at_reboot
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
@@ -67,6 +67,8 @@ class UnitDescriber:
         failure = None
         if row.bad:
             failure = unit_reason(*await manager.get_all(unit.path, *RESULT_PROPERTIES))
+        if failure and row.state == "restarting" and await _reached_runtime_limit(manager, unit.path):
+            failure = None
         if row.state == "restarting" and pid:  # systemd restarted the service after it was listed
             row = msgspec.structs.replace(row, state="running")
         may_be_stopped = row.state == "failed" and row.wanted_as is None
@@ -112,6 +114,18 @@ class UnitDescriber:
         message = await self.failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
         reason = message or unit_reason(result, 1, 1)
         return msgspec.structs.replace(row, reason=reason, since_ms=_age_ms(changed_us))
+
+
+async def _reached_runtime_limit(manager: SystemdConnection, path: str) -> bool:
+    """Returns True if `RuntimeMaxSec=` ended a service's last run. systemd reports that like any other timeout."""
+    (result,) = await manager.get_all(path, "Service.Result")
+    if result != "timeout":
+        return False
+    (limit_us,) = await manager.get_all(path, "Service.RuntimeMaxUSec")
+    unit = await read_snapshot(manager, path)
+    (main_started_us,) = await manager.get_all(path, "Service.ExecMainStartTimestampMonotonic")
+    has_started = unit.ready_us >= main_started_us
+    return bool(has_started and 0 < limit_us <= unit.stopping_us - unit.ready_us)
 
 
 async def _with_inactive_reason(

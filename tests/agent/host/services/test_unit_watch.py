@@ -328,3 +328,16 @@ def test_docker_is_expected_after_a_boot_despite_its_socket(
 
     monkeypatch.setitem(globals(), "APP", "docker.service")
     play(scenario)
+
+
+@pytest.mark.parametrize(("limit_s", "has_failed"), [(100, False), (200, True)])
+def test_wait_for_a_restart_after_the_runtime_limit_is_no_failure(
+    play: Play, limit_s: int, has_failed: bool
+) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run(100, RuntimeMaxUSec=limit_s * SECOND_US)
+        host.stop(job_type="")
+        host.set(ActiveState="activating", SubState="auto-restart", Result="timeout")
+        assert bool(await host.failing()) == has_failed
+
+    play(scenario)
