@@ -1,4 +1,4 @@
-"""Writes the pages docs/reference*.md from the tables that the programs use: `make reference`."""
+"""Writes the generated pages of docs/reference/ from the tables that the programs use: `make reference`."""
 
 from __future__ import annotations
 
@@ -343,17 +343,17 @@ class Page(NamedTuple):
 
 
 PAGES = {
-    "reference.md": Page(
+    "cli.md": Page(
         "Reference",
         "Every command, setting and key of the spec.",
         {"Commands": commands, "Exit statuses": statuses, "Settings": settings, "The spec": spec},
     ),
-    "reference-console.md": Page(
+    "console-keys.md": Page(
         "Reference: Filters and keys",
         "Filters and columns of the console and of `qd view`, and the keys of the console.",
         {"Filters": filters, "Columns": columns, "Keys": keys},
     ),
-    "reference-json.md": Page(
+    "json.md": Page(
         "Reference: JSON",
         "What commands print with `--json`, for scripts.",
         {"Rules": json_rules, "Answers": answers},
@@ -381,4 +381,4 @@ def text_of(name: str) -> str:
 
 if __name__ == "__main__":
     for name in PAGES:
-        (DOCS / name).write_text(text_of(name), "utf-8")
+        (DOCS / "reference" / name).write_text(text_of(name), "utf-8")

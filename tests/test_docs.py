@@ -16,11 +16,11 @@ import pytest
 from agent.process.systemd_unit import unit_text
 from agent.spec.parser import read_spec
 from discovery.lifecycle import MOVES, State
+from tests.manual import DOCS, MANUAL, ROOT, TEXTS, setup_example
 from tui.cli.program import command_first, program, split_verbose
 
-ROOT = Path(__file__).parents[1]
-PAGES = (ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").glob("*.md")))
-ARCHITECTURE = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+PAGES = (ROOT / "CHANGELOG.md", *TEXTS)
+ARCHITECTURE = TEXTS[DOCS / "internals/architecture.md"]
 
 
 def anchors(page: Path) -> set[str]:
@@ -29,7 +29,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", head).lower().replace(" ", "-") for head in heads}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_link_of_a_page_leads_to_a_file_and_a_heading(page: Path) -> None:
     for name, anchor in re.findall(r"\]\(([^)#:\s]*)(?:#([^)\s]+))?\)", page.read_text(encoding="utf-8")):
         target = page.parent / name if name else page
@@ -51,7 +51,7 @@ def test_architecture_names_every_package_of_the_agent() -> None:
 
 @pytest.mark.parametrize("page", ["architecture.md", "design.md"])
 def test_module_that_a_page_names_exists(page: str) -> None:
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    text = (DOCS / "internals" / page).read_text(encoding="utf-8")
     for name in re.findall(r"`((?:agent|tui|discovery)(?:\.\w+)+)`", text):
         module, _, attribute = name.rpartition(".")
         with contextlib.suppress(ModuleNotFoundError):
@@ -99,7 +99,7 @@ def test_command_of_an_example_is_accepted(line: str) -> None:
     command.make_context(name, words)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_command_and_options_that_a_sentence_names_exist(page: Path) -> None:
     context = click.Context(program)
     for name, rest in re.findall(r"`qd ([a-z][\w-]*)([^`]*)`", page.read_text(encoding="utf-8")):
@@ -126,10 +126,10 @@ def diagram() -> str:
 
 
 def test_design_shows_the_diagram_of_the_table_of_moves() -> None:
-    assert diagram().strip() in (ROOT / "docs" / "design.md").read_text(encoding="utf-8")
+    assert diagram().strip() in MANUAL
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_pip_of_a_page_is_that_of_a_virtual_environment(page: Path) -> None:
     """Debian's own pip refuses to install packages (`externally-managed-environment`)."""
     asked = re.findall(r"(\S*)pip3? install", page.read_text(encoding="utf-8"))
@@ -137,10 +137,7 @@ def test_pip_of_a_page_is_that_of_a_virtual_environment(page: Path) -> None:
 
 
 def test_service_unit_in_the_manual_equals_the_installed_one() -> None:
-    page = (ROOT / "docs" / "by-hand.md").read_text(encoding="utf-8")
-    text = re.search(r"^    \[Unit\]\n(?:(?:    .*)?\n)+", page, re.MULTILINE)
-    assert text is not None
-    shown = re.sub("^    ", "", text[0], flags=re.MULTILINE).strip()
+    shown = setup_example("[Unit]").strip()
     assert shown == unit_text(["--mesh", "lab", "--kind", "compute", "--name", "web-1"]).strip()
 
 

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
-from textwrap import dedent
 
 import pytest
 
@@ -24,32 +23,19 @@ from agent.spec.parser import read_spec
 from bench.__main__ import SUBJECTS
 from tests.fleet.sshd import Sshd
 from tests.free_port import free_port
+from tests.manual import MANUAL, ROOT, block_with, example, examples, page_with, setup_example
 from tests.needs import find, needs
 from tui.console.custom_commands import fields_of
 from tui.model.command_config import read_commands
 
-ROOT = Path(__file__).parents[1]
 KEY = "AAAAC3NzaC1lZDI1NTE5AAAAIDL0Z0Z/k1FFTY6AbQNGXtz5YMRyIJYqlrJ18fj5sTD1"
-
-
-def page(name: str) -> str:
-    return (ROOT / "docs" / name).read_text(encoding="utf-8")
-
-
-def example(name: str, start: str) -> str:
-    """Returns the example of a page whose first line starts with this text."""
-    found = re.search(rf"^    {re.escape(start)}.*\n(?:(?:    .*)?\n)*", page(name), re.MULTILINE)
-    assert found is not None, f"docs/{name}: no example that starts with {start!r}"
-    return dedent(found[0]).strip() + "\n"
 
 
 @needs("ssh", "sshd")
 def test_ssh_settings_use_the_mesh_only_for_hosts_without_a_direct_connection(tmp_path: Path) -> None:
     def proxy_of(host: str, port: int) -> list[str]:
         settings = tmp_path / "settings"
-        settings.write_text(
-            f"Host {host}\n    HostName 127.0.0.1\n    Port {port}\n{example('remote.md', 'Match ')}"
-        )
+        settings.write_text(f"Host {host}\n    HostName 127.0.0.1\n    Port {port}\n{example('Match ')}")
         done = subprocess.run(["ssh", "-G", "-F", settings, host], capture_output=True, text=True, check=True)
         return [line for line in done.stdout.splitlines() if line.startswith("proxycommand")]
 
@@ -63,7 +49,7 @@ def test_ssh_settings_use_the_mesh_only_for_hosts_without_a_direct_connection(tm
 @needs("promtool")
 def test_prometheus_accepts_the_scrape_config(tmp_path: Path) -> None:
     config = tmp_path / "prometheus.yml"
-    config.write_text(example("metrics.md", "scrape_configs:"))
+    config.write_text(example("scrape_configs:"))
     done = subprocess.run(["promtool", "check", "config", config], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
 
@@ -71,7 +57,7 @@ def test_prometheus_accepts_the_scrape_config(tmp_path: Path) -> None:
 @needs("systemd-analyze")
 def test_systemd_accepts_the_service_unit(tmp_path: Path) -> None:
     unit = tmp_path / "quarterdeck.service"
-    text = example("by-hand.md", "[Unit]")
+    text = setup_example("[Unit]")
     assert "/opt/quarterdeck/current/bin/qd-agent" in text
     unit.write_text(text.replace("/opt/quarterdeck/current/bin/qd-agent", str(find("true"))))
     done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True)
@@ -82,45 +68,45 @@ def test_program_of_an_alert_gets_the_keys_that_the_manual_names(tmp_path: Path)
     siren = tmp_path / "siren"
     siren.write_text(f"#!/bin/sh\ncat > {tmp_path}/input\n")
     siren.chmod(0o755)
-    [recipe] = [text for text in re.split(r"\n\n", page("alerts.md")) if "/usr/local/bin/siren" in text]
-    [alert] = read_spec(dedent(recipe).replace("/usr/local/bin/siren", str(siren))).alert
+    recipe = block_with("/usr/local/bin/siren")
+    [alert] = read_spec(recipe.replace("/usr/local/bin/siren", str(siren))).alert
     down = Alert(id="k3", name="siren", row="n1", subject="web-1", node="web-1", text="dead", began_ms=1)
     notification = make_notification(down, "firing", "lab", 0)
     asyncio.run(notify(Receiver("siren", program=tuple(alert.run)), notification))
 
     assert json.loads((tmp_path / "input").read_text()) == notification.fields
-    keys = page("alerts.md").partition("as one line of JSON, with the keys")[2].partition(".\n")[0]
+    keys = MANUAL.partition("as one line of JSON, with the keys")[2].partition(".\n")[0]
     assert set(notification.fields) | {"firing", "over"} == set(re.findall(r"`(\w+)`", keys))
 
 
 def test_each_url_in_the_table_of_contacts_is_accepted() -> None:
-    table = page("alerts.md").partition("| for | URL |")[2].partition("\n\n")[0]
+    table = MANUAL.partition("| for | URL |")[2].partition("\n\n")[0]
     urls = re.findall(r"`(\w+://[^`]+)`", table.replace(":PORT", ":8090"))
     assert len(urls) > 4 and [url for url in urls if url_problem(url)] == []
 
 
-@pytest.mark.parametrize("name", ["access.md", "meshes.md"])
-def test_line_with_a_key_is_accepted(name: str) -> None:
-    lines, problems = parse_operators(example(name, "environment=").replace("AAAA…", KEY))
+@pytest.mark.parametrize("line", examples("environment="))
+def test_line_with_a_key_is_accepted(line: str) -> None:
+    lines, problems = parse_operators(line.replace("AAAA…", KEY))
     assert len(lines) == 1 and problems == []
 
 
 def test_command_for_the_console_is_accepted() -> None:
-    entries = tomllib.loads(example("console.md", "[[command]]"))["command"]
+    entries = tomllib.loads(example("[[command]]"))["command"]
     fields = {view: fields_of(view) for view in ("fleet", "map", "node")}
     found, wrong = read_commands(entries, fields, lambda key, views: "")
     assert len(found) == 1 and wrong == []
 
 
 def test_benchmarks_that_the_manual_names_exist() -> None:
-    named = example("measured.md", ".venv/bin/python -m bench").partition(" bench ")[2].partition("#")[0]
-    tables = re.findall(r"\| ([^|]+) \|$", page("measured.md"), re.MULTILINE)
+    named = example(".venv/bin/python -m bench").partition(" bench ")[2].partition("#")[0]
+    tables = re.findall(r"\| ([^|]+) \|$", page_with(".venv/bin/python -m bench"), re.MULTILINE)
     named += " ".join(word for cell in tables for word in re.findall(r"`(\w+)`", cell))
     assert set(named.split()) <= set(SUBJECTS)
 
 
 def test_shortest_daemon_in_python_reports_that_it_is_ready(tmp_path: Path) -> None:
-    code = page("daemon-protocol.md").partition("```python\n")[2].partition("```")[0]
+    code = MANUAL.partition("```python\n")[2].partition("```")[0]
     program = tmp_path / "sleeper.py"
     program.write_text(code)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as reports:

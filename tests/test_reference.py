@@ -23,7 +23,7 @@ def reference() -> ModuleType:
 
 
 def test_reference_is_what_the_tables_say_today(reference: ModuleType) -> None:
-    written = {path.name: path.read_text(encoding="utf-8") for path in DOCS.glob("reference*.md")}
+    written = {name: (DOCS / "reference" / name).read_text(encoding="utf-8") for name in reference.PAGES}
     assert written == {name: reference.text_of(name) for name in reference.PAGES}, "run `make reference`"
 
 

@@ -68,10 +68,10 @@ def operator_texts() -> Iterator[tuple[str, str]]:
         yield f"qd {name}", command.help or ""
         for param in command.params:
             yield f"qd {name} {param.name}", getattr(param, "help", None) or ""
-    for page in (ROOT / "README.md", ROOT / "CHANGELOG.md", *(ROOT / "docs").glob("*.md")):
+    for page in (ROOT / "README.md", ROOT / "CHANGELOG.md", *(ROOT / "docs").rglob("*.md")):
         if page.name not in FOR_DEVELOPERS:
             for number, line in enumerate(page.read_text(encoding="utf-8").splitlines(), 1):
-                yield f"{page.name}:{number}", re.sub(r"`[^`]*`|\]\([^)]*\)", "", line)
+                yield f"{page.relative_to(ROOT)}:{number}", re.sub(r"`[^`]*`|\]\([^)]*\)", "", line)
 
 
 def test_texts_use_words_that_readers_know() -> None:

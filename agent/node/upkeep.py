@@ -167,7 +167,7 @@ def stop_at_end_of_stdin(life: Shutdown) -> None:
 
 def delete_expired(parts: Parts) -> None:
     """Deletes the old output of commands, the files of former daemons, old copies and downloads, and old jobs.
-    docs/files.md has the table of all limits."""
+    docs/reference/files.md has the table of all limits."""
     workload, chains = parts.workload, parts.workload.chains
     steps: list[Callable[[], object]] = [
         lambda: failed_commands.delete_old(parts.base.context.place.path),

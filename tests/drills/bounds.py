@@ -20,7 +20,7 @@ FOR_S = {
     "undo failed": 0,
     "not watched": 900,
 }
-"""The `for` of each built-in alert, as in docs/alerts.md."""
+"""The `for` of each built-in alert, as in docs/reference/alerts.md."""
 
 # The times to notice a trouble.
 DEATH_S = 7  # measured.md: a pulled cable, in the worst run

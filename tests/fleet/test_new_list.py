@@ -165,7 +165,7 @@ def test_reference_has_its_keys_and_columns(toys: Toys) -> None:
     subprocess.run(
         [sys.executable, toys.code / "docs/reference.py"], env=env, check=True, capture_output=True
     )
-    text = "".join(page.read_text() for page in toys.code.glob("docs/reference*.md"))
+    text = "".join(page.read_text() for page in toys.code.glob("docs/reference/*.md"))
     assert "| `size_bytes` | room that it takes, in bytes |" in text
     assert "| `state` | text, matched from its start | how it is: `whole`, `broken` |" in text
 

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/by-hand.md as printed, with only their placeholders replaced."""
+"""Runs the commands of docs/reference/by-hand.md as printed, with only their placeholders replaced."""
 
 from __future__ import annotations
 
@@ -10,16 +10,14 @@ import pytest
 
 from tests.hosts.downloads import ROOT, dependency_wheels, venv_packages
 from tests.hosts.operator_machine import build_wheel
-from tests.test_examples import example
+from tests.manual import setup_example
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200)]
 
-PAGE = "by-hand.md"
-
 
 def run_example(host, start, token=""):
-    return host.output("set -e\n" + example(PAGE, start).replace("TOKEN", token))
+    return host.output("set -e\n" + setup_example(start).replace("TOKEN", token))
 
 
 def provide_packages(host):
@@ -34,7 +32,7 @@ def provide_packages(host):
 
 
 def start_service(host):
-    host.write("etc/systemd/system/quarterdeck.service", example(PAGE, "[Unit]").replace("web-1", host.name))
+    host.write("etc/systemd/system/quarterdeck.service", setup_example("[Unit]").replace("web-1", host.name))
     assert host.name in run_example(host, "systemctl daemon-reload")
 
 
@@ -61,9 +59,9 @@ def test_hosts_set_up_by_hand_and_unattended_form_one_mesh(network, tmp_path):
     start_service(second)
 
     shutil.copy(wheel, first.root / "var/www/html")
-    first.write("var/www/html/quarterdeck.service", example(PAGE, "[Unit]"))
+    first.write("var/www/html/quarterdeck.service", setup_example("[Unit]"))
     first.output("chmod a+r /var/www/html/*; systemctl start nginx")
-    script = example(PAGE, "#!/bin/sh")
+    script = setup_example("#!/bin/sh")
     script = script.replace("PACKAGE_URL", f"http://{first.addr}/{wheel.name}")
     script = script.replace("UNIT_URL", f"http://{first.addr}/quarterdeck.service")
     script = script.replace("TOKEN", first.output("qd invite --ttl 1h").strip())

@@ -9,16 +9,15 @@ from __future__ import annotations
 import re
 import sqlite3
 from contextlib import closing
-from textwrap import dedent
 
 import pytest
 
 from tests.fleet.terminal import Terminal
-from tests.hosts.downloads import ROOT
 from tests.hosts.nspawn_hosts import NspawnHost
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
 from tests.hosts.repositories import AptRepository
+from tests.manual import MANUAL, README, block_with, printed_lines
 from tests.needs import needs
 from tests.tui.cli.test_import_checks import SCHEMA
 from tests.waiting import wait_until
@@ -26,16 +25,8 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]
 
 HOSTS = ("web-1", "web-2", "db-1")
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-MANUAL = README + "".join(page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("*.md")))
 STATE, TOPIC = "/var/lib/quarterdeck/state", "lab-7f3k"
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
-
-
-def printed_lines(text: str) -> set[str]:
-    """Returns the lines of a page's examples without their comments, and what it has between backticks."""
-    examples = [re.split(r"\s+# ", line)[0] for line in re.findall(r"^    (\S.*)", text, re.MULTILINE)]
-    return {*examples, *re.findall(r"`([^`\n]+)`", text)}
 
 
 class User:
@@ -74,12 +65,6 @@ def user(operator: Operator, hosts: list[NspawnHost]) -> User:
 @pytest.fixture(scope="module")
 def receivers(operator: Operator, hosts: list[NspawnHost]) -> Receivers:
     return Receivers(operator.machine, hosts).install()
-
-
-def first_spec() -> str:
-    """Returns the spec below "A first program"."""
-    section = (ROOT / "docs/programs.md").read_text(encoding="utf-8").partition("## A first program\n\n")[2]
-    return dedent(section.partition("\n\n")[0]) + "\n"
 
 
 def healthy_on(operator: Operator) -> list[str]:
@@ -247,7 +232,7 @@ def test_changes_stay_if_they_are_confirmed_and_else_are_undone(
 
 
 def test_daemon_of_a_spec_runs_and_moves_at_a_drain(user: User, operator: Operator) -> None:
-    operator.write("fleet.toml", first_spec())
+    operator.write("fleet.toml", block_with("-m http.server 8099"))
     assert "web" in user.types("qd apply fleet.toml --dry-run")
     user.types("qd apply fleet.toml")
     (first,) = wait_until(lambda: healthy_on(operator), "the daemon is healthy", 60)
@@ -306,7 +291,7 @@ def test_nightly_job_reports_with_crons_path_and_shows_on_the_page(
         lambda: host.ssh("ls /var/spool/quarterdeck/*/*/socket").returncode == 0, "it takes reports", 60
     )
     line = "qd heartbeat backup -- restic backup /srv"
-    assert f"    0 3 * * * {line}\n" in MANUAL
+    assert f"{line}\n" in block_with("0 3 * * * qd heartbeat backup -- restic backup /srv")
     as_cron = f"runuser -u nightly -- env -i PATH=/usr/bin:/bin sh -c '{line}'"
     refused = host.ssh(as_cron)
     assert (refused.returncode, refused.stdout) == (
@@ -358,10 +343,10 @@ def test_suggested_checks_are_up(user: User, operator: Operator) -> None:
 
 def test_log_pattern_is_a_command_check(user: User, operator: Operator, hosts: list[NspawnHost]) -> None:
     spec = operator.output("cat fleet.toml")
-    [recipe] = [block for block in MANUAL.split("\n\n") if 'name = "shop-errors"' in block]
+    recipe = block_with('name = "shop-errors"')
     # Later steps count notifications, so this check is always in a pause.
     settings = 'every = "2s"\ntimeout = "1m"\npause = { schedule = "* * * * *", for = "1h" }'
-    operator.write("fleet.toml", f"{spec}\n{dedent(recipe)}\n{settings}\n")
+    operator.write("fleet.toml", f"{spec}\n{recipe}{settings}\n")
     user.types("qd apply fleet.toml")
     wait_until(lambda: "shop-errors" in operator.output("qd checks state:up"), "the check is up", 60)
     hosts[0].output("systemd-run --unit shop --wait echo ERROR no database")
@@ -380,16 +365,19 @@ def test_push_monitor_of_kuma_moves_in_with_its_token(user: User, operator: Oper
     user.types("qd import kuma.db --store-secrets >>fleet.toml")
     user.types("qd apply fleet.toml")
     assert token not in user.types("qd apply --show")
-    line = "curl -fsS -m 10 --retry 10 --retry-all-errors http://web-1:9420/ping/TOKEN"
-    assert user.types(line, TOKEN=token) == "OK"
+    assert (
+        user.types("curl -fsS -m 10 --retry 10 --retry-all-errors http://web-1:9420/ping/TOKEN", TOKEN=token)
+        == "OK"
+    )
     wait_until(lambda: "nas" in operator.output("qd checks state:up"), "it is up", 60)
     operator.write("fleet.toml", spec)
     user.types("qd apply fleet.toml")
 
 
 def test_phone_asks_for_a_weekly_report(user: User, operator: Operator) -> None:
-    line = "qd contacts add phone ntfys://ntfy.sh/TOPIC --report '0 8 * * mon'"
-    assert "the first on Mon" in user.types(line, TOPIC=TOPIC)
+    assert "the first on Mon" in user.types(
+        "qd contacts add phone ntfys://ntfy.sh/TOPIC --report '0 8 * * mon'", TOPIC=TOPIC
+    )
     assert [row["report"] for row in operator.ask("contacts")] == ["0 8 * * mon"]
 
 

@@ -1,4 +1,4 @@
-"""Rebuilds a mesh from the backup of the operator's configuration folder, as docs/access.md describes."""
+"""Rebuilds a mesh from the backup of the operator's configuration folder, as docs/reference/access.md describes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names each reason for which a message is held back, and what ends it. `docs/alerts.md` has the same table."""
+"""Names each reason for which a message is held back, and what ends it. `docs/reference/alerts.md` has the same table."""
 
 from __future__ import annotations
 

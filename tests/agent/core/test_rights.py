@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,8 +11,8 @@ import pytest
 from agent.core.ops.message import VERBS, role_suffices
 from agent.core.rights import MEMBER, OBSERVE, OP, RIGHTS, role_here
 from discovery.member import MAX_ROLES
+from tests.manual import page_with
 
-DOCS = Path(__file__).parents[3] / "docs"
 METHODS = {
     **{
         name: (name,)
@@ -56,17 +55,15 @@ OPS = {
 """Commands whose op has another name."""
 
 
-def table_in(page: str, head: str) -> list[list[list[str]]]:
+def table_in(head: str) -> list[list[list[str]]]:
     """Returns the words in backticks of each cell of a table."""
-    text = (DOCS / page).read_text(encoding="utf-8")
+    text = page_with(f"\n| {head} |")
     lines = text[text.index(f"| {head} |") :].split("\n\n")[0].splitlines()[2:]
     return [[re.findall(r"`([^`]+)`", cell) for cell in line.strip("|").split("|")] for line in lines]
 
 
 def test_access_page_gives_each_command_the_role_that_it_needs() -> None:
-    documented = {
-        command: role for (role,), _, commands in table_in("access.md", "role") for command in commands
-    }
+    documented = {command: role for (role,), _, commands in table_in("role") for command in commands}
     for command, role in documented.items():
         needed = {RIGHTS[name].role for name in METHODS.get(command, ()) if OP in RIGHTS[name].logins}
         assert (needed or {VERBS[OPS.get(command, command)].role}) == {role}, command
@@ -79,7 +76,7 @@ def test_access_page_gives_each_command_the_role_that_it_needs() -> None:
 def test_security_page_lists_all_that_max_role_keeps_from_other_nodes() -> None:
     documented = {
         name: set(ceilings)
-        for _, commands, ceilings in table_in("security.md", "on another host")
+        for _, commands, ceilings in table_in("on another host")
         for command in commands
         for name in METHODS[command]
         if MEMBER in RIGHTS[name].logins

@@ -1,8 +1,5 @@
 """Invalid routes are refused with their key and a fix, and severities have one order of precedence."""
 
-import re
-from textwrap import dedent
-
 import pytest
 
 from agent.spec.alert_rules import severity_of
@@ -10,12 +7,13 @@ from agent.spec.builtin_alerts import routed_rules
 from agent.spec.parser import read_spec
 from discovery.errors import LocalError
 from tests.agent.alerts.route.test_timetable import SHOP, route
-from tests.test_examples import page
+from tests.manual import examples
 
 
 def test_examples_of_the_manual_are_valid():
-    examples = re.findall(r"^    \[\[.*\n(?:(?:    .*)?\n)*", page("routing.md"), re.MULTILINE)
-    assert [len(read_spec(dedent(text)).route) for text in examples][:3] == [1, 2, 1]
+    for text in examples("[["):
+        if "[[route]]" in text:
+            assert len(read_spec(text).route) == text.count("[[route]]")
 
 
 @pytest.mark.parametrize(

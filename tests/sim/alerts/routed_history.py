@@ -1,6 +1,6 @@
 """A random day and night under random routes, with failovers, acks and a clock change.
 
-The expected notifications come from a separate, naive reading of docs/routing.md, which shares no code with the agent.
+The expected notifications come from a separate, naive reading of the manual, which shares no code with the agent.
 """
 
 from __future__ import annotations

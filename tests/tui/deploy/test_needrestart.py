@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tests.manual import MANUAL
 from tui.deploy.needrestart import SETTING, exempt_agent, remove_exemption
 
 
@@ -25,4 +26,4 @@ def test_file_of_the_hosts_admin_stays(tmp_path: Path) -> None:
 
 
 def test_manual_has_the_setting_for_hosts_that_are_set_up_by_hand() -> None:
-    assert SETTING in (Path(__file__).parents[3] / "docs" / "by-hand.md").read_text()
+    assert SETTING in MANUAL
