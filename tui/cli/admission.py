@@ -15,6 +15,7 @@ from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError,
 from discovery.rpc import Empty, Method, Response
 from discovery.wording import counted, some_names, span_text, with_advice
 from tui.cli.common import STDIN, document, out, read_text, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import asks, print_failure, require_yes, send_op
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
@@ -44,10 +45,10 @@ TOKEN_MAX_CHARS = 4096
 # --- invite
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @scoped("ttl")
 def invite(scope: Scope) -> None:
-    """Print a token with which one more host can join the mesh, once.
+    """Print a single-use token that lets another host join the mesh.
 
     Give the token to `qd join` on the new host. `qd deploy` does both for you.
 
@@ -103,7 +104,7 @@ def _loopback(addr: str) -> bool:
 # --- join
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("token", metavar="TOKEN")
 @scoped(reach=("home", "json"))
 def join(scope: Scope, token: str) -> None:
@@ -310,13 +311,13 @@ def _root(home: Home) -> str | None:
 # --- rotate-key
 
 
-@click.command("rotate-key")
+@click.command("rotate-key", cls=QdCommand)
 @scoped("retire", "yes", "timeout")
 def rotate_key(scope: Scope) -> int:
     """Give the mesh a new key. Every running node gets it, then the old key stops working after --retire.
 
-    A node that is away meanwhile can come back as long as the old key works; later it needs a new invitation. To
-    shut out a host that was stolen or copied, stop its agent if you can, and use --retire 1s.
+    A node that is offline during the rotation can rejoin as long as the old key works; later it needs a new
+    invitation. To lock out a host that was stolen or copied, stop its agent if you can, and use --retire 1s.
 
     \b
     Example:

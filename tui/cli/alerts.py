@@ -17,6 +17,7 @@ from discovery.errors import Refused
 from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import document, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.lists import print_list
 from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
 from tui.cli.send_op import reason_field, report, send_op
@@ -34,12 +35,14 @@ if TYPE_CHECKING:
 TEST_S = 80.0
 
 
-@click.command()
-@click.option("--test", "name", metavar="NAME", help="Send a test of alert NAME to all its contacts.")
-@click.option("--rules", is_flag=True, help="Print the rules in force as TOML, also the built-in ones.")
+@click.command(cls=QdCommand)
+@click.option(
+    "--test", "name", metavar="NAME", help="Send a test notification for alert NAME to all its contacts."
+)
+@click.option("--rules", is_flag=True, help="Print the active rules as TOML, including the built-in ones.")
 @scoped()
 def alerts(scope: Scope, name: str | None, rules: bool) -> int:
-    """List alerts: firing, acknowledged, silenced and over, with their age and who was notified.
+    """List alerts: firing, acknowledged, silenced and resolved, with their age and who was notified.
 
     \b
     Example:
@@ -111,18 +114,18 @@ async def _test(scope: Scope, name: str) -> int:
 
 
 reason_option = click.option(
-    "--reason", metavar="TEXT", help="Why. It is shown beside the alert, with your name."
+    "--reason", metavar="TEXT", help="A comment that is shown beside the alert, with your name."
 )
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 @reason_option
 @scoped("yes", "timeout")
 def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
-    """Acknowledge alerts: you take care of them, and no more reminders are sent while they last.
+    """Acknowledge alerts, which stops their reminders for as long as they fire.
 
-    ID: as `qd alerts` shows it, or its beginning; or the host, check or service that the alert is about.
+    ID: an id from `qd alerts` or a prefix of one, or the affected host, check or service.
 
     \b
     Example:
@@ -169,22 +172,22 @@ def _about(text: str, rows: Sequence[ListedAlert]) -> list[ListedAlert]:
     return [row for row in found if row.told_at_ms] or found
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("locator", nargs=-1, required=True, metavar="LOCATOR")
 @click.option(
     "--for",
     "lasting",
     metavar="DURATION",
     required=True,
-    help="For how long, such as 30m or 2h. 0 ends a silence.",
+    help="Duration of the silence, such as 30m or 2h. 0 ends a silence.",
 )
 @reason_option
 @scoped("yes", "timeout")
 def silence(scope: Scope, locator: tuple[str, ...], lasting: str, reason: str | None) -> int:
-    """Mute one alert, or all alerts about what LOCATOR selects, for some time.
+    """Temporarily mute one alert, or all alerts that match LOCATOR.
 
-    LOCATOR: the id of an alert, or the check or service that it is about; this silence ends with the alert. Or a filter
-    for nodes, daemons or meshes, as `qd view --help` explains, or the names of alerts.
+    LOCATOR: the id of an alert, or the affected check or service. Such a silence ends when the alert resolves.
+    LOCATOR can also be a filter for nodes, daemons or meshes, as `qd view --help` explains, or the names of alerts.
 
     \b
     Example:

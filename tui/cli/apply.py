@@ -11,6 +11,7 @@ from discovery.errors import LocalError
 from discovery.wording import counted
 from tui.cli.common import document, out, read_text, run, scoped
 from tui.cli.confirm import confirm_option, say_unconfirmed
+from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh, say_omitted
 from tui.cli.mesh_client import connect_to_mesh, default_mesh, tell_split
 from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
@@ -64,12 +65,12 @@ class Proposal:
     """True if the text was made from the active spec."""
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("spec", required=False, metavar="SPEC.toml")
 @click.option(
     "--restore",
     metavar="ID",
-    help="Apply an earlier spec again: one that `qd specs` lists, or `previous` for the one before the present one.",
+    help="Roll back to an earlier spec: an id from `qd specs`, or `previous`.",
 )
 @click.option(
     "--base",
@@ -81,7 +82,7 @@ class Proposal:
 )
 @click.option("--schema", is_flag=True, help="Print the JSON Schema of spec files, for editors.")
 @confirm_option(
-    "Go back to the previous spec after this time, such as 5m, unless you run `qd confirm` before."
+    "Roll back to the previous spec after this time, such as 5m, unless you run `qd confirm` first."
 )
 @scoped("dry_run", "yes", "show", "timeout", dry_run="Show what would change, and change nothing.")
 def apply(
@@ -93,11 +94,11 @@ def apply(
     check: bool,
     schema: bool,
 ) -> int:
-    """Set up the checks, alerts, patch windows and daemons of a mesh as SPEC.toml says. It shows the changes first, and
-    asks.
+    """Configure the checks, alerts, patch windows and daemons of a mesh from SPEC.toml. Shows the changes and asks
+    for confirmation first.
 
-    SPEC.toml: the spec file; - reads standard input. The file is the whole spec: what it no longer has is removed, and
-    such daemons are stopped. With several meshes, name one with --mesh.
+    SPEC.toml: the spec file; - reads standard input. The file replaces the whole spec: entries that it omits are
+    removed, and their daemons are stopped. With several meshes, name one with --mesh.
 
     \b
     Example:

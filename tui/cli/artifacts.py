@@ -16,6 +16,7 @@ import click
 from agent.core.formatting import size
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import attach_in_mesh, attach_to_keeper
 from tui.client.reconnect import retry_during_node_update
@@ -50,7 +51,7 @@ class Download(TypedDict):
     took_ms: float
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 @click.option(
     "--replicas",
@@ -130,7 +131,7 @@ async def _send(scope: Scope, client: Client, offer: UploadSource, name: str, re
         bar.end()
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("name", metavar="NAME")
 @click.option(
     "-o",

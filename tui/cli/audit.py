@@ -20,6 +20,7 @@ from discovery import levels
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
 from discovery.wording import counted
 from tui.cli.common import document, out, run, scoped
+from tui.cli.help_layout import QdCommand, QdGroup
 from tui.cli.lists import print_list, read_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, is_for_script, mesh_choices, say_omitted
 from tui.cli.send_op import print_failure, printed_row, send_op
@@ -39,7 +40,7 @@ KEY_ITSELF = re.compile(r"(^|\s)(ssh|ecdsa|sk)-\S+ AAAA")
 # --- audit
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.option(
     "--export",
     "place",
@@ -144,11 +145,11 @@ def audit_table(rows: Sequence[AuditRecord], with_mesh: bool = False) -> str:
 # --- operators
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=QdGroup, invoke_without_command=True)
 @scoped()
 @click.pass_context
 def operators(ctx: click.Context, scope: Scope) -> None:
-    """List the keys that may command a mesh. `grant` and `revoke` change the list.
+    """List the operator keys of a mesh. `grant` and `revoke` change the list.
 
     \b
     Example:
@@ -164,12 +165,12 @@ def operators(ctx: click.Context, scope: Scope) -> None:
     "--role",
     type=click.Choice(("append", "observe", "operate", "admin")),
     required=True,
-    help="append: only add records to chains, for programs. observe: only look. operate: also act on nodes, services and "
-    "alerts. admin: also run commands, copy files, and change the spec, keys and rights.",
+    help="append: only add records to chains, for programs. observe: read-only. operate: also act on nodes, "
+    "services and alerts. admin: also run commands, copy files, and change the spec, keys and permissions.",
 )
 @scoped("yes", "timeout")
 def grant(scope: Scope, key: str, role: str) -> None:
-    """Allow the public key KEY to command the mesh.
+    """Grant the public key KEY a role in the mesh.
 
     KEY: its file, or the key itself in quotes ('ssh-ed25519 AAAA… ops@laptop').
 
@@ -184,14 +185,14 @@ def grant(scope: Scope, key: str, role: str) -> None:
 
 @operators.command("revoke")
 @click.argument("who", metavar="KEY")
-@click.option("--from-now", is_flag=True, help="Keep everything valid that KEY signed until now.")
+@click.option("--from-now", is_flag=True, help="Everything that KEY has signed so far stays valid.")
 @scoped("yes", "timeout")
 def revoke(scope: Scope, who: str, from_now: bool) -> None:
-    """Take all rights in one mesh from KEY. It can't be granted again.
+    """Revoke KEY's access to one mesh. A revoked key can't be granted access again.
 
-    KEY: its fingerprint, or its name as `qd operators` shows it. Commands signed with it that the answering node
-    doesn't know yet are void on all nodes, also if they arrive later. If the spec in force is one of them, the spec
-    before it counts again. The contacts and secrets that it made stay, and are listed.
+    KEY: its fingerprint, or its name as `qd operators` shows it. Any of the key's commands that the responding node
+    hasn't received yet become invalid on all nodes, even if they arrive later. If that includes the active spec, the
+    previous spec becomes active again. Contacts and secrets that the key created are kept and listed.
 
     \b
     Example:

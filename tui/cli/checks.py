@@ -11,6 +11,7 @@ from agent.core.lists.checks import CHECKS
 from discovery.errors import Refused
 from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.completion import check_names
+from tui.cli.help_layout import QdCommand, QdGroup
 from tui.cli.lists import print_list, read_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.exit_codes import OK, USAGE, Fail, nearest
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 HAS_SUBCOMMAND = "tui.cli.checks.has_subcommand"
 
 
-class ChecksGroup(click.Group):
+class ChecksGroup(QdGroup):
     """Takes either hosts or a subcommand. A subcommand's name without further arguments is a host, as in 0.5.0."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -66,7 +67,7 @@ def _nodes_and_subcommands(ctx: click.Context, param: click.Parameter, incomplet
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=_nodes_and_subcommands)
 @scoped()
 def checks(scope: Scope, nodes: tuple[str, ...] = ()) -> int:
-    """List the checks of web sites, ports, certificates and scheduled jobs, with their verdict and its reason.
+    """List the checks of web sites, ports, certificates and scheduled jobs, with their state and its reason.
 
     NODE: only the checks that this node probes or that belong to it. It can also be a filter of nodes, such as tag.zone=a,
     or of checks, such as state:down.
@@ -186,7 +187,7 @@ def remove(scope: Scope, name: str) -> int:
 @existing_check
 @changes_spec
 def pause(scope: Scope, name: str) -> int:
-    """Disable a check until you resume it. It makes no probes and raises no alerts.
+    """Disable a check until you resume it. A paused check runs no probes and raises no alerts.
 
     \b
     Example:
@@ -218,11 +219,11 @@ def _change(scope: Scope, command: str, change: SpecEdit) -> int:
     return run(apply_edit(choose_mesh(scope), command, change))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @existing_check
 @scoped()
 def check(scope: Scope, name: str) -> int:
-    """Show all about the check NAME: what each host sees, its last 30 days, and when it was down.
+    """Show details of the check NAME: the result from each host, its 30-day history, and its outages.
 
     \b
     Example:

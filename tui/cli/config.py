@@ -8,18 +8,19 @@ import click
 
 from agent.core.lists.config import CONFIG, JSON_KEYS, ListedSetting
 from tui.cli.common import document, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.lists import read_list, say_missing, some_nodes
 from tui.cli.text_table import table
 from tui.ops.scope import Scope
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @some_nodes
 @scoped()
 def config(scope: Scope, nodes: tuple[str, ...]) -> int:
     """List the effective settings of hosts, and the source of each: default, spec, file, env or flag.
 
-    To ignore a unit or disk, or to change when a disk counts as full, add an entry to the spec with `qd edit`:
+    To ignore a unit or disk, or to change the disk usage threshold, add an entry to the spec with `qd edit`:
 
     \b
       [[host]]

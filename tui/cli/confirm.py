@@ -18,6 +18,7 @@ from discovery.errors import Refused
 from discovery.levels import NEW_CONNECTIONS, UNDOING, supports, too_old
 from discovery.wording import some_names, span_text
 from tui.cli.common import document, must_confirm, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.send_op import print_failure
 from tui.client.all_nodes import all_nodes
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
@@ -84,19 +85,19 @@ def say_unconfirmed(condition: Condition | None, done: bool) -> None:
         say(f"to keep this, run `qd confirm {condition['id']}` within {within}; otherwise it is undone")
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @click.option(
     "--force",
     is_flag=True,
-    help="Keep the changes even if new connections to a host fail since, or the command of --then failed.",
+    help="Keep the changes even if new connections to a host now fail, or the --then command failed.",
 )
-@scoped("yes", "dry_run", dry_run="List the changes that wait, and confirm nothing.")
+@scoped("yes", "dry_run", dry_run="List the pending changes without confirming them.")
 def confirm(scope: Scope, ids: tuple[str, ...], force: bool) -> int:
-    """Keep changes that were made with --confirm. Otherwise the hosts undo them when the time is over.
+    """Keep changes that were made with --confirm. Otherwise the hosts roll them back at the deadline.
 
-    A change is kept only if its host still takes the new connections that it took before: to its agent and its sshd, from
-    this machine and from one other node. A file whose command of --then failed is not kept either.
+    A change is kept only if the host's agent and sshd still accept new connections as before, both from this machine
+    and from one other node. A copied file is not kept if its --then command failed.
 
     ID: the id that the command with --confirm printed. Without ID, all changes that your key has signed are kept.
 

@@ -21,6 +21,7 @@ from agent.process.home import write_private
 from agent.process.log_setup import enable_verbose_log, is_verbose
 from tui.cli.common import is_terminal, scoped
 from tui.cli.first_start import first_start, meshes_to_join
+from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import OpResult
 from tui.ops.scope import Scope, say
@@ -42,7 +43,7 @@ THREAD_SWITCH_S = 0.001
 """A key press passes two threads, which each wait this long for the GIL several times while the event loop is busy."""
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("view", nargs=-1)
 @scoped("attach", "read_only", "plain")
 def console(scope: Scope, view: tuple[str, ...]) -> int:
@@ -52,8 +53,9 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
     The console shows all meshes that it can reach. With --mesh it starts with one of them; Esc then shows the others.
 
-    It logs in to each mesh with your key. If you have one mesh, it also joins that as a node of kind console, which runs no
-    daemons. With --attach or --via it joins none, and starts from that agent.
+    The console logs in to each mesh with your key. If you have only one mesh, the console also joins it as a node of
+    kind console, which runs no daemons. With --attach or --via, the console connects to that agent instead of
+    joining.
 
     \b
     Example:

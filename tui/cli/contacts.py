@@ -22,6 +22,7 @@ from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 from tui.cli.common import STDIN, document, out, run, scoped
 from tui.cli.completion import contact_names
+from tui.cli.help_layout import QdGroup
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
@@ -35,11 +36,12 @@ if TYPE_CHECKING:
     from tui.keys.signers import Fields
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=QdGroup, invoke_without_command=True)
 @scoped()
 @click.pass_context
 def contacts(ctx: click.Context, scope: Scope) -> None:
-    """List the contacts that get alerts, with the time of the last message and the last error. No command prints a URL.
+    """List the contacts that receive notifications, with the time of the last notification and the last error.
+    Contact URLs are never printed.
 
     \b
     Example:
@@ -54,31 +56,33 @@ def contacts(ctx: click.Context, scope: Scope) -> None:
 @contacts.command("add")
 @click.argument("name")
 @click.argument("url", metavar="URL|-")
-@click.option("--no-test", is_flag=True, help="Store it without sending a test first.")
+@click.option("--no-test", is_flag=True, help="Store the contact without sending a test notification.")
 @click.option(
-    "--no-builtin", is_flag=True, help="Send it only its reports, and the alerts that name it in `to`."
+    "--no-builtin",
+    is_flag=True,
+    help="Send this contact only its reports and the alerts that name it in `to`.",
 )
 @click.option(
     "--ping",
     metavar="DURATION",
-    help="Send no messages, but request this http or https URL at this interval (from 5s). A service outside then "
-    "notices when all your hosts are silent.",
+    help="Dead man's switch: request the http or https URL at this interval (at least 5s) instead of sending "
+    "notifications. An external service can then detect that all your hosts are down.",
 )
 @click.option(
     "--report",
     metavar="SCHEDULE",
-    help="Also send it a report at these times, as in a crontab and in this machine's time zone: what `qd status` says, "
-    "and the alerts and patches since the last one.",
+    help="Also send a report on this cron schedule, in this machine's time zone. It contains the output of `qd "
+    "status`, and the alerts and patches since the previous report.",
 )
 @scoped("yes")
 def add(
     scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping: str | None, report: str | None
 ) -> int:
-    """Have a host send a test to URL, and store it as the contact NAME if the service accepts that. From then on it gets
-    the built-in alerts. The same NAME again replaces the contact.
+    """Add the contact NAME, which then receives the built-in alerts. A host first sends a test notification to URL,
+    and the contact is stored only if the service accepts it. An existing contact of that name is replaced.
 
-    URL: for ntfy, mail, Telegram, Slack, Discord or another service of https://appriseit.com/services/. With `-` it
-    comes from standard input, and stays out of your shell's history.
+    URL: for ntfy, email, Telegram, Slack, Discord or another service listed at https://appriseit.com/services/. Use
+    `-` to read the URL from standard input, which keeps it out of your shell history.
 
     \b
     Example:
@@ -153,7 +157,7 @@ async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
 @click.argument("name", required=False, shell_complete=contact_names)
 @scoped()
 def test(scope: Scope, name: str | None) -> int:
-    """Have the host that sends alerts send a test to the contact NAME, or to every contact.
+    """Send a test notification to the contact NAME, or to every contact, from the host that sends alerts.
 
     \b
     Example:

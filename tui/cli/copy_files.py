@@ -20,6 +20,7 @@ from discovery.identity import NODE_NAME
 from discovery.levels import COPY_THEN, KEEPING_COPIES, supports, too_old
 from tui.cli.common import document, out, run, scoped
 from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
+from tui.cli.help_layout import QdCommand
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
 from tui.cli.text_arguments import NOT_TEXT, require_text
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
@@ -113,7 +114,7 @@ def user_name(ctx: click.Context, param: click.Parameter, value: str | None) -> 
     return value
 
 
-@click.command("copy")
+@click.command("copy", cls=QdCommand)
 @click.argument("files", nargs=-1, required=True, metavar="FILE... SELECTOR:/PATH")
 @click.option(
     "--mode",
@@ -121,7 +122,7 @@ def user_name(ctx: click.Context, param: click.Parameter, value: str | None) -> 
     callback=octal,
     envvar="QD_MODE",
     metavar="MODE",
-    help="Mode of the copied files, in octal. Default: that of the file that is replaced; 644 for a new one.",
+    help="Mode of the copied files, in octal. Default: the mode of the replaced file, or 644 for a new file.",
 )
 @click.option(
     "--owner",
@@ -129,17 +130,16 @@ def user_name(ctx: click.Context, param: click.Parameter, value: str | None) -> 
     callback=user_name,
     envvar="QD_OWNER",
     metavar="USER",
-    help="Owner of the copied files. Default: that of the file that is replaced; for a new one the user that the agent "
-    "runs as.",
+    help="Owner of the copied files. Default: the owner of the replaced file, or the agent's user for a new file.",
 )
 @click.option(
     "--then",
     callback=command_words,
     metavar="COMMAND",
-    help="Run this command, in quotes, when the files are in place, and again after --confirm has put the old ones "
-    "back. No shell reads it.",
+    help="Run this command, in quotes, when the files are in place, and again after a rollback by --confirm. It "
+    "runs without a shell.",
 )
-@confirm_option("Put the old file back after this time, such as 5m, unless you run `qd confirm` before.")
+@confirm_option("Restore the old file after this time, such as 5m, unless you run `qd confirm` first.")
 @scoped("yes")
 def copy(
     scope: Scope,
@@ -149,10 +149,10 @@ def copy(
     then: list[str] | None,
     confirm: int | None,
 ) -> int:
-    """Copy FILEs to all selected nodes. Each file arrives complete, or not at all.
+    """Copy FILEs to all selected nodes. Each file is written atomically.
 
     SELECTOR: as for `qd run`; put several words in quotes. PATH is an existing directory, or the new name of a single
-    FILE. A file that is replaced keeps its mode, owner and access control list. Your key needs role admin.
+    FILE. A file that is replaced keeps its mode, owner and access control list. Requires the admin role.
 
     \b
     Examples:

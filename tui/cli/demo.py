@@ -61,14 +61,14 @@ CONSOLE_MODULES = ("tui.console.app", "tui.demo.activity")
     envvar="QD_JSON",
     help="With --headless: print one JSON line when the fleet is ready.",
 )
-@click.option("--check", is_flag=True, envvar="QD_CHECK", help="Test the fleet, print the results, and end.")
+@click.option("--check", is_flag=True, envvar="QD_CHECK", help="Test the fleet, print the results, and exit.")
 @click.option(
     "--for",
     "for_s",
     type=click.FloatRange(min=0),
     envvar="QD_FOR",
     metavar="SECONDS",
-    help="End this many seconds after the fleet is ready.",
+    help="Exit this many seconds after the fleet is ready.",
 )
 def command(
     plan: str | None,
@@ -79,7 +79,7 @@ def command(
     check: bool,
     for_s: float | None,
 ) -> int:
-    """Start a demo fleet on this machine and open the console on it. Quitting ends the fleet.
+    """Start a demo fleet on this machine and open the console on it. Quitting stops the fleet.
 
     \b
     Example:

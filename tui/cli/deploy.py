@@ -10,6 +10,7 @@ import click
 
 from discovery.wording import some_names
 from tui.cli.common import must_confirm, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.tag import typed_tags
 from tui.deploy.host_task import gather_successful, host_tasks
@@ -18,12 +19,12 @@ from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say, suggest_mesh
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @hosts_argument
 @click.option(
     "--kind",
     metavar="KIND",
-    help=f"What the new nodes are for: {KIND}, gateway (is asked first to relay connections), or a word of your own. "
+    help=f"Kind of the new nodes: {KIND}, gateway (preferred for relaying connections), or a custom name. "
     f"Default: {KIND}.",
 )
 @click.option("--name", metavar="NAME", help="Name of the node, for one HOST. Default: its hostname.")
@@ -32,7 +33,7 @@ from tui.ops.scope import Scope, say, suggest_mesh
     "tags",
     metavar="KEY=VALUE",
     multiple=True,
-    help="Label of the nodes, such as rack=3. Filters can select nodes by it. Other tags of the nodes stay. Can be given "
+    help="Label of the nodes, such as rack=3. Filters can select nodes by it. Other tags are kept. Can be given "
     "several times.",
 )
 @click.option(
@@ -41,29 +42,30 @@ from tui.ops.scope import Scope, say, suggest_mesh
 @click.option(
     "--max-role",
     metavar="ROLE",
-    help="The most that anybody may do to these hosts through the mesh: observe, operate or admin. Default: what a host "
-    "has; admin for a new one.",
+    help="Highest role that any key has on these hosts: observe, operate or admin. Default: unchanged, or admin "
+    "for a new host.",
 )
 @click.option(
     "--bind",
     metavar="INTERFACE|NETWORK",
-    help="Keep the agents on this interface or network, such as tailscale0 or 100.64.0.0/10: they listen and talk to other "
-    "nodes only there. `::` undoes that. Default: what a host has; all addresses for a new one.",
+    help="Restrict the agents to this interface or network, such as tailscale0 or 100.64.0.0/10: they listen and "
+    "talk to other nodes only there. `::` removes the restriction. Default: unchanged, or all addresses for a "
+    "new host.",
 )
 @click.option(
     "--metrics",
     metavar="[HOST:]PORT",
-    help="Serve a status page and metrics for Prometheus on this port of the hosts, without a login. Without HOST only "
-    "the host itself can read them; 0.0.0.0:9420 is for all who reach it. `off` undoes that. Default: what a host "
-    "has.",
+    help="Serve a status page and metrics for Prometheus on this port of the hosts, without a login. Without HOST "
+    "only the host itself can read them; 0.0.0.0:9420 listens on all interfaces. `off` disables the port. "
+    "Default: unchanged.",
 )
 @click.option(
     "--python",
     envvar="QD_DEPLOY_PYTHON",
     metavar="bundled|system|PATH",
-    help="The Python that the agents run on. bundled: their own, which upgrades of the host don't change. system: that of "
-    "the host. PATH: a folder or .tar.gz with python/bin/python3. Default: bundled for new hosts, and where the host's is "
-    "missing or too old.",
+    help="The Python that the agents run on. bundled: a private copy that host upgrades don't affect. system: the "
+    "host's Python. PATH: a folder or .tar.gz with python/bin/python3. Default: bundled for new hosts, and "
+    "where the host's is missing or too old.",
 )
 @scoped(
     *("ssh_option", "sudo_password_file", "user_service", "wheels", "dry_run", "yes"),
@@ -82,15 +84,16 @@ def deploy(
     metrics: str | None,
     python: str | None,
 ) -> int:
-    """Add HOSTs to a mesh over your own ssh, or upgrade them to the version that is installed here.
+    """Install the agent on HOSTs over ssh and add them to a mesh, or upgrade them to the locally installed version.
 
-    Log in as root or as a user with sudo, whose password is asked once and stored nowhere.
+    Log in as root or as a user with sudo. You are asked for the sudo password once, and it is never stored.
 
     A host needs sshd and systemd, but no Python and no internet access. Port 7420, TCP and UDP, has to be open between
     the hosts.
 
-    Hosts that run already are upgraded one by one. At the end each agent has to start a harmless program. A host
-    where the new version fails this self-test, or doesn't start within 30 s, goes back to the old one.
+    Existing hosts are upgraded one at a time. Each agent then runs a self-test, in which it starts a harmless
+    program. If the new version fails the self-test or doesn't start within 30 s, the host rolls back to the old
+    version.
 
     \b
     Example:

@@ -10,6 +10,7 @@ from agent.process.host_text import host_text
 from discovery.errors import Refused
 from discovery.levels import too_old
 from tui.cli.common import run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.lists import list_command, print_list, read_list, sort_rows
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope
@@ -20,13 +21,13 @@ disks = list_command(
 )
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("place", metavar="NODE:/PATH")
 @scoped("limit", limit=f"How many entries to show, up to {ENTRIES_MAX}. Default: {ENTRIES}.")
 def du(scope: Scope, place: str) -> int:
     """List the largest folders and files in a folder of a host, and deleted files that are still open.
 
-    It stays on the file system of PATH, runs at idle priority, and stops after 20 s.
+    The scan stays on the file system of PATH, runs at idle priority, and stops after 20 s.
 
     \b
     Example:

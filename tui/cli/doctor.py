@@ -27,6 +27,7 @@ from discovery.member import addr_text
 from discovery.rpc import Empty
 from discovery.wording import counted
 from tui.cli.common import colours, document, is_terminal, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
 from tui.ops.scope import Scope
 
@@ -62,13 +63,13 @@ RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
 """Variables that `qd run` sets for the programs that it starts; this command may be one."""
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.option(
     "--self-test",
     is_flag=True,
-    help="Only have the agents of this machine start a harmless program, as at the end of `qd deploy`.",
+    help="Only run the self-test of `qd deploy`: each agent on this machine starts a harmless program.",
 )
-@scoped("all", all="Also list the checks that are ok, as in a pipe.")
+@scoped("all", all="Also list the checks that passed, as piped output does.")
 def doctor(scope: Scope, self_test: bool) -> int:
     """Check this machine and its nodes for common problems, and say how to fix each.
 

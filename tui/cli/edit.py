@@ -20,6 +20,7 @@ import click
 from discovery.errors import LocalError
 from tui.cli.apply import Proposal, parse_spec, print_result, read_spec_file, review_and_send
 from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.client.all_nodes import all_nodes
@@ -103,13 +104,13 @@ def _print_unchanged(
     return OK
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @scoped("dry_run", "yes", "timeout", dry_run="Show what would change, and change nothing.")
 def edit(scope: Scope) -> int:
     """Open the active spec in your editor ($VISUAL or $EDITOR), then show the changes and apply them.
 
-    If someone else changes the spec in the meantime, nothing is applied. A text that wasn't applied is kept in a file.
-    Your key needs role admin.
+    If someone else changes the spec in the meantime, nothing is applied. Edits that weren't applied are saved to a
+    file. Requires the admin role.
 
     \b
     Example:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from tui.cli.common import document, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.send_op import report, send_op
 from tui.cli.targets import require_names, resolve_targets
 from tui.exit_codes import OK
@@ -14,11 +15,11 @@ from tui.ops.scope import Scope
 VERB = "forget"
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
 @scoped("dry_run", "yes", "timeout")
 def forget(scope: Scope, nodes: tuple[str, ...]) -> int:
-    """Remove NODEs that are away, and that won't come back, from all lists.
+    """Remove permanently offline NODEs from all lists.
 
     Other nodes may then run the daemons that were stopped there. The keys of NODEs stay valid, so they could still
     come back: `qd rotate-key --retire 1s` prevents that.

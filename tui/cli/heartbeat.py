@@ -36,17 +36,20 @@ class _WithJob(click.Command):
 @click.argument("name")
 @click.argument("job", nargs=-1, metavar="[-- COMMAND...]")
 @click.option(
-    "--home", envvar="QD_HOME", metavar="DIR", help="Home of the agent. Default: that of this host's agent."
+    "--home",
+    envvar="QD_HOME",
+    metavar="DIR",
+    help="Configuration folder of the agent. Default: the folder of this host's agent.",
 )
 @click.option("--mesh", envvar="QD_MESH", metavar="NAME", help="Report only to the agent of this mesh.")
 @click.option(
     "--via", envvar="QD_VIA", metavar="NODE", help="Report only to this agent, if this machine has several."
 )
 def heartbeat(name: str, job: tuple[str, ...], **agent: Any) -> int:
-    """Run a scheduled job on this host, and report how it went. Without COMMAND, report a success.
+    """Run a scheduled job on this host, and report its result. Without COMMAND, report a success.
 
-    NAME is a check of the spec that has `heartbeat`. Put this command in front of the job in its crontab. COMMAND runs
-    whatever else happens, with its own input, output and exit status. If no agent answers, the report is delivered later.
+    NAME is a check of the spec that has `heartbeat`. Put this command in front of the job in its crontab. COMMAND
+    always runs, with its own input, output and exit status. If no agent responds, the report is delivered later.
 
     Root, the agent's own user and the group quarterdeck may report.
 

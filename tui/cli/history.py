@@ -11,6 +11,7 @@ import click
 
 from discovery.errors import Refused
 from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, say
@@ -27,7 +28,7 @@ LEAST_MS = 5 * MINUTE_MS
 CELLS, CELLS_MOST, LINES = 80, 160, 9
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("node", metavar="NODE", shell_complete=node_names)
 @click.option(
     "--for",

@@ -10,6 +10,7 @@ import click
 from agent.process.linux import require_linux
 from discovery.errors import LocalError
 from tui.cli.common import document, must_confirm, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say
 
@@ -17,12 +18,12 @@ if TYPE_CHECKING:
     from agent.mesh.admission.bootstrap import BootstrapPlan
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @scoped(reach=("home", "mesh", "json"), mesh="Name of the new mesh.")
 def init(scope: Scope) -> None:
     """Create a mesh on this machine: its keys, and your key as its first admin.
 
-    `qd deploy --mesh NAME` creates the mesh by itself: you need this only to set up hosts by hand.
+    `qd deploy --mesh NAME` creates the mesh automatically, so you need this command only for a manual setup.
 
     \b
     Example:
@@ -82,17 +83,17 @@ def init_text(scope: Scope, founding: BootstrapPlan) -> str:
     return "\n".join(lines)
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @scoped(
     *("kind", "name", "tag"),
     reach=("home", "mesh", "json"),
     mesh="Mesh that the node joins. Default: the only mesh that you have.",
 )
 def spawn(scope: Scope) -> None:
-    """Start a node on this machine in the background, and wait until it answers.
+    """Start a node on this machine in the background, and wait until it responds.
 
-    A node that has run before starts again as it ran: with its kind and its other options, except for those that you
-    give. If the node runs, but hangs, its process is ended first. Its daemons keep running.
+    A node that has run before keeps its kind and other options, unless you override them. If the node is running but
+    unresponsive, its process is terminated first. Its daemons keep running.
 
     \b
     Example:
@@ -146,7 +147,7 @@ SHELLS = {
 }
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("shell", type=click.Choice(sorted(SHELLS)))
 def completion(shell: str) -> None:
     """Print the completion script of SHELL, for `qd` and `quarterdeck`.

@@ -16,6 +16,7 @@ from agent.core.lists.secrets import SECRETS
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.wording import counted
 from tui.cli.common import STDIN, json_out, read_input, read_text, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.send_op import print_failure
@@ -32,12 +33,12 @@ if TYPE_CHECKING:
 MESH_WAIT_S = 10
 
 
-@click.command("import")
+@click.command("import", cls=QdCommand)
 @click.argument("file")
 @click.option(
     "--store-secrets",
     is_flag=True,
-    help="Store the passwords and tokens of the file in the mesh. A secret that exists is never replaced.",
+    help="Store the passwords and tokens of the file in the mesh. An existing secret is never replaced.",
 )
 @click.option(
     "--env-file",
@@ -51,8 +52,9 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
     """Print the monitors of Uptime Kuma, Gatus or Healthchecks as checks, to be added to your spec. It needs no mesh,
     applies nothing, and prints no password.
 
-    FILE: Uptime Kuma's kuma.db or JSON backup, a Gatus configuration, or the answer of Healthchecks' /api/v3/checks/;
-    - reads standard input. What can't be carried over is a comment in its place, and a line on stderr.
+    FILE: Uptime Kuma's kuma.db or JSON backup, a Gatus configuration, or the response of Healthchecks'
+    /api/v3/checks/; - reads standard input. Anything that can't be converted becomes a comment in the output, and is
+    reported on stderr.
 
     \b
     Example:

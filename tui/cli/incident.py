@@ -12,6 +12,7 @@ import click
 
 from discovery.errors import LocalError
 from tui.cli.common import document, is_terminal, must_confirm, out, run, scoped
+from tui.cli.help_layout import QdGroup
 from tui.cli.time_options import time_option
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say
@@ -24,23 +25,23 @@ SPAN_MAX_MS = 24 * 3_600_000
 DEFAULT_MS = 3_600_000
 
 
-@click.group(invoke_without_command=True)
-@time_option("since", "Only what happened from this time on, at most one day ago", "1h")
+@click.group(cls=QdGroup, invoke_without_command=True)
+@time_option("since", "Only entries since this time, at most one day ago", "1h")
 @click.option(
     "-o",
     "--output",
     type=click.Path(path_type=Path),
     envvar="QD_OUTPUT",
     metavar="FILE",
-    help="The file to write. Default: a name with the time.",
+    help="The file to write. Default: a name with a timestamp.",
 )
 @scoped("yes")
 @click.pass_context
 def incident(ctx: click.Context, scope: Scope, since: int | None, output: Path | None) -> None:
     """Save what happened in the fleet to a file: events, changes, commands, logs and loads of all nodes.
 
-    `qd incident open FILE` shows the file in the console, on any machine. Before the file is written, you see what is in it.
-    Your operator key signs the file.
+    `qd incident open FILE` shows the file in the console, on any machine. You see a summary of the contents before
+    the file is written. Your operator key signs the file.
 
     \b
     Example:
@@ -91,7 +92,7 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
 def open_(scope: Scope, file: Path) -> int:
     """Show an incident file in the console. In Events, the keys [ and ] go back and forward in time.
 
-    With --json it prints all that happened, oldest first.
+    With --json it prints the whole timeline, oldest first.
 
     \b
     Example:

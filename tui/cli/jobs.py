@@ -10,6 +10,7 @@ from discovery.errors import Refused
 from discovery.levels import SETTLING, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import document, out, run, scoped
+from tui.cli.help_layout import QdGroup
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
 from tui.cli.send_op import print_failure, send_op
@@ -19,11 +20,11 @@ from tui.ops.scope import Scope, say
 job_argument = click.argument("job", metavar="ID")
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=QdGroup, invoke_without_command=True)
 @scoped()
 @click.pass_context
 def jobs(ctx: click.Context, scope: Scope) -> None:
-    """List jobs, newest first: what `qd patch`, `qd reboot`, `qd run --rolling` and `[[patch]]` started.
+    """List the jobs started by `qd patch`, `qd reboot`, `qd run --rolling` and `[[patch]]`, newest first.
 
     The mesh continues a job even if the machine that started it is off.
 
@@ -39,9 +40,9 @@ def jobs(ctx: click.Context, scope: Scope) -> None:
 @job_argument
 @scoped()
 def show(scope: Scope, job: str) -> None:
-    """Show each host of a job: what it does or how it ended, and the last lines of those that failed.
+    """Show the progress or result of a job on each host, and the last output of failed hosts.
 
-    ID: as `qd jobs` shows it, or its beginning or end.
+    ID: an id from `qd jobs`, or a prefix or suffix of one.
 
     \b
     Example:
@@ -77,9 +78,9 @@ async def _show(scope: Scope, text: str) -> None:
 @job_argument
 @scoped("yes", "timeout")
 def pause(scope: Scope, job: str) -> int:
-    """Pause a job until `qd jobs resume`: the current hosts finish, and no further host begins.
+    """Pause a job until `qd jobs resume`: the current hosts finish, and the others wait.
 
-    ID: as `qd jobs` shows it, or its beginning or end.
+    ID: an id from `qd jobs`, or a prefix or suffix of one.
 
     \b
     Example:
@@ -90,12 +91,12 @@ def pause(scope: Scope, job: str) -> int:
 
 @jobs.command("resume")
 @job_argument
-@click.option("--retry", is_flag=True, help="Try the hosts that failed again.")
+@click.option("--retry", is_flag=True, help="Retry the failed hosts.")
 @scoped("yes", "timeout")
 def resume(scope: Scope, job: str, retry: bool) -> int:
-    """Continue a job that is paused or has failed: without the hosts that failed, or with --retry beginning with them.
+    """Resume a paused or failed job. Failed hosts are skipped, or retried first with --retry.
 
-    ID: as `qd jobs` shows it, or its beginning or end.
+    ID: an id from `qd jobs`, or a prefix or suffix of one.
 
     \b
     Examples:
@@ -109,9 +110,10 @@ def resume(scope: Scope, job: str, retry: bool) -> int:
 @job_argument
 @scoped("yes", "timeout")
 def cancel(scope: Scope, job: str) -> int:
-    """End a job: no further host begins. A host that has changed nothing yet stops, and the others finish their turn.
+    """Cancel a job, so that it starts on no more hosts. Hosts in progress finish, unless they haven't changed
+    anything yet.
 
-    ID: as `qd jobs` shows it, or its beginning or end.
+    ID: an id from `qd jobs`, or a prefix or suffix of one.
 
     \b
     Example:

@@ -21,6 +21,7 @@ from agent.core.lists.services import SERVICES
 from agent.core.lists.unwatched import UNWATCHED
 from discovery.errors import Refused
 from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import is_for_script
 from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
 from tui.cli.time_options import time_option
@@ -205,33 +206,34 @@ def list_command(spec: ListSpec, about: str = "", *, refresh: str = "") -> click
     if refresh:
         command = click.option("--refresh", is_flag=True, envvar="QD_REFRESH", help=refresh)(command)
     example = f"\n\n\b\nExample:\n  qd {spec.command_name}"
-    return click.command(spec.command_name, help=about + example)(some_nodes(command) if selects else command)
+    as_command = click.command(spec.command_name, cls=QdCommand, help=about + example)
+    return as_command(some_nodes(command) if selects else command)
 
 
-failures = list_command(FAILURES, "List recent failures on all nodes, also on dead ones.")
+failures = list_command(FAILURES, "List recent failures on all nodes, including dead ones.")
 hardware = list_command(
     HARDWARE,
-    "List drives, RAID arrays, pools and temperature sensors, with a verdict and its reason. Trouble comes first.",
-    refresh="Read them now. No sleeping disk is woken.",
+    "Show the health of drives (SMART), RAID arrays, pools and temperature sensors. Problems come first.",
+    refresh="Take new readings now, without waking sleeping disks.",
 )
 unwatched = list_command(
     UNWATCHED,
-    "List what can't be seen now, so that a quiet phone says nothing about it: systemd or a container engine that doesn't "
-    "answer, a check without a verdict, a contact that takes no messages.\n\n"
-    "LOST: it was watched before. After 15 minutes that is trouble, and the alert `not watched` rings.",
+    "List monitoring gaps, where a failure would go unnoticed: systemd or a container engine that doesn't "
+    "respond, a check without a result, or a contact that can't be notified.\n\n"
+    "LOST: the item was monitored before. After 15 minutes this is a problem, and the `not watched` alert fires.",
 )
 chains = list_command(
     CHAINS,
-    "List the chains and stored files of a mesh, and which nodes have copies.\n\n"
-    "A chain is a log that several nodes keep. `qd put` stores files.",
+    "List the chains and stored files of a mesh, and which nodes have copies.\n\nA chain is a log that is "
+    "replicated on several nodes. `qd put` stores files.",
 )
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @scoped(
     "all",
-    all="With --json: include daemons that should run and don't, and those of dead nodes; their `state` is null. The "
-    "table always has them.",
+    all="With --json: include daemons that should run and don't, and those of dead nodes; their `state` is null. "
+    "The table always includes them.",
 )
 def daemons(scope: Scope) -> int:
     """List all daemons: the programs that the spec runs, with their state and health.
@@ -243,16 +245,16 @@ def daemons(scope: Scope) -> int:
     return print_list(scope, DAEMONS, run(read_list(scope, DAEMONS, all=scope.more["all"] or not scope.json)))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @some_nodes
-@time_option("since", "Only what changed from this time on", "24h")
+@time_option("since", "Only changes since this time", "24h")
 @click.option(
     "--skip",
     type=click.IntRange(0, 10**6),
     default=0,
     metavar="N",
     envvar="QD_SKIP",
-    help="Leave out the newest N changes of each host. A host lists up to 2,000 at a time.",
+    help="Skip the newest N changes of each host. A host lists up to 2,000 at a time.",
 )
 @scoped()
 def changes(scope: Scope, nodes: tuple[str, ...], since: int | None, skip: int) -> int:

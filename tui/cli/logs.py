@@ -18,6 +18,7 @@ from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from tui.cli.common import is_terminal, json_line, out, run, scoped
 from tui.cli.completion import service_names
 from tui.cli.follow import EVENTS_KEPT
+from tui.cli.help_layout import QdCommand
 from tui.cli.targets import is_term, near_targets, select_targets
 from tui.cli.time_options import time_option
 from tui.client.reconnect import reconnecting, retry_on_lost_link
@@ -39,22 +40,22 @@ FOLLOW_AGAIN_S = 2.0
 Item = TypeVar("Item")
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("source", required=False, metavar="[NODE[/NAME]]", shell_complete=service_names)
-@time_option("since", "Only lines from this time on")
+@time_option("since", "Only lines since this time")
 @time_option("until", "Only lines up to this time")
 @click.option(
     "--grep",
     default="",
     envvar="QD_GREP",
     metavar="TEXT",
-    help="Only lines with TEXT in them. Without capital letters it also matches capitals.",
+    help="Only lines that contain TEXT. Case-insensitive unless TEXT has capital letters.",
 )
 @scoped(
     "follow",
     "limit",
     "all",
-    all="Without NAME: merge the logs of all services and containers that run, as `qd services --all` lists them.",
+    all="Without NAME: merge the logs of all running services and containers, as `qd services --all` lists them.",
     follow="Keep running and print new lines as they are written. With --json: one object per line.",
     limit="Print only the last N lines. Default: 2048, or all with --since, --until or --grep.",
 )
@@ -64,11 +65,12 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     NAME can be a Compose project, which merges the logs of its containers. NODE/journal is the journal of all
     systemd services.
 
-    With NODE alone it prints the events of that node. Without NODE it merges the logs of all programs that `qd services`
-    lists; with --all, of all that run. NODE can be a filter such as tag.zone=a, which selects all nodes that match.
+    With NODE alone it prints the events of that node. Without NODE it merges the logs of all programs that `qd
+    services` lists; with --all, of all running programs. NODE can be a filter such as tag.zone=a, which selects all
+    nodes that match.
 
-    NODE/run:ID prints the last lines of a `qd run` that failed, for a day, and for admins only. ID is its `op_id` in
-    `qd audit --json`.
+    NODE/run:ID prints the last lines of a failed `qd run`. They are kept for a day, and only admins can read them. ID
+    is the run's `op_id` in `qd audit --json`.
 
     \b
     Example:

@@ -9,6 +9,7 @@ import click
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.levels import MESH_WATCH, supports
 from tui.cli.common import document, out, run, scoped
+from tui.cli.help_layout import QdGroup
 from tui.cli.mesh_client import known_meshes
 from tui.cli.send_op import asks, print_failure, printed_row, require_yes, send_op
 from tui.client.reconnect import retry_on_lost_link
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 FORGET = "forget_mesh"
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=QdGroup, invoke_without_command=True)
 @scoped()
 @click.pass_context
 def meshes(ctx: click.Context, scope: Scope) -> None:
@@ -55,7 +56,7 @@ async def _list(scope: Scope) -> None:
 def forget(scope: Scope, name: str) -> int:
     """Stop reporting the mesh NAME as down, on this machine and in the meshes that watch it.
 
-    Your key needs role operate in each of those meshes. No key is deleted, and NAME is watched again when it returns.
+    Requires the operate role in each of those meshes. No key is deleted, and NAME is watched again when it returns.
 
     \b
     Example:

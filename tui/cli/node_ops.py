@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tui.cli.common import node_names, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.op_forecast import confirm, forecast_of, show_forecast
 from tui.cli.send_op import asks, print_result, reason_field, report, require_yes, send_op, wait_after
 from tui.cli.targets import Selection, require_names, select_targets
@@ -34,24 +35,24 @@ nodes_argument = click.argument(
 reason_option = click.option(
     "--reason",
     metavar="TEXT",
-    help="Why you do this. It is shown beside the node, with your name, until it ends.",
+    help="A comment that is shown beside the node, with your name, while the node is in this state.",
 )
 
 for_option = click.option(
     "--for",
     "lasting",
     metavar="DURATION",
-    help="How long you expect this to take. It doesn't end by itself, but the node is then listed among those with trouble.",
+    help="Expected duration. After this time the node is listed as a problem, but its state doesn't change.",
 )
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @scoped(*ACTING)
 def kill(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Stop the agents of NODEs, and the daemons that they run.
 
-    The nodes leave the mesh properly, so they aren't listed as away.
+    The nodes leave the mesh gracefully, so they aren't listed as away.
 
     \b
     Example:
@@ -60,7 +61,7 @@ def kill(scope: Scope, nodes: tuple[str, ...]) -> int:
     return run(act_on_nodes("kill", scope, {}, nodes))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @reason_option
 @for_option
@@ -68,15 +69,15 @@ def kill(scope: Scope, nodes: tuple[str, ...]) -> int:
 @scoped(
     *ACTING,
     "deadline",
-    deadline="How long the daemons may take to stop or move. A node that isn't done then stays draining, and shows what "
-    "is left. Default: 5m.",
+    deadline="How long the daemons may take to stop or move. A node that misses the deadline stays draining, and shows "
+    "the remaining work. Default: 5m.",
 )
 def drain(
     scope: Scope, nodes: tuple[str, ...], reason: str | None, lasting: str | None, order_ms: int | None
 ) -> int:
-    """Stop the daemons of NODEs and give the nodes no new work, until `qd resume`.
+    """Stop the daemons of NODEs and schedule no new work there until `qd resume`.
 
-    Daemons that have a `count` in the spec move to other nodes. Each of them can run twice for some seconds.
+    Daemons that have a `count` in the spec move to other nodes. Each of them can run twice for a few seconds.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
@@ -102,7 +103,7 @@ def _planned_args(scope: Scope, verb: str, reason: str | None, lasting: str | No
     return fields
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @when_back_options
 @scoped(*ACTING, "at_once", timeout="How long to wait for each node.")
@@ -111,8 +112,8 @@ def update(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
 
     To install the upgrades of a host's own packages, use `qd patch`.
 
-    Several nodes go one after the other, and the node that answers this command goes last. It stops at the first
-    one that isn't healthy again within --timeout.
+    Nodes are processed one at a time, ending with the node that handles this command. The command stops at the first
+    node that isn't healthy again within --timeout.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
@@ -123,11 +124,11 @@ def update(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     return run(act_on_nodes("update", scope, {}, nodes, order_ms))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @scoped(*ACTING)
 def resume(scope: Scope, nodes: tuple[str, ...]) -> int:
-    """End a drain: NODEs start their daemons and take new work again.
+    """End a drain: NODEs start their daemons and accept new work again.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
@@ -138,7 +139,7 @@ def resume(scope: Scope, nodes: tuple[str, ...]) -> int:
     return run(act_on_nodes("resume", scope, {}, nodes))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @reason_option
 @for_option
@@ -147,7 +148,7 @@ def resume(scope: Scope, nodes: tuple[str, ...]) -> int:
 def cordon(
     scope: Scope, nodes: tuple[str, ...], reason: str | None, lasting: str | None, order_ms: int | None
 ) -> int:
-    """Give NODEs no new work, until `qd uncordon`. What runs there continues.
+    """Stop scheduling new work on NODEs until `qd uncordon`. Running work continues.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
@@ -160,12 +161,12 @@ def cordon(
     )
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @when_back_options
 @scoped(*ACTING)
 def uncordon(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
-    """End a cordon: NODEs take new work again.
+    """End a cordon: NODEs accept new work again.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
@@ -176,7 +177,7 @@ def uncordon(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     return run(act_on_nodes("uncordon", scope, {}, nodes, order_ms))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("way", metavar="enter|exit", type=click.Choice(["enter", "exit"]))
 @nodes_argument
 @reason_option
@@ -197,10 +198,10 @@ def maintenance(
 ) -> int:
     """Put NODEs into maintenance (enter), or take them out of it (exit).
 
-    enter stops the daemons of NODEs and moves their copies of chains and files to other nodes. It has failed
-    if that isn't done by the deadline.
+    enter stops the daemons of NODEs and moves their copies of chains and files to other nodes. It fails if that isn't
+    done by the deadline.
 
-    exit starts the daemons again; it also cancels an enter that isn't done yet. The nodes are in recovery for some
+    exit starts the daemons again; it also cancels an enter that isn't done yet. The nodes are in recovery for a few
     minutes, then active.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
@@ -215,14 +216,14 @@ def maintenance(
     return run(act_on_nodes(f"maintenance_{way}", scope, args, nodes, order_ms))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @scoped(*ACTING, "at_once", timeout="How long to wait for each node.")
 def restart_daemons(scope: Scope, nodes: tuple[str, ...]) -> int:
-    """Restart all daemons of NODEs, except those that wait after a crash.
+    """Restart all daemons of NODEs, except those in backoff after a crash.
 
-    Several nodes go one after the other, and the node that answers this command goes last. It stops at the first
-    one that isn't healthy again within --timeout.
+    Nodes are processed one at a time, ending with the node that handles this command. The command stops at the first
+    node that isn't healthy again within --timeout.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
@@ -233,11 +234,11 @@ def restart_daemons(scope: Scope, nodes: tuple[str, ...]) -> int:
     return run(act_on_nodes("restart_daemons", scope, {}, nodes))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @scoped(*ACTING)
 def clear_avoid(scope: Scope, nodes: tuple[str, ...]) -> int:
-    """Clear the list of slow nodes that NODEs avoid. NODEs then judge all others again.
+    """Clear the list of slow nodes that NODEs avoid. NODEs then re-evaluate all other nodes.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
@@ -248,7 +249,7 @@ def clear_avoid(scope: Scope, nodes: tuple[str, ...]) -> int:
     return run(act_on_nodes("clear_avoid", scope, {}, nodes))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("node", metavar="NODE", shell_complete=node_names)
 @click.argument("chains", nargs=-1, required=True, metavar="CHAIN...")
 @scoped(*ACTING)
@@ -268,11 +269,11 @@ def drop_replicas(scope: Scope, node: str, chains: tuple[str, ...]) -> int:
     return run(act_on_nodes("drop_replicas", scope, {"chains": list(dict.fromkeys(chains))}, [node]))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @nodes_argument
 @scoped(*ACTING)
 def invalidate_placement(scope: Scope, nodes: tuple[str, ...]) -> int:
-    """Choose again which nodes keep the copies of chains and files that NODEs manage.
+    """Recalculate which nodes store the copies of chains and files that NODEs manage.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 

@@ -9,6 +9,7 @@ import click
 from agent.core.lists.orders import ORDERS, ListedOrder
 from discovery.errors import Refused
 from tui.cli.common import run, scoped
+from tui.cli.help_layout import QdGroup
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
 from tui.cli.send_op import report, send_op
@@ -18,11 +19,11 @@ from tui.ops.scope import Scope
 WITHDRAW = "withdraw_order"
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=QdGroup, invoke_without_command=True)
 @scoped()
 @click.pass_context
 def orders(ctx: click.Context, scope: Scope) -> None:
-    """List commands that wait for hosts that are away, and those that were carried out.
+    """List commands that are queued for offline hosts, and those that have run.
 
     `qd cordon`, `qd uncordon`, `qd drain`, `qd maintenance` and `qd update` can wait for a host with --when-back.
 
@@ -38,9 +39,9 @@ def orders(ctx: click.Context, scope: Scope) -> None:
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 @scoped("timeout")
 def withdraw(scope: Scope, ids: tuple[str, ...]) -> int:
-    """Withdraw commands that still wait for a host.
+    """Withdraw commands that are still queued for a host.
 
-    ID: as `qd orders` shows it, or its beginning or end.
+    ID: an id from `qd orders`, or a prefix or suffix of one.
 
     \b
     Example:

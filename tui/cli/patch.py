@@ -17,6 +17,7 @@ from agent.core.lists.patches import PATCHES, ListedPatches
 from agent.core.safe_text import clean
 from agent.patches.kernels import is_kernel
 from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes, sort_rows
 from tui.cli.rolling_run import batch_options, run_rolling, settle_option
 from tui.model.job_plan import Rolling
@@ -29,17 +30,17 @@ READING_S = 120.0
 """Time that hosts get to read their packages."""
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @some_nodes
 @click.option(
     "--refresh",
     is_flag=True,
     envvar="QD_REFRESH",
-    help="Fetch new lists of packages first. Your key needs role operate.",
+    help="Refresh the package lists first. Requires the operate role.",
 )
 @scoped()
 def patches(scope: Scope, nodes: tuple[str, ...], refresh: bool) -> int:
-    """List for each host how many upgrades are pending, how many of them fix security faults, and if it needs a reboot.
+    """List each host's number of pending upgrades and security fixes, and whether it needs a reboot.
 
     For one host it also lists the packages. `qd patch` installs them.
 
@@ -79,9 +80,9 @@ async def read_patches(
     return found
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=node_names)
-@click.option("--security", is_flag=True, help="Only install security fixes, and what these need.")
+@click.option("--security", is_flag=True, help="Only install security fixes and their dependencies.")
 @click.option(
     "--reboot",
     type=click.Choice(["needed", "always", "never"]),
@@ -100,14 +101,15 @@ def patch(
     apart: str | None,
     settle: int | None,
 ) -> int:
-    """Install the pending upgrades of hosts with apt or dnf, one host after the other.
+    """Install the pending upgrades of hosts with apt or dnf, one host at a time.
 
-    Each host fetches its lists and packages. If there is something to do, it is drained, upgraded, rebooted if it needs
-    that, and resumed. When it is as healthy as before, the next host follows; after a failure none does. The mesh
-    continues this even if you close your laptop; `qd jobs` shows the progress. Your key needs role admin.
+    Each host refreshes its package lists and downloads the packages. If there is anything to do, the host is drained,
+    upgraded, rebooted if necessary, and resumed. The next host starts when this one is as healthy as before. A
+    failure stops the job. Jobs continue even if you close your laptop; `qd jobs` shows the progress. Requires the
+    admin role.
 
-    New dependencies and kernels are installed, held packages and edited files in /etc stay as they are, and no package is
-    removed but old kernels. Services that still run a replaced program or library are restarted.
+    New dependencies and kernels are installed. Held packages and edited files in /etc are left unchanged, and only
+    old kernels are removed. Services that still run a replaced program or library are restarted.
 
     SELECTOR: the name of a node, or a filter such as kind:compute or security_patches>0.
 

@@ -19,15 +19,15 @@ from tui.exit_codes import FAILED, USAGE, Fail, error_line, status_of, text_of
 logger = logging.getLogger(__name__)
 
 COMMANDS: dict[str, tuple[str, str]] = {
-    "ack": ("tui.cli.alerts:ack", "Acknowledge alerts: no more notifications for them."),
+    "ack": ("tui.cli.alerts:ack", "Acknowledge alerts to stop their reminders."),
     "agent": ("agent.node.command:agent", "Run a node in the foreground."),
     "alerts": ("tui.cli.alerts:alerts", "List alerts, their age and who was notified."),
-    "append": ("tui.cli.records:append", "Add a record to a chain, a log on several nodes."),
+    "append": ("tui.cli.records:append", "Append a record to a chain (a replicated log)."),
     "apply": ("tui.cli.apply:apply", "Set up checks, alerts, patch windows and programs from a file."),
     "audit": ("tui.cli.audit:audit", "List signed commands, and those that were refused."),
     "chains": ("tui.cli.lists:chains", "List chains and stored files, with their copies."),
     "changes": ("tui.cli.lists:changes", "Show what changed on hosts: packages, files, units and more."),
-    "check": ("tui.cli.checks:check", "Show one check: what each host sees, and its last 30 days."),
+    "check": ("tui.cli.checks:check", "Show one check's results per host and its 30-day history."),
     "checks": ("tui.cli.checks:checks", "List, add, pause and remove checks of sites, ports and jobs."),
     "clear-avoid": ("tui.cli.node_ops:clear_avoid", "Clear the list of slow nodes that a node avoids."),
     "completion": ("tui.cli.home_commands:completion", "Print the completion script for your shell."),
@@ -35,9 +35,9 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "confirm": ("tui.cli.confirm:confirm", "Keep changes that were made with --confirm."),
     "connect": ("tui.cli.ssh:connect", "Connect to a host's sshd (for ssh's ProxyCommand)."),
     "console": ("tui.cli.console:console", "Open the console."),
-    "contacts": ("tui.cli.contacts:contacts", "List, add, test and remove the contacts that get alerts."),
+    "contacts": ("tui.cli.contacts:contacts", "List, add, test and remove notification contacts."),
     "copy": ("tui.cli.copy_files:copy", "Copy files to many hosts."),
-    "cordon": ("tui.cli.node_ops:cordon", "Give nodes no new work. What runs there continues."),
+    "cordon": ("tui.cli.node_ops:cordon", "Stop scheduling new work on nodes."),
     "daemons": ("tui.cli.lists:daemons", "List the programs that the mesh runs (daemons)."),
     "demo": ("tui.cli.demo:command", "Try the console on a demo fleet on this machine."),
     "deploy": ("tui.cli.deploy:deploy", "Install Quarterdeck on hosts over ssh, or upgrade it."),
@@ -52,12 +52,15 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "edit": ("tui.cli.edit:edit", "Edit the active spec in your editor, and apply it."),
     "events": ("tui.cli.show:events", "Show what happened in the fleet."),
     "failures": ("tui.cli.lists:failures", "List recent failures on all nodes."),
-    "forget": ("tui.cli.forget:forget", "Remove nodes that are gone for good."),
+    "forget": ("tui.cli.forget:forget", "Remove nodes that are permanently offline."),
     "get": ("tui.cli.artifacts:get", "Download a file that `qd put` stored."),
     "help": ("tui.cli.program:help_", "List all commands, or explain one."),
-    "unwatched": ("tui.cli.lists:unwatched", "List what can't be seen now, and so can't ring."),
-    "hardware": ("tui.cli.lists:hardware", "List drives, RAID arrays, pools and sensors, with a verdict."),
-    "heartbeat": ("tui.cli.heartbeat:heartbeat", "Run a scheduled job, and report how it went."),
+    "unwatched": ("tui.cli.lists:unwatched", "List monitoring gaps."),
+    "hardware": (
+        "tui.cli.lists:hardware",
+        "Show the health of drives (SMART), RAID arrays, pools and sensors.",
+    ),
+    "heartbeat": ("tui.cli.heartbeat:heartbeat", "Run a scheduled job, and report its result."),
     "history": ("tui.cli.history:history", "Show the load and traffic of a host over time."),
     "import": (
         "tui.cli.import_checks:import_",
@@ -70,21 +73,21 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "Choose new nodes for the copies that a node manages.",
     ),
     "invite": ("tui.cli.admission:invite", "Print a token with which another host can join."),
-    "jobs": ("tui.cli.jobs:jobs", "List jobs of `patch`, `reboot` and `run --rolling`; pause or end them."),
+    "jobs": ("tui.cli.jobs:jobs", "List, pause and cancel jobs of `patch`, `reboot` and `run --rolling`."),
     "join": ("tui.cli.admission:join", "Join a mesh with a token."),
     "kill": ("tui.cli.node_ops:kill", "Stop the agents of nodes."),
     "logs": ("tui.cli.logs:logs", "Show the log of a service, a container or a node."),
     "maintenance": ("tui.cli.node_ops:maintenance", "Put nodes into maintenance, and take them out of it."),
-    "meshes": ("tui.cli.meshes:meshes", "List the meshes, with what is wrong in them."),
-    "node": ("tui.cli.show:node", "Show one host: its trouble, load, disks and services."),
+    "meshes": ("tui.cli.meshes:meshes", "List the meshes, with their problems."),
+    "node": ("tui.cli.show:node", "Show one host: its problems, load, disks and services."),
     "nodes": ("tui.cli.show:nodes", "List all hosts, with their state and load."),
-    "operators": ("tui.cli.audit:operators", "List, add and remove the keys that may command a mesh."),
-    "orders": ("tui.cli.orders:orders", "List commands that wait for hosts that are away."),
-    "patch": ("tui.cli.patch:patch", "Install upgrades and reboot, one host after the other."),
+    "operators": ("tui.cli.audit:operators", "List, add and remove the operator keys of a mesh."),
+    "orders": ("tui.cli.orders:orders", "List commands that are queued for offline hosts."),
+    "patch": ("tui.cli.patch:patch", "Install upgrades and reboot, one host at a time."),
     "patches": ("tui.cli.patch:patches", "List pending upgrades, and the hosts that need a reboot."),
     "put": ("tui.cli.artifacts:put", "Store a file on several nodes."),
     "reach": ("tui.cli.reach:reach", "Check which hosts can connect to an address."),
-    "reboot": ("tui.cli.rolling_run:reboot", "Reboot hosts one after the other."),
+    "reboot": ("tui.cli.rolling_run:reboot", "Reboot hosts one at a time."),
     "rekey": ("tui.cli.rekey:rekey", "Give a node on this machine a new key."),
     "replay": ("tui.cli.replay:replay", "Replay recorded events (for developers)."),
     "restart": ("tui.cli.service_ops:restart", "Restart a service, a container or a daemon."),
@@ -93,21 +96,21 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "rotate-key": ("tui.cli.admission:rotate_key", "Replace the key of a mesh, while it runs."),
     "run": ("tui.cli.run_program:run_", "Run a command on many hosts."),
     "services": ("tui.cli.services:services", "List services, containers and daemons."),
-    "search": ("tui.cli.search:search", "Find a text in events, logs, alerts, specs and everything else."),
+    "search": ("tui.cli.search:search", "Find text in events, logs, alerts, specs and everything else."),
     "secrets": ("tui.cli.secrets:secrets", "List, set and remove secrets for your programs."),
     "silence": ("tui.cli.alerts:silence", "Mute alerts for a while."),
     "spawn": ("tui.cli.home_commands:spawn", "Start a node on this machine in the background."),
     "specs": ("tui.cli.specs:specs", "List the specs that were applied, and compare them."),
-    "ssh": ("tui.cli.ssh:ssh", "Open a shell on a host, also behind NAT."),
+    "ssh": ("tui.cli.ssh:ssh", "Open a shell on a host, even behind NAT."),
     "start": ("tui.cli.service_ops:start", "Start a service, a container or a daemon."),
-    "status": ("tui.cli.status:status", "Say whether all is well, and if not, what is wrong."),
+    "status": ("tui.cli.status:status", "Show the health of the fleet and list its problems."),
     "stop": ("tui.cli.service_ops:stop", "Stop a service, a container or a daemon."),
-    "suggest": ("tui.cli.suggest:suggest", "Print checks for the ports of hosts that have none."),
+    "suggest": ("tui.cli.suggest:suggest", "Suggest checks for ports that aren't monitored yet."),
     "tag": ("tui.cli.tag:tag", "Add, change and remove tags of nodes."),
     "tail": ("tui.cli.records:tail", "Show the records of a chain."),
     "top": ("tui.cli.services:top", "List the processes that use the most CPU or memory."),
-    "uncordon": ("tui.cli.node_ops:uncordon", "Give nodes new work again."),
-    "undeploy": ("tui.cli.undeploy:undeploy", "Remove Quarterdeck from hosts."),
+    "uncordon": ("tui.cli.node_ops:uncordon", "Allow new work on cordoned nodes again."),
+    "undeploy": ("tui.cli.undeploy:undeploy", "Uninstall Quarterdeck from hosts."),
     "update": ("tui.cli.node_ops:update", "Restart agents with the newly installed version."),
     "view": ("tui.cli.show:view", "Print any view of the console as a table."),
 }
@@ -115,7 +118,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
 
 SECTIONS: dict[str, tuple[str, ...]] = {
     "Get started": ("deploy", "undeploy", "console", "demo", "doctor", "help"),
-    "See what is going on": (
+    "Monitor": (
         "status",
         *("nodes", "node", "services", "daemons", "top", "logs", "changes", "events", "failures", "history"),
         *("disks", "du", "hardware"),
@@ -132,7 +135,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
             "incident",
         ),
     ),
-    "Reach hosts": (
+    "Manage hosts": (
         "ssh",
         "run",
         "patches",
@@ -161,9 +164,19 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         ),
         *("restart-daemons", "clear-avoid", "drop-replicas", "invalidate-placement"),
     ),
-    "Run and store": ("apply", "edit", "specs", "config", "secrets", "put", "get", "append", "tail"),
-    "Keys and rights": ("operators", "rotate-key", "rekey"),
-    "Set up by hand": ("init", "invite", "join", "agent", "spawn"),
+    "Configuration and storage": (
+        "apply",
+        "edit",
+        "specs",
+        "config",
+        "secrets",
+        "put",
+        "get",
+        "append",
+        "tail",
+    ),
+    "Keys and permissions": ("operators", "rotate-key", "rekey"),
+    "Manual setup": ("init", "invite", "join", "agent", "spawn"),
 }
 """Groups of commands in `qd help --all`. Commands of no group come last."""
 
@@ -171,7 +184,7 @@ OTHER = "Other"
 
 EVERYDAY: dict[str, tuple[str, ...]] = {
     "Get started": ("deploy", "contacts", "doctor"),
-    "See what is going on": (
+    "Monitor": (
         "status",
         "nodes",
         "node",
@@ -369,8 +382,8 @@ def _print_version(ctx: click.Context, param: click.Parameter, value: bool) -> N
 
 program = Program(
     name="qd",
-    help="See and control all your Linux machines. `qd` alone opens the console, `qd VIEW` opens it on that view. "
-    "`qd COMMAND --help` explains a command.",
+    help="Monitor and control your Linux hosts. `qd` opens the console, and `qd VIEW` opens a specific view. `qd "
+    "COMMAND --help` explains a command.",
     epilog="`qd help --all` lists all commands.",
     subcommand_metavar="COMMAND | VIEW [ARGS]...",
     params=[

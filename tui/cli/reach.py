@@ -14,6 +14,7 @@ from agent.core.api.reach import ReachRow
 from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import document, is_terminal, node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.targets import select_targets
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, USAGE, Fail
 from tui.ops.scope import Scope, say
@@ -46,18 +47,18 @@ class NotProbed(TypedDict, total=False):
 NodeResult = ReachRow | NotProbed
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("endpoint", metavar="HOST:PORT|URL")
 @click.argument("selectors", nargs=-1, metavar="[SELECTOR]...", shell_complete=node_names)
 @scoped()
 def reach(scope: Scope, endpoint: str, selectors: tuple[str, ...]) -> int:
-    """Check which hosts can connect to an address. Hosts with trouble come first.
+    """Check which hosts can connect to an address. Hosts with problems come first.
 
-    HOST:PORT checks the connection. A URL also checks the certificate (tls://HOST:PORT) and the answer
-    (https://HOST/PATH). Each host looks up the name by itself.
+    HOST:PORT checks the connection. A URL also checks the certificate (tls://HOST:PORT) and the response
+    (https://HOST/PATH). Each host resolves the name itself.
 
-    SELECTOR: the name of a node, or a filter such as tag.zone=a, as for `qd run`. Without it all living nodes of your meshes
-    check it. Your key needs role operate.
+    SELECTOR: the name of a node, or a filter such as tag.zone=a, as for `qd run`. Default: all live nodes of your
+    meshes. Requires the operate role.
 
     \b
     Examples:

@@ -15,6 +15,7 @@ import click
 from agent.core.api.user_chains import HOLDERS, ChainRecord, HoldersRequest
 from discovery.errors import RemoteError
 from tui.cli.common import STDIN, document, json_line, out, read_input, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import print_failure, printed_row
@@ -30,14 +31,14 @@ NOT_WRITTEN_CODES = ("not_held", "in_update", "leaving", "unknown")
 """Refusals after which another holder may be tried."""
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("chain", metavar="CHAIN")
 @click.argument("file", required=False, default=STDIN, metavar="[FILE|-]")
 @scoped("timeout")
 def append(scope: Scope, chain: str, file: str) -> int:
     """Add FILE, or standard input, to CHAIN as one record.
 
-    CHAIN: a log that several nodes keep. The spec defines it as [[chain]].
+    CHAIN: a log that is replicated on several nodes. The spec defines it as [[chain]].
 
     \b
     Example:
@@ -99,7 +100,7 @@ async def _append(scope: Scope, chain: str, content: bytes) -> int:
     return OK
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("chain", metavar="CHAIN")
 @scoped(
     "follow",
@@ -110,7 +111,7 @@ async def _append(scope: Scope, chain: str, content: bytes) -> int:
 def tail(scope: Scope, chain: str) -> None:
     """Print the newest records of CHAIN, oldest first. With --json: one object per line.
 
-    CHAIN: a log that several nodes keep. The spec defines it as [[chain]].
+    CHAIN: a log that is replicated on several nodes. The spec defines it as [[chain]].
 
     \b
     Example:

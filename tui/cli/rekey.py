@@ -8,21 +8,22 @@ import click
 
 from agent.process.home import Home
 from tui.cli.common import document, out, scoped
+from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("node", metavar="NODE")
 @scoped(reach=("home", "mesh", "json"))
 def rekey(scope: Scope, node: str) -> None:
     """Give a node on this machine a new key, while its agent is stopped.
 
-    Use it when one disk was copied to two hosts, so that both have the same key, when its key is damaged, or
-    when other nodes refuse the records of this node.
+    Use this command when a cloned disk has given two hosts the same key, when the key is damaged, or when other nodes
+    refuse the records of this node.
 
     NODE: its --name, or its kind if it has none. Other nodes see a new node with the same name; a cordon or drain
-    stays.
+    remains in effect.
 
     \b
     Example:

@@ -10,11 +10,12 @@ from typing import IO
 import click
 
 from tui.cli.common import scoped
+from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("file")
 @click.option(
     "--admit",

@@ -18,6 +18,7 @@ from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import PATCHING, SETTLING, supports, too_old
 from discovery.wording import counted, some_names
 from tui.cli.common import cancel_tasks, colours, document, json_out, node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.send_op import asks, send_op
 from tui.cli.targets import ask_confirmation, is_term, near_targets, select_targets
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
@@ -62,17 +63,17 @@ def batch_options(command: Command) -> Command:
     apart = click.option(
         "--apart",
         metavar="tag.KEY",
-        help="Never take hosts with the same value of this tag at the same time, such as tag.rack.",
+        help="Never process hosts with the same value of this tag at the same time, such as tag.rack.",
     )
     batch = click.option(
         "--batch",
         metavar="N|P%",
-        help="Number of hosts at the same time, or their share, such as 20%. Default: 1.",
+        help="Number or percentage of hosts to process at once, such as 20%. Default: 1.",
     )
     return batch(apart(command))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=node_names)
 @batch_options
 @settle_option
@@ -80,11 +81,11 @@ def batch_options(command: Command) -> Command:
 def reboot(
     scope: Scope, selectors: tuple[str, ...], batch: str | None, apart: str | None, settle: int | None
 ) -> int:
-    """Drain, reboot and resume hosts, one after the other.
+    """Drain, reboot and resume hosts, one at a time.
 
-    A host waits for package managers, inhibitors and tasks before it reboots. When it and its services are as healthy
-    as before, the next host follows; named hosts go in the order that you type. After a failure no further host begins.
-    The mesh continues this even if you close your laptop; `qd jobs` shows the progress. Your key needs role admin.
+    A host waits for package managers, inhibitors and tasks before it reboots. The next host starts when this host and
+    its services are as healthy as before. Named hosts reboot in the order given. A failure stops the job. The job
+    continues even if you close your laptop; `qd jobs` shows the progress. Requires the admin role.
 
     To run a command on each host, too, use `qd run --rolling`.
 

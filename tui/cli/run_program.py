@@ -13,6 +13,7 @@ import click
 from agent.core.quantities import duration_ms
 from tui.cli.common import cancel_tasks, colours, json_out, node_names, run, scoped
 from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
+from tui.cli.help_layout import QdCommand
 from tui.cli.rolling_run import batch_options, run_rolling, settle_option
 from tui.cli.send_op import Missed
 from tui.cli.targets import ask_confirmation, near_targets, select_targets
@@ -39,7 +40,7 @@ COMMAND = "tui.cli.run_program.command"
 KEYS = ("node", "result", "status", "stdout", "stderr", "took_ms", "confirm_id")
 
 
-class WithCommand(click.Command):
+class WithCommand(QdCommand):
     """Takes everything behind `--` as a program with its arguments, even words that look like options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -80,7 +81,7 @@ def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
     show_default=True,
     envvar="QD_PARALLEL",
     metavar="N",
-    help="On how many hosts it runs at the same time.",
+    help="Number of hosts that run CMD at the same time.",
 )
 @click.option(
     "--timeout",
@@ -89,9 +90,7 @@ def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
     metavar="DURATION",
     help="Stop CMD on hosts where it takes longer. Default: no limit.",
 )
-@click.option(
-    "--rolling", is_flag=True, help="Run CMD on one host after the other, and stop at the first failure."
-)
+@click.option("--rolling", is_flag=True, help="Run CMD on one host at a time, and stop at the first failure.")
 @batch_options
 @settle_option
 @click.option(
@@ -103,13 +102,13 @@ def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
     help="With --rolling: reboot each host after CMD, always or only if its system needs it.",
 )
 @confirm_option(
-    "Undo the change with --undo after this time, such as 5m, unless you run `qd confirm` before."
+    "Roll back the change with --undo after this time, such as 5m, unless you run `qd confirm` first."
 )
 @click.option(
     "--undo",
     callback=command_words,
     metavar="COMMAND",
-    help="With --confirm: the command that undoes the change, in quotes. No shell reads it.",
+    help="With --confirm: the command that undoes the change, in quotes. It runs without a shell.",
 )
 @scoped(
     "yes",
@@ -135,14 +134,14 @@ def run_(
 ) -> int:
     """Run a command on all selected nodes, as the user that their agent runs as.
 
-    With --rolling one host after the other runs CMD. When a host and its services are as healthy as before, the next host
-    follows. The mesh continues this even if you close your laptop; `qd jobs` shows the progress.
+    With --rolling, CMD runs on one host at a time. The next host starts when the previous host and its services are
+    as healthy as before. The job continues even if you close your laptop; `qd jobs` shows the progress.
 
     SELECTOR: the name of a node, or a filter such as kind:compute or tag.zone=a (see `qd view --help`). Several
     names select all of these nodes. Several filters select only the nodes that match all of them.
 
-    CMD runs without a shell: for pipes and variables write -- sh -c '…'. Ctrl+C stops it on all hosts, but not
-    with --rolling. The command line is kept in the audit, so don't write passwords in it. Your key needs role admin.
+    CMD runs without a shell: for pipes and variables write -- sh -c '…'. Ctrl+C stops it on all hosts, but not with
+    --rolling. The command line is recorded in the audit log, so don't put passwords in it. Requires the admin role.
 
     \b
     Example:

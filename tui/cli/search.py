@@ -9,6 +9,7 @@ import click
 
 from agent.core.lists.listing import Listing
 from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.lists import collect, say_missing
 from tui.cli.time_options import time_option
 from tui.client.reconnect import retry_on_lost_link
@@ -20,16 +21,16 @@ if TYPE_CHECKING:
     from tui.client.client import Client
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("text", metavar="TEXT")
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
-@time_option("since", "Only what happened from this time on")
+@time_option("since", "Only entries since this time")
 @scoped()
 def search(scope: Scope, text: str, nodes: tuple[str, ...], since: int | None) -> int:
     """Find TEXT in events, failures, signed commands, alerts, services, logs and specs, newest first.
 
-    Without capital letters TEXT also matches capitals. At most 1000 hits are printed. NODE: the name of a node, or a
-    filter such as tag.zone=a; without it all nodes are searched, each on its own host.
+    The search is case-insensitive unless TEXT has capital letters. At most 1000 hits are printed. NODE: the name of a
+    node, or a filter such as tag.zone=a; without it all nodes are searched, each on its own host.
 
     \b
     Example:

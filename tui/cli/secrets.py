@@ -12,6 +12,7 @@ from agent.core.lists.secrets import SECRETS
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE, VALUE_MAX_BYTES
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.completion import secret_names
+from tui.cli.help_layout import QdGroup
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
@@ -23,13 +24,13 @@ if TYPE_CHECKING:
     from tui.ops.op_result import OpResult
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=QdGroup, invoke_without_command=True)
 @scoped()
 @click.pass_context
 def secrets(ctx: click.Context, scope: Scope) -> None:
     """List the names of the secrets that the mesh keeps for your programs. No command prints a value.
 
-    A daemon gets one as a variable, with `secrets = { DB_PASSWORD = "db" }` in the spec.
+    A daemon receives a secret as an environment variable, with `secrets = { DB_PASSWORD = "db" }` in the spec.
 
     \b
     Example:
@@ -45,8 +46,8 @@ def secrets(ctx: click.Context, scope: Scope) -> None:
 def set_(scope: Scope, name: str) -> int:
     """Store the secret NAME in the mesh, or replace it. A daemon gets the new value at its next start.
 
-    The value comes from standard input, or is asked for on a terminal. It has 8 KiB at most; one line end at its end is
-    dropped.
+    The value is read from standard input, or from a prompt on a terminal. The limit is 8 KiB, and one trailing
+    newline is removed.
 
     \b
     Example:
@@ -74,7 +75,7 @@ async def _set(scope: Scope, name: str, value: bytes) -> int:
 @click.argument("name", shell_complete=secret_names)
 @scoped("yes", "timeout")
 def remove(scope: Scope, name: str) -> int:
-    """Delete the secret NAME on every host. A daemon that needs it keeps running, and can't start again.
+    """Delete the secret NAME on every host. A daemon that needs it keeps running, but can't start again.
 
     \b
     Example:

@@ -19,6 +19,7 @@ from agent.core.lists.services import SERVICES
 from discovery.errors import QuarterdeckError, Refused
 from tui.cli.common import run, scoped
 from tui.cli.completion import service_names
+from tui.cli.help_layout import QdCommand
 from tui.cli.node_ops import ACTING, OF_A_DAEMON
 from tui.cli.op_forecast import confirm, show_forecast
 from tui.cli.send_op import asks, report, send_op, wait_after
@@ -34,18 +35,18 @@ if TYPE_CHECKING:
 POLL_EVERY_S = 0.1
 STEADY_S = 1.5
 """A daemon counts as running after this time: one that fails at once ran for a moment, too."""
-WAIT_HELP = "Wait until each is running or stopped; at most as long as --timeout."
+WAIT_HELP = "Wait until each is running or stopped; --timeout limits the wait."
 
 names_argument = click.argument(
     "names", nargs=-1, required=True, metavar="NODE/NAME...", shell_complete=service_names
 )
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @names_argument
 @scoped(*ACTING, wait=WAIT_HELP)
 def start(scope: Scope, names: tuple[str, ...]) -> int:
-    """Start services, containers or daemons that were stopped, or that wait after a crash.
+    """Start services, containers or daemons that were stopped, or that are in backoff after a crash.
 
     NAME can be a Compose project: its containers start in the order of their dependencies.
 
@@ -56,13 +57,13 @@ def start(scope: Scope, names: tuple[str, ...]) -> int:
     return run(_act("start", scope, names))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @names_argument
 @scoped(*ACTING, wait=WAIT_HELP)
 def stop(scope: Scope, names: tuple[str, ...]) -> int:
     """Stop services, containers or daemons.
 
-    A daemon stays stopped until `qd start`, also after its host restarts, and no other node takes its place.
+    A daemon stays stopped until `qd start`, even after its host restarts, and no other node takes its place.
 
     NAME can be a Compose project: its containers stop before those that they depend on.
 
@@ -73,11 +74,11 @@ def stop(scope: Scope, names: tuple[str, ...]) -> int:
     return run(_act("stop", scope, names))
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @names_argument
 @scoped(*ACTING, wait=WAIT_HELP)
 def restart(scope: Scope, names: tuple[str, ...]) -> int:
-    """Restart services, containers or daemons, at once even if they wait after a crash.
+    """Restart services, containers or daemons immediately, even during the backoff after a crash.
 
     NAME can be a Compose project: its containers restart in the order of their dependencies.
 

@@ -16,6 +16,7 @@ from agent.core.lists.services import SERVICES
 from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.lists import print_list, read_list, say_missing, some_nodes, sort_rows
 from tui.cli.targets import is_term
 from tui.cli.time_options import time_option
@@ -28,9 +29,9 @@ MINUTE_MS = 60_000
 CONTAINER_FILTER = re.compile(r"!?(project|image)[:=]")
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("words", nargs=-1, metavar="[NODE|SERVICE]...", shell_complete=node_names)
-@scoped("all", all="Include services and containers without trouble.")
+@scoped("all", all="Include healthy services and containers.")
 def services(scope: Scope, words: tuple[str, ...]) -> int:
     """List services, containers and daemons on all hosts, or on those of NODEs. Problems come first.
 
@@ -127,7 +128,7 @@ def _unknown_service(name: str, known: Iterable[str]) -> Refused:
     return Refused("unknown", f"{name}: neither a node nor a service; {hint}")
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @some_nodes
 @click.option(
     "--by",
@@ -136,7 +137,7 @@ def _unknown_service(name: str, known: Iterable[str]) -> Refused:
     envvar="QD_BY",
     help="Sort by CPU (cpu) or memory (mem).",
 )
-@time_option("at", "Show the services that used the most in that minute, also of a dead host")
+@time_option("at", "Show the services with the highest usage in that minute, even for a dead host")
 @scoped("limit", limit="How many processes to show. Default: 20.")
 def top(scope: Scope, nodes: tuple[str, ...], by: str, at: int | None) -> int:
     """List the processes that use the most CPU or memory, on all hosts or on those of NODEs.

@@ -18,6 +18,7 @@ from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import document, is_terminal, node_names, out, run, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, is_meant, watch_nodes
+from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_client import known_meshes, tell_hidden
 from tui.client.all_nodes import all_nodes, has_left
 from tui.client.reconnect import optional_request, retry_on_lost_link
@@ -44,15 +45,16 @@ NODE_PAGE: dict[str, object] = {
 """Every key that `qd node` promises, with its value for an agent that doesn't send it."""
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @scoped(
     "watch",
     "all",
     watch="Keep running and update the table. With --json: one object per line for each change.",
-    all="Include nodes that are away, and on a terminal consoles and workstations.",
+    all="Include nodes that are away, as well as consoles and workstations, which are otherwise hidden on a "
+    "terminal.",
 )
 def nodes(scope: Scope) -> None:
-    """List the hosts of all meshes with their state and load, trouble first.
+    """List the hosts of all meshes with their state and load, problems first.
 
     \b
     Example:
@@ -100,19 +102,20 @@ def tell_away(away: AwaySummary | None) -> None:
     )
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("node_", metavar="NODE", shell_complete=node_names)
 @scoped(
     "all",
     "wait",
     "timeout",
-    all="Also show the state of its agent, as in a pipe: build, copies, counters, and the other nodes as it sees them.",
-    wait="First wait until the node has this state, such as alive: for a host that boots.",
+    all="Also show the state of its agent, as piped output does: build, copies, counters, and the other nodes as "
+    "it sees them.",
+    wait="First wait until the node has this state, such as alive. Useful while a host boots.",
 )
 def node(scope: Scope, node_: str) -> None:
-    """Show one host: its state and why, what changed before, its load, disks, services, checks and patches.
+    """Show one host: its state and the reason for it, recent changes, load, disks, services, checks and patches.
 
-    NODE: its name, its id, or the beginning of one of them.
+    NODE: its name, its id, or a prefix of either.
 
     \b
     Example:
@@ -190,12 +193,12 @@ async def _wait(scope: Scope, resolver: TargetResolver, text: str) -> None:
         raise Fail(TIMED_OUT, f"{name}: not {wanted} within {timeout_s:g} s; --timeout waits longer")
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @scoped(
     "follow",
     "limit",
     "all",
-    all="On a terminal, include the routine of the mesh, as a pipe gets it.",
+    all="Include routine mesh events on a terminal, as piped output does.",
     follow="Keep running and print new events as they happen. With --json: one object per line.",
     limit="Print only the last N events.",
 )
@@ -229,10 +232,10 @@ def _of_mesh(events: list[Event], mesh: str | None) -> list[Event]:
     return events if mesh is None else [event for event in events if event.get("mesh") in (mesh, None)]
 
 
-class ViewCommand(click.Command):
-    """Ends its help with the names of all views, which are imported only then."""
+class ViewCommand(QdCommand):
+    """Lists all views in its help. They are imported only when the help is shown."""
 
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    def format_choices(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         from agent.views.registry import VIEWS
 
         with formatter.section("Views"):
@@ -250,7 +253,7 @@ def view(scope: Scope, locator: tuple[str, ...]) -> None:
     \b
       web             the word is somewhere in the row
       state:dead,left the column has one of these values
-      cpu>80          the figure is larger; also >=, <, <= and =
+      cpu>80          the value is larger; also >=, <, <= and =
       since<5m        times are written as 30s, 5m or 2h
       tag.rack=3      the row's host has this tag; tag.rack=3,4 for either
       node=web-*      * in a name stands for any text

@@ -10,6 +10,7 @@ import click
 from agent.core.lists.specs import SPECS, ListedSpec
 from discovery.errors import LocalError
 from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.help_layout import QdGroup
 from tui.cli.lists import print_list, read_list
 from tui.client.mesh_requests import ask_meshes
 from tui.client.reconnect import retry_on_lost_link
@@ -21,13 +22,13 @@ if TYPE_CHECKING:
     from tui.client.client import Client
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=QdGroup, invoke_without_command=True)
 @scoped()
 @click.pass_context
 def specs(ctx: click.Context, scope: Scope) -> None:
-    """List the specs that were applied to a mesh, newest first. `qd apply --restore ID` goes back to one.
+    """List the specs that were applied to a mesh, newest first. `qd apply --restore ID` rolls back to one.
 
-    Listed are the last 50, and all of the last 90 days.
+    The list contains the last 50 specs, and all specs from the last 90 days.
 
     \b
     Example:
@@ -43,7 +44,7 @@ def specs(ctx: click.Context, scope: Scope) -> None:
 def show(scope: Scope, spec: str) -> None:
     """Print a spec as it was applied, with its comments.
 
-    ID: as `qd specs` shows it, or its beginning or end.
+    ID: an id from `qd specs`, or a prefix or suffix of one.
 
     \b
     Example:

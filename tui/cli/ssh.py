@@ -11,6 +11,7 @@ import click
 
 from discovery.errors import LocalError, Refused, Unreachable
 from tui.cli.common import cancel_tasks, node_names, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, say
 
@@ -27,7 +28,7 @@ AHEAD = 4
 """Chunks of input that are read before the first one is sent."""
 
 
-class OptionsFirst(click.Command):
+class OptionsFirst(QdCommand):
     """Takes options before the first word or right behind it. From the second word on everything belongs to the remote
     command."""
 
@@ -60,10 +61,10 @@ class OptionsFirst(click.Command):
 def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
     """Open a shell on the host of NODE or in a container, or run CMD there, with your own ssh.
 
-    USER: by default the one with which `qd deploy` logged in there. Where no direct connection is possible, it goes
-    through the mesh. The host's key is checked against the one that its agent reports.
+    USER: defaults to the user that `qd deploy` logged in as. If the host isn't directly reachable, the connection is
+    relayed through the mesh. The host's key is checked against the one that its agent reports.
 
-    CONTAINER: your login runs `docker exec` or `podman exec`, with sudo if it has to.
+    CONTAINER: your login runs `docker exec` or `podman exec`, with sudo if necessary.
 
     \b
     Examples:
@@ -133,7 +134,7 @@ async def _row(resolver: TargetResolver, text: str) -> tuple[Client, SshNode]:
         return client.for_mesh(found[0]["mesh"]), found[0]
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("node", metavar="NODE", shell_complete=node_names)
 @scoped(reach=("home", "via", "mesh", "operator_key"))
 def connect(scope: Scope, node: str) -> None:

@@ -34,6 +34,7 @@ from agent.views.status_lines import out_of_reach
 from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
 from discovery.levels import level_of
 from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.lists import daemons_and_trouble, filter_rows
 from tui.cli.mesh_client import known_meshes
 from tui.client.all_nodes import first_frame
@@ -64,10 +65,10 @@ class Entry(msgspec.Struct):
     since_ms: int | None = None
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @scoped()
 def status(scope: Scope) -> int:
-    """Say whether all is well (exit status 0), or what is wrong (1).
+    """Show the health of the fleet. The exit status is 0 if it is healthy, and 1 if there are problems.
 
     \b
     Example:

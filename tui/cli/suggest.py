@@ -7,6 +7,7 @@ import click
 from agent.core.lists.suggestions import SUGGESTIONS
 from discovery.wording import counted, some_names
 from tui.cli.common import out, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.lists import read_list, say_missing, some_nodes
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.cli.mesh_client import connect_to_mesh
@@ -17,15 +18,14 @@ from tui.model.suggested_checks import suggested_entries
 from tui.ops.scope import Scope, say
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @some_nodes
 @scoped("timeout", reach=("home", "via", "mesh", "operator_key"))
 def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Print checks for the TCP ports of services and containers that no check covers yet. Add them to your spec.
 
-    Each host tries its own ports: by HTTP(S) or DNS where that works, else by TCP. Each virtual host of nginx, Apache
-    or Caddy gets its own check. Nothing is applied. Your key needs role
-    operate.
+    Each host probes its own ports, with HTTP(S) or DNS where possible, and otherwise with TCP. Each virtual host of
+    nginx, Apache or Caddy gets its own check. Nothing is applied. Requires the operate role.
 
     NODE: the name of a node, or a filter such as tag.zone=a. Without it, all hosts of your mesh.
 

@@ -8,6 +8,7 @@ from functools import partial
 import click
 
 from tui.cli.common import node_names, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.node_ops import ACTING, act_on_nodes
 from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts
@@ -17,7 +18,7 @@ FILTER = "tag."
 """Begins a filter such as tag.zone=a, which selects nodes. All other words with `=` are tags."""
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @click.argument("words", nargs=-1, required=True, metavar="NODE... [KEY=VALUE]...", shell_complete=node_names)
 @click.option(
     "--untag", metavar="KEY", multiple=True, help="Remove the tag with this key. Can be given several times."
@@ -26,7 +27,7 @@ FILTER = "tag."
 def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     """Add or change tags of NODEs, such as rack=3. Filters and the spec can select nodes by them.
 
-    Tags that aren't named stay as they are. Daemons whose place depends on a tag may start, stop or move.
+    Other tags are kept. Daemons whose placement depends on a tag may start, stop or move.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 

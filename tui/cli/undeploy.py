@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tui.cli.common import must_confirm, run, scoped
+from tui.cli.help_layout import QdCommand
 from tui.cli.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.targets import require_names
 from tui.deploy.host_task import HostTask, host_tasks
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 DRAIN_MS = 300_000
 
 
-@click.command()
+@click.command(cls=QdCommand)
 @hosts_argument
 @scoped(
     *("ssh_option", "sudo_password_file", "deadline", "dry_run", "yes"),
@@ -31,10 +32,10 @@ DRAIN_MS = 300_000
     mesh="Remove only nodes of this mesh.",
     yes="Don't ask for confirmation, and continue even if files or logs will be lost. Without a terminal (cron, scripts) "
     "and with --json it never asks, but stops if something would be lost.",
-    deadline="How long the daemons may take to stop or move. Otherwise nothing is removed. Default: 5m.",
+    deadline="How long the daemons may take to stop or move. If they take longer, nothing is removed. Default: 5m.",
 )
 def undeploy(scope: Scope, hosts: tuple[str, ...]) -> int:
-    """Remove Quarterdeck from HOSTs: drain their nodes, then delete the service, its code, state and keys.
+    """Uninstall Quarterdeck from HOSTs: drain their nodes, then delete the service, its code, state and keys.
 
     HOST: as for ssh, or the name of a node that this machine has deployed.
 

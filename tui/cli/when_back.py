@@ -48,7 +48,8 @@ def when_back_options(command: Callable[..., Any]) -> Any:
         "--when-back",
         is_flag=True,
         envvar="QD_WHEN_BACK",
-        help="If a node is away, do this when it is back, before it starts daemons. `qd orders` lists commands that wait.",
+        help="If a node is away, queue the command to run when the node returns, before it starts daemons. `qd orders` "
+        "lists queued commands.",
     )
     return back(until(wrapped))
 

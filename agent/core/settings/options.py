@@ -63,31 +63,30 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "kind",
         lambda v: check_kind(parse.text(v)),
-        "What the node is for: gateway (is asked first to relay connections), broker, compute, registry, or a word "
-        "of your own.",
+        "Kind of node: gateway (preferred for relaying connections), broker, compute, registry, or a custom name.",
         "compute",
         metavar="KIND",
     ),
     Option(
         "name",
         lambda v: check_node_name(parse.text(v)),
-        "Name of the node. Default: made of the mesh, the kind and the node's id.",
+        "Name of the node. Default: derived from the mesh, the kind and the node's id.",
         metavar="NAME",
     ),
     Option(
         "bind",
         parse.bind,
-        "Address to listen on; `::` stands for all IPv4 and IPv6 addresses. With an interface or a network, such as "
-        "tailscale0 or 100.64.0.0/10, the agent listens there and on 127.0.0.1, and talks to other nodes only there. It "
-        "waits for an address that comes later.",
+        "Address to listen on; `::` stands for all IPv4 and IPv6 addresses. With an interface or a network, such "
+        "as tailscale0 or 100.64.0.0/10, the agent listens there and on 127.0.0.1, and talks to other nodes only "
+        "there. If the address doesn't exist yet, the agent waits for it.",
         "::",
         metavar="HOST|INTERFACE|NETWORK",
     ),
     Option(
         "port",
         parse.integer(0, 65535),
-        "UDP and TCP port to listen on; 0 takes any free one. Default: the port of the last start, else 7420, else "
-        "any free one.",
+        "UDP and TCP port to listen on; 0 picks a free port. Default: the previously used port, then 7420, then "
+        "any free port.",
         metavar="PORT",
     ),
     Option(
@@ -123,7 +122,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "no_mdns",
         parse.boolean,
-        "Don't search for other nodes on the local network, and don't announce this one there.",
+        "Disable mDNS discovery and announcements on the local network.",
         False,
         flag=True,
     ),
@@ -137,7 +136,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "log_level",
         parse.choice("info", "debug"),
-        "Detail of the log: info has events and errors; debug adds connections, requests, started programs, job steps "
+        "Log level: info logs events and errors; debug adds connections, requests, started programs, job steps "
         "and alert decisions.",
         "info",
         metavar="LEVEL",
@@ -146,45 +145,44 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "profile",
         parse.choice("local", "lan", "wan"),
-        "How quickly nodes notice that another one has failed: local is the fastest, wan the most patient.",
+        "Timing of failure detection: local is the fastest, and wan tolerates the longest delays.",
         "lan",
         metavar="NAME",
     ),
     Option(
         "suspicion_ms",
         parse.integer(1, YEAR_MS),
-        "How many milliseconds a silent node has to answer before it counts as dead. Default: depends on the size of "
-        "the mesh.",
+        "Milliseconds that a suspected node has to respond before it is declared dead. Default: depends on the "
+        "size of the mesh.",
         metavar="N",
     ),
     Option(
         "cpu_budget",
         parse.percent,
-        "The node is shown as degraded while its host uses more CPU than this, in percent. 100 switches this check off.",
+        "CPU usage threshold, in percent, above which the node is degraded. 100 disables the check.",
         95.0,
         metavar="PCT",
     ),
     Option(
         "mem_budget",
         parse.percent,
-        "The node is shown as degraded while its host uses more memory than this, in percent. 100 switches this check "
-        "off.",
+        "Memory usage threshold, in percent, above which the node is degraded. 100 disables the check.",
         95.0,
         metavar="PCT",
     ),
     Option(
         "disk_budget",
         parse.percent,
-        "The node is shown as degraded while the disk with its state is fuller than this, in percent. It then takes no "
-        "copies of chains and files either. 100 switches both off.",
+        "Usage threshold, in percent, for the disk that holds the node's state. Above it, the node is degraded "
+        "and accepts no copies of chains and files. 100 disables both.",
         95.0,
         metavar="PCT",
     ),
     Option(
         "admin_chain_limit",
         parse_keep_bytes,
-        "Size that the mesh's signed commands and specs may reach. This node refuses specs beyond 90 % of it, and other "
-        "commands beyond all of it.",
+        "Size limit for the mesh's signed commands and specs. This node refuses specs above 90 % of the limit, "
+        "and other commands above 100 %.",
         256 << 20,
         metavar="SIZE",
     ),
@@ -212,60 +210,62 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "reboot_command",
         parse.command,
-        "Command with which a job reboots this host, such as `sudo reboot`. Default: `reboot` if the agent is a system "
-        "service of root, else none.",
+        "Command with which a job reboots this host, such as `sudo reboot`. Default: `reboot` if the agent is a "
+        "system service running as root, otherwise none.",
         (),
         metavar="COMMAND",
     ),
     Option(
         "back_within",
         parse.back_within,
-        "How long this host may be gone after a shutdown before it counts as dead, from 5s; `never` for a host that is "
-        "switched off at night.",
+        "How long this host may stay offline after a shutdown before it is declared dead (at least 5s). Use "
+        "`never` for a host that is switched off at night.",
         180_000,
         metavar="DURATION",
     ),
     Option(
         "workstation",
         parse.boolean,
-        "This is an operator's own machine, not a server: filters and specs leave it out, and it never counts as dead.",
+        "Mark this machine as an operator's workstation: filters and specs exclude it, and it is never reported "
+        "as dead.",
         False,
         flag=True,
     ),
     Option(
         "max_role",
         parse.choice(*MAX_ROLES),
-        "The most that anybody may do to this host and read from it, whatever role their key has: observe, operate or "
-        "admin. Below admin nothing of the spec acts here.",
+        "Highest role that any key has on this host: observe, operate or admin. Below admin, the spec has no "
+        "effect on this host.",
         ADMIN,
         metavar="ROLE",
     ),
     Option(
         "ignore_services",
         parse.text,
-        "Unit or container of this host whose failure causes no alert `service failed`, such as openipmi or backup-*.",
+        "Unit or container of this host whose failure doesn't trigger the `service failed` alert, such as "
+        "openipmi or backup-*.",
         many=True,
         metavar="NAME",
     ),
     Option(
         "refresh_patches",
         parse.boolean,
-        "Fetch new lists of packages when they are older than a day, so that `qd patches` stays current.",
+        "Refresh the package lists when they are older than a day, so that `qd patches` stays current.",
         True,
         metavar="true|false",
     ),
     Option(
         "never_restart",
         parse.text,
-        "Unit of this host that `qd patch` and windows don't restart when it runs a replaced program or library, such as "
-        "vault or game-*.",
+        "Unit of this host that `qd patch` and patch windows don't restart when it runs a replaced program or "
+        "library, such as vault or game-*.",
         many=True,
         metavar="NAME",
     ),
     Option(
         "ignore_disks",
         parse.text,
-        "File system of this host that is neither watched nor listed, by its folder or device, such as /mnt/archive or "
+        "File system to exclude from monitoring and lists, by its mount point or device, such as /mnt/archive or "
         "/media/*.",
         many=True,
         metavar="PATH",
@@ -273,13 +273,14 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "disk_full",
         parse.threshold_percent,
-        "Percent of space at which a file system of this host is `full`. Default: 90, if less than 100 GiB are free.",
+        "Usage threshold, in percent, at which a file system of this host is `full`. Default: 90, if less than "
+        "100 GiB are free.",
         metavar="PERCENT",
     ),
     Option(
         "ignore_hardware",
         parse.text,
-        "Drive, array, pool or sensor of this host that is neither watched nor listed, by its serial number, or its name in "
+        "Drive, array, pool or sensor to exclude from monitoring and lists, by its serial number or its name in "
         "`qd hardware`, such as /dev/sdc or md4.",
         many=True,
         metavar="NAME",
@@ -287,15 +288,16 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "drive_types",
         parse.drive_type,
-        "Type for smartctl's -d, for a disk that it doesn't know how to ask, such as /dev/sdb=sat. The disk goes by its "
-        "name or its model in `qd hardware`. Give one for each drive behind a RAID controller: /dev/sda=cciss,0.",
+        "Device type (smartctl -d) for a disk whose SMART data can't be read otherwise, such as /dev/sdb=sat. "
+        "Identify the disk by its name or its model in `qd hardware`. Give one for each drive behind a RAID "
+        "controller: /dev/sda=cciss,0.",
         many=True,
         metavar="DISK=TYPE",
     ),
     Option(
         "ignore_unwatched",
         parse.text,
-        "Something on this host that can't be watched, and needn't be, by its subject in `qd unwatched`, such as docker.",
+        "Monitoring gap to ignore on this host, by its subject in `qd unwatched`, such as docker.",
         many=True,
         metavar="SUBJECT",
     ),
@@ -321,19 +323,19 @@ ONE_START = frozenset({"home", "mesh", "kind", "name", "record", "stdin_goodbye"
 """Options that name the node, or that are only for one start: a second recording would replace the first."""
 
 CLIENT_OPTIONS: tuple[Option, ...] = (
-    msgspec.structs.replace(MESH, help="Mesh that the command is for."),
+    msgspec.structs.replace(MESH, help="Mesh to use."),
     Option(
         "via",
         parse.text,
-        "Ask this node (a name or HOST:PORT), or any node of this mesh. Default: a node on this machine, "
-        "else any that answers.",
+        "Send the request to this node (a name or HOST:PORT), or to any node of this mesh. Default: a node on "
+        "this machine, otherwise any that responds.",
         metavar="NODE",
     ),
     Option(
         "operator_key",
         parse.path,
-        "Your private SSH key that signs the command. Default: the one in the configuration folder, else your ssh-agent, "
-        "else ~/.ssh/id_ed25519.",
+        "Private SSH key that signs the command. Default: the key in the configuration folder, then your "
+        "ssh-agent, then ~/.ssh/id_ed25519.",
         metavar="FILE",
     ),
     Option(
@@ -343,7 +345,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
         metavar="HOST[:PORT]",
     ),
     Option(
-        "read_only", parse.boolean, "Only look: no key of the console changes anything.", False, flag=True
+        "read_only", parse.boolean, "Disable all console actions that change something.", False, flag=True
     ),
     Option(
         "plain",
@@ -370,7 +372,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "json",
         parse.boolean,
-        "Print one JSON document on stdout. Messages for people go to stderr.",
+        "Print one JSON document on stdout. Other messages go to stderr.",
         False,
         flag=True,
     ),
@@ -388,7 +390,8 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
             *("gone", *(state.word for state in State), *(state.value for state in MaintenanceState)),
             *("drained", "running", "stopped"),
         ),
-        "Wait until the nodes have this state, such as alive, drained, maintenance or gone; at most as long as --timeout.",
+        "Wait until the nodes have this state, such as alive, drained, maintenance or gone; --timeout limits the "
+        "wait.",
         metavar="STATE",
     ),
     Option(
@@ -406,7 +409,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
         flag=True,
         short=("-f",),
     ),
-    Option("show", parse.boolean, "Print the spec that is in force, and change nothing.", False, flag=True),
+    Option("show", parse.boolean, "Print the active spec, and change nothing.", False, flag=True),
     Option("limit", parse.integer(0, 10_000), "Print only the last N.", metavar="N", short=("-n",)),
     Option("all", parse.boolean, "Print everything, also what is left out by default.", False, flag=True),
     Option(
@@ -426,8 +429,8 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "user_service",
         parse.boolean,
-        "Give new hosts an agent of the user who logs in, not a system service. It needs no sudo, and can't restart "
-        "services, patch or reboot.",
+        "On new hosts, run the agent as the login user instead of as a system service. Such an agent needs no "
+        "sudo, but can't restart services, patch or reboot.",
         False,
         flag=True,
         in_file=False,
@@ -441,7 +444,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
     Option(
         "at_once",
         parse.boolean,
-        "Act on all nodes at the same time, not one after the other.",
+        "Act on all nodes in parallel.",
         False,
         flag=True,
     ),
