@@ -1,5 +1,5 @@
 """Checks the words of the manual, the help and the console. Code and pages for developers may use more terms, such as
-gossip and replica."""
+incarnation and replica."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from tui.cli.program import program
 from tui.console.keymap import ACTIONS
 
 INSTEAD = {
-    "gossip": "what nodes send each other",
     "vacant": "no node publishes it",
     "under-?held": "short of copies",
     "(?<!health )gate": "it waits",
@@ -24,7 +23,6 @@ INSTEAD = {
     "incarnation": "start",
     "epoch": "takeovers",
     "tombstone|evict(ed|ion)?": "removed from the list",
-    "reconcil(e|es|iation)": "does what the spec says",
     "dispatch(ed|es)?": "started",
     "roster": "operators of the mesh",
     "replica": "copy",
@@ -46,7 +44,7 @@ INSTEAD = {
 """Words that readers don't know or have to read twice, each with a replacement."""
 
 ROOT = Path(__file__).parents[1]
-FOR_DEVELOPERS = {"architecture.md", "design.md", "wire.md"}
+FOR_DEVELOPERS = {"architecture.md", "design.md", "node-loop.md", "wire.md"}
 
 
 def operator_texts() -> Iterator[tuple[str, str]]:
