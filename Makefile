@@ -3,6 +3,7 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 NEWEST := .venv-newest
+DOCS_VENV := .venv-docs
 # Test files that run at the same time. More than there are cores, because the tests mostly wait for agents.
 WORKERS ?= 6
 # uv's list of Python builds, from which `make lock` takes those for hosts
@@ -20,7 +21,7 @@ SUITE := -m 'not soak and not slow' -n $(WORKERS) --dist loadfile --no-loadscope
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test alone coverage slow hosts drills check format lint types contracts bench soak snapshots screens reference setup lock newest clean
+.PHONY: demo quick test alone coverage slow hosts drills check format lint types contracts bench soak snapshots screens reference docs setup lock newest clean
 
 setup: $(VENV)/.ready
 
@@ -43,6 +44,8 @@ endif
 lock: setup
 	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-header \
 	  --no-emit-index-url --no-emit-find-links --extra dev pyproject.toml -o requirements.txt
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-header \
+	  --no-emit-index-url --no-emit-find-links docs/requirements.in -o docs/requirements.txt
 	UV_PYTHON_DOWNLOADS_JSON_URL=$${UV_PYTHON_DOWNLOADS_JSON_URL:-$(PYTHONS)} $(BIN)/python -m tui.deploy.python_builds >$(VENV)/pythons.json
 	mv $(VENV)/pythons.json tui/deploy/pythons.json
 
@@ -120,5 +123,15 @@ screens: setup
 reference: setup
 	$(BIN)/python docs/reference.py
 
+# The site generator has its own environment, so that `make test` doesn't install it.
+$(DOCS_VENV)/.ready: docs/requirements.txt | setup
+	@$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(DOCS_VENV)
+	@$(BIN)/uv pip sync --quiet --python $(DOCS_VENV)/bin/python --require-hashes docs/requirements.txt
+	@touch $@
+
+docs: $(DOCS_VENV)/.ready
+	NO_MKDOCS_2_WARNING=1 $(DOCS_VENV)/bin/mkdocs build
+	@echo "To read and search the site: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs"
+
 clean:
-	rm -rf $(VENV) $(NEWEST) .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage .import_linter_cache
+	rm -rf $(VENV) $(NEWEST) $(DOCS_VENV) build/docs .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage .import_linter_cache

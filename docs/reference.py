@@ -51,18 +51,22 @@ def commands() -> Iterator[str]:
     yield "`qd COMMAND --help` explains more, with an example. Nearly every command takes these options, after its name:"
     yield ""
     client = {option.name: option for option in CLIENT_OPTIONS}
-    yield from table(("option", "does"), ((written(client[name]), client[name].help) for name in COMMON))
+    yield from table(
+        ("option", "description"), ((written(client[name]), client[name].help) for name in COMMON)
+    )
     yield ""
-    yield "Most commands that change something take these, too. Below they are only named:"
+    yield "Most commands that change something also take these options, which the later tables list by name only:"
     yield ""
     yield from table(
-        ("option", "does"), ((written(client[name]), with_default(client[name])) for name in ACTING)
+        ("option", "description"), ((written(client[name]), with_default(client[name])) for name in ACTING)
     )
     for title, names in program.all_sections().items():
         yield ""
         yield f"### {title}"
         yield ""
-        yield from table(("command", "does", "options"), (row for name in names for row in rows_of(name)))
+        yield from table(
+            ("command", "description", "options"), (row for name in names for row in rows_of(name))
+        )
 
 
 def rows_of(name: str) -> Iterator[tuple[str, str, str]]:
@@ -102,14 +106,14 @@ def explained(option: click.Option, context: click.Context) -> str:
 
 def statuses() -> Iterator[str]:
     """Describes the exit statuses."""
-    yield from table(("status", "means"), ((str(n), text) for n, text in exit_codes.MEANINGS.items()))
+    yield from table(("status", "meaning"), ((str(n), text) for n, text in exit_codes.MEANINGS.items()))
     yield ""
-    yield "With several targets it is the highest of their statuses. The results of all of them are printed."
+    yield "With several targets, `qd` prints every result and exits with the highest status."
 
 
 def json_rules() -> Iterator[str]:
     """Says what all JSON answers have in common."""
-    yield "- Every key is always there. It is null if it doesn't apply or isn't known."
+    yield "- Every key is always present. It is null if it doesn't apply or isn't known."
     yield "- Keys that end in `_ms` are durations in milliseconds. `at_ms` is a Unix time in milliseconds."
     yield "- With `--watch` or `--follow`, a command prints one object per line."
     yield "- Ignore keys that you don't know: some objects have more, and later versions add some."
@@ -125,18 +129,18 @@ def answers() -> Iterator[str]:
         also = f", with the keys of {ANSWERS[answer.like].commands.partition(':')[0]}" if answer.like else ""
         yield f"{answer.form[0].upper()}{answer.form[1:]}{also}{' and' if also else ''}:"
         yield ""
-        yield from table(("key", "is"), ((f"`{key}`", about) for key, about in answer.keys.items()))
+        yield from table(("key", "description"), ((f"`{key}`", about) for key, about in answer.keys.items()))
 
 
 def settings() -> Iterator[str]:
     """Describes every setting: flag, variable, key."""
-    yield "Options of `qd agent`. You can set each of them in three places. The first one that is set counts: the flag,"
-    yield "the environment variable, the key in `config.toml` in the configuration folder. The key is the name of the flag,"
+    yield "Options of `qd agent`. You can set each of them in three places. In order of precedence, they are the flag,"
+    yield "the environment variable, and the key in `config.toml` in the configuration folder. The key is the flag's name,"
     yield "with `_` instead of `-`. In a variable, separate several values by spaces. Write durations as `250ms`, `30s`,"
     yield "`5m`, `2h` or `7d`; a number without a unit means seconds."
     yield ""
     yield from table(
-        ("flag", "variable", "default", "does"),
+        ("flag", "variable", "default", "description"),
         (
             (written(option), f"`{option.variable}`", shown(option), option.help)
             for option in AGENT_OPTIONS
@@ -145,9 +149,11 @@ def settings() -> Iterator[str]:
     )
     for name, options in SECTIONS.items():
         yield ""
-        yield f"Below `[{name}]` in `config.toml`:"
+        yield f"Under `[{name}]` in `config.toml`:"
         yield ""
-        yield from table(("key", "default", "is"), ((f"`{o.name}`", shown(o), o.help) for o in options))
+        yield from table(
+            ("key", "default", "description"), ((f"`{o.name}`", shown(o), o.help) for o in options)
+        )
 
 
 def written(option: Option) -> str:
@@ -189,7 +195,7 @@ def spec() -> Iterator[str]:
             )
         yield ""
         yield from table(
-            ("key", "takes", "default", "is"),
+            ("key", "type", "default", "description"),
             ((f"`{key.name}`", key.takes, key.default, key.about) for key in keys_of_table(form)),
         )
 
@@ -277,13 +283,13 @@ def filters() -> Iterator[str]:
     yield "    fleet state:degraded cpu>80 sort:-cpu @beta"
     yield ""
     yield from table(
-        ("write", "to get"),
+        ("filter", "selects"),
         (
             ("`web`, `/w.b/`", "rows that have this word, or match this regular expression"),
             ("`state:dead,degraded`", "rows where the column has one of these values"),
             ("`cpu>80`, `since<5m`", "rows where the column is larger or smaller: `>` `>=` `<` `<=` `=`"),
             ("`tag.zone=a,b`", "[hosts](selectors.md) with one of these tag values, and their rows"),
-            ("`node=web-*`", "rows whose name fits; `*` stands for any text"),
+            ("`node=web-*`", "rows whose name matches; `*` stands for any text"),
             ("`!kind:console`", "rows that don't match the filter after `!`"),
             ("`sort:-cpu,name`", "sorted rows; `-` starts with the largest"),
             ("`@beta`", "only this mesh"),
@@ -306,21 +312,21 @@ def columns() -> Iterator[str]:
         yield ""
         found = {column.key: column for column in (*view.columns, *view.hidden)}
         yield from table(
-            ("column", "holds", "is"),
+            ("column", "type", "description"),
             ((f"`{c.key}`", KINDS.get(c.kind, c.kind), c.about) for c in found.values()),
         )
 
 
 def keys() -> Iterator[str]:
     """Describes the console's keys, by purpose."""
-    yield 'To give an action another key, add it below `[console]` in `config.toml`, such as `keys.op_drain = "d"`.'
+    yield 'To give an action another key, add it under `[console]` in `config.toml`, such as `keys.op_drain = "d"`.'
     keymap = Keymap([(view.key, view.name, view.title) for view in VIEWS.values()])
     for group in GROUPS:
         yield ""
         yield f"### {group}"
         yield ""
         yield from table(
-            ("key", "action", "does", "in"),
+            ("key", "action", "description", "views"),
             (
                 (
                     " ".join(f"`{key_sign(key)}`" for key in action.keys),
@@ -344,17 +350,17 @@ class Page(NamedTuple):
 
 PAGES = {
     "cli.md": Page(
-        "Reference",
+        "Commands, settings and spec keys",
         "Every command, setting and key of the spec.",
         {"Commands": commands, "Exit statuses": statuses, "Settings": settings, "The spec": spec},
     ),
     "console-keys.md": Page(
-        "Reference: Filters and keys",
+        "Console filters, columns and keys",
         "Filters and columns of the console and of `qd view`, and the keys of the console.",
         {"Filters": filters, "Columns": columns, "Keys": keys},
     ),
     "json.md": Page(
-        "Reference: JSON",
+        "JSON output",
         "What commands print with `--json`, for scripts.",
         {"Rules": json_rules, "Answers": answers},
     ),
@@ -364,13 +370,15 @@ PAGES = {
 def text_of(name: str) -> str:
     """Returns the text of a page."""
     page = PAGES[name]
-    others = (
-        f"[{other.title.removeprefix('Reference: ')}]({file})"
-        for file, other in PAGES.items()
-        if file != name
-    )
-    lines = ["<!-- `make reference` writes this page from the texts of the program. -->", ""]
-    lines += [f"# {page.title}", "", page.about, ""]
+    others = (f"[{other.title}]({file})" for file, other in PAGES.items() if file != name)
+    lines = [
+        f"# {page.title}",
+        "",
+        "<!-- Generated by `make reference`. Do not edit. -->",
+        "",
+        page.about,
+        "",
+    ]
     lines += [
         " · ".join([*(f"[{title}](#{title.lower().replace(' ', '-')})" for title in page.parts), *others])
     ]

@@ -7,6 +7,8 @@ import contextlib
 import importlib
 import re
 import shlex
+import tomllib
+from collections.abc import Iterator
 from pathlib import Path
 from textwrap import dedent
 
@@ -60,20 +62,30 @@ def test_module_that_a_page_names_exists(page: str) -> None:
         assert hasattr(importlib.import_module(module), attribute), name
 
 
-def test_specs_that_pages_show_are_specs() -> None:
-    shown = [
-        (ROOT / "examples" / f"{name}.toml").read_text(encoding="utf-8") for name in ("fleet", "homelab")
-    ]
-    for page in PAGES:
-        blocks = re.findall(r"(?:^(?:    .*|)\n)+", page.read_text(encoding="utf-8"), re.MULTILINE)
-        shown += [
-            text
-            for text in map(dedent, blocks)
-            if re.search(r"^\[\[(daemon|alert|host)\]\]", text, re.MULTILINE)
-        ]
-    assert len(shown) > 2
-    for text in shown:
-        assert read_spec(text) != read_spec("daemon = []")
+@pytest.mark.parametrize("name", ["fleet", "homelab"])
+def test_example_file_is_a_valid_spec(name: str) -> None:
+    text = (ROOT / "examples" / f"{name}.toml").read_text(encoding="utf-8")
+    assert read_spec(text) != read_spec("daemon = []")
+
+
+def toml_blocks() -> Iterator[object]:
+    """Yields each fenced TOML block, and each indented block that starts with a table or a key."""
+    for page, text in TEXTS.items():
+        prose = re.sub(r"```.*?```", "", text, flags=re.DOTALL)
+        indented = map(dedent, re.findall(r"(?<=\n\n)    .*\n(?:(?:    .*)?\n)*", prose))
+        blocks = [block for block in indented if re.match(r"(#.*\n)*(\[\[?[a-z]|[\w.]+ = )", block)]
+        blocks += re.findall(r"```toml\n(.*?)```", text, re.DOTALL)
+        for number, block in enumerate(blocks, 1):
+            yield pytest.param(block, id=f"{page.relative_to(ROOT)}-{number}")
+
+
+@pytest.mark.parametrize("block", list(toml_blocks()))
+def test_toml_block_parses_and_a_spec_is_valid(block: str) -> None:
+    parsed = tomllib.loads(block)
+    assert parsed
+    # [[command]] belongs to config.toml. Every other array of tables belongs to the spec.
+    if re.search(r"^\[\[(?!command\])", block, re.MULTILINE):
+        assert read_spec(block) != read_spec("daemon = []")
 
 
 def commands_of_pages() -> list[str]:

@@ -18,11 +18,13 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["
 LOCK = (ROOT / "requirements.txt").read_text(encoding="utf-8")
 
 
-def test_locked_packages_have_one_version_and_a_hash_and_name_no_index() -> None:
-    blocks = re.findall(r"^[A-Za-z].*(?:\n .*)*", LOCK, re.MULTILINE)
+@pytest.mark.parametrize("file", ["requirements.txt", "docs/requirements.txt"])
+def test_locked_packages_have_one_version_and_a_hash_and_name_no_index(file: str) -> None:
+    lock = (ROOT / file).read_text(encoding="utf-8")
+    blocks = re.findall(r"^[A-Za-z].*(?:\n .*)*", lock, re.MULTILINE)
     assert blocks
     assert [block for block in blocks if not re.match(r"[\w.-]+==[\w.]+ .*\\\n +--hash=sha256:", block)] == []
-    assert "://" not in LOCK and "--index" not in LOCK and "--find-links" not in LOCK
+    assert "://" not in lock and "--index" not in lock and "--find-links" not in lock
 
 
 def test_locked_versions_are_within_the_projects_bounds() -> None:
