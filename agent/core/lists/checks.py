@@ -158,7 +158,7 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     target: Annotated[
         str, Doc("its URL with keys masked, the schedule of a heartbeat, or the program of a command")
     ]
-    state: Annotated[str, Doc("its [verdict](checks.md#the-verdict)", words=STATES)]
+    state: Annotated[str, Doc("its [verdict](checks.md#states)", words=STATES)]
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     reason: Annotated[str | None, Doc("from where it fails, and how")] = None
     cert_expires_at_ms: Annotated[int | None, Doc("the earliest end in its chain of certificates")] = None
