@@ -1,4 +1,4 @@
-"""Service unit of the agent for systemd; docs/reference/by-hand.md shows the same text.
+"""Service unit of the agent for systemd; docs/guides/manual-setup.md shows the same text.
 
 Restrictions of a service also apply to its children, and here these are the daemons. So the unit restricts nothing: it has
 no ProtectSystem, no PrivateTmp and no NoNewPrivileges.

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/reference/by-hand.md as printed, with only their placeholders replaced."""
+"""Runs the commands of docs/guides/manual-setup.md as printed, with only their placeholders replaced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rebuilds a mesh from the backup of the operator's configuration folder, as docs/reference/access.md describes."""
+"""Rebuilds a mesh from a backup of the configuration folder, as docs/guides/disaster-recovery.md describes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two meshes on Debian hosts, deployed as docs/reference/meshes.md says. They share only the backbone key and the operator.
+"""Two meshes on Debian hosts, deployed as docs/guides/sites.md says. They share only the backbone key and the operator.
 
 lab    lab-1 and lab-2, rented servers with public addresses
 shop   shop-1 and shop-2, behind a NAT router; the operator's machine starts in the same LAN
