@@ -1,4 +1,4 @@
-"""Names each reason for which a message is held back, and what ends it. `docs/reference/alerts.md` has the same table."""
+"""The reasons for holding a notification, and what ends each. `docs/reference/notifications.md` lists them too."""
 
 from __future__ import annotations
 
