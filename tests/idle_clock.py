@@ -7,6 +7,8 @@ import asyncio
 import selectors
 
 MAX_WAIT_S = 0.01
+TURN_S = 1e-6
+"""Time that each turn of the loop takes. Otherwise a timer that misses its deadline by a rounding error repeats forever."""
 
 
 class IdleSelector(selectors.DefaultSelector):
@@ -17,6 +19,7 @@ class IdleSelector(selectors.DefaultSelector):
     def select(self, timeout=None):
         wait_s = MAX_WAIT_S if timeout is None else min(timeout, MAX_WAIT_S)
         ready = super().select(wait_s)
+        self.idle_s += TURN_S
         if not ready:
             self.idle_s += wait_s
         return ready
