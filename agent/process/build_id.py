@@ -45,6 +45,7 @@ DEPENDENCIES = (
     "pyyaml",
     "requests",
     "textual",
+    "tomlkit",
     "tzdata",
     "zeroconf",
 )

@@ -170,6 +170,7 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
                 "5m",
             ),
             "confirm": ("confirm", "--dry-run"),
+            "config": ("config",),
         }
         | QUESTIONS_0_3
     )
@@ -201,6 +202,8 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
         if alert:
             wait_until(lambda: opened.fleet.qd("alerts", "--json").stdout.strip() != "[]", "an alert")
             found["alerts"] = shape(answer(opened.fleet.qd("alerts", "--json").stdout))
+    validation = opened.fleet.qd("apply", "--check", str(folder / "spec.toml"), "--json")
+    found["apply --check"] = shape(answer(validation.stdout))
     return found
 
 

@@ -506,7 +506,7 @@ def _uplink_rows(more: ListExtras) -> list[Row]:
         return []
     hosts = some_names((host.node for host in line.hosts), 3)
     reason = (
-        f"the internet connection is probably down: all checks of public addresses fail on {hosts} ({line.detail}); "
+        f"the internet line is probably down: all checks of public addresses fail on {hosts} ({line.detail}); "
         f"this affects {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
     )
     row = {
