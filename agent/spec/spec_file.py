@@ -227,7 +227,7 @@ class AlertSpec(
 
 
 class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One `[[patch]]`: a [window](patches.md#windows) in which hosts do by themselves what `qd patch` does."""
+    """One `[[patch]]`: a [window](patches.md#patch-windows) in which hosts do by themselves what `qd patch` does."""
 
     name: Name
     """The name in `qd jobs` and in the report."""
