@@ -21,7 +21,7 @@ SUITE := -m 'not soak and not slow' -n $(WORKERS) --dist loadfile --no-loadscope
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test alone coverage slow hosts drills check format lint types contracts bench soak snapshots screens reference docs setup lock newest clean
+.PHONY: demo quick test alone coverage slow hosts drills check format lint types contracts bench soak snapshots screens reference docs man dist distcheck setup lock newest clean
 
 setup: $(VENV)/.ready
 
@@ -133,5 +133,17 @@ docs: $(DOCS_VENV)/.ready
 	NO_MKDOCS_2_WARNING=1 $(DOCS_VENV)/bin/mkdocs build
 	@echo "To read and search the site: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs"
 
+man: setup
+	mkdir -p dist
+	$(BIN)/python docs/man_page.py >dist/qd.1
+
+# The man page is a separate file: `qd deploy` repacks the installed packages, so the wheel holds nothing outside them.
+dist: man
+	rm -f dist/*.whl dist/*.tar.gz
+	$(BIN)/python -m hatchling build
+
+distcheck: dist
+	.ci/distcheck $(BIN)
+
 clean:
-	rm -rf $(VENV) $(NEWEST) $(DOCS_VENV) build/docs .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage .import_linter_cache
+	rm -rf $(VENV) $(NEWEST) $(DOCS_VENV) build/docs dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage .import_linter_cache

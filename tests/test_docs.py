@@ -5,6 +5,7 @@ from __future__ import annotations
 import configparser
 import contextlib
 import importlib
+import pkgutil
 import re
 import shlex
 import tomllib
@@ -47,7 +48,7 @@ def test_each_picture_is_on_a_page() -> None:
 
 def test_architecture_names_every_package_of_the_agent() -> None:
     named = set(re.findall(r"`(\w+)`", ARCHITECTURE))
-    packages = {path.stem for path in (ROOT / "agent").iterdir() if not path.name.startswith(("_", "."))}
+    packages = {module.name for module in pkgutil.iter_modules([str(ROOT / "agent")])} - {"__main__"}
     assert packages <= named
 
 
