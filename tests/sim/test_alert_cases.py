@@ -61,3 +61,24 @@ def test_silences_hold_through_new_specs_missed_polls_and_a_failover(rng: random
     assert world.arrivals == []
     world.run(60)
     assert {"nginx.service", "/srv"} <= {each.alert.subject for each in world.arrivals}
+
+
+@pytest.mark.parametrize("cut", [0, 2])
+def test_host_that_is_cut_off_does_not_resolve_a_silenced_alert_of_another(cut: int) -> None:
+    for seed in range(3):
+        hosts = [FullHost(number, 0, started_s=-1000.0 + number) for number in range(1, 4)]
+        world = FullWorld(random.Random(seed), hosts, rules_in_force([], {"phone": 0}))
+        silence = Silence("fleet name=n2", world.now.ms + 300_000, "ops", world.now.ms)
+        world.admin = AdminState(silences={"fleet name=n2": silence})
+        hosts[1].wrong = {"unit": 0.0}
+        world.run(200)
+        for has_cable in (False, True):
+            hosts[cut].has_cable = has_cable
+            world.changed()
+            world.run(75)
+        sent = [each for each in world.arrivals if each.alert.subject == "nginx.service"]
+        assert [each.word for each in sent] == ["firing"]
+        trackers = [agent.tracker for agent in world.agents() if agent.tracker]
+        alerts = [each for tracker in trackers for each in tracker.known_alerts.alerts.values()]
+        states = {(each.id, each.is_firing) for each in alerts if each.subject == "nginx.service"}
+        assert states == {(sent[0].alert.id, True)}

@@ -306,7 +306,10 @@ class AlertTracker:
             return self._rule_still_matches_on_dead_host(alert)
         was_always_muted = not alert.owed
         if was_always_muted:
-            return False  # Nobody was notified, so resolving can't announce a false recovery.
+            # Nobody was notified, so resolving can't announce a false recovery. But a host beyond a partition may
+            # be running, and resolving would also end the alert on the other side, which still sees the problem.
+            verdict = self.partition.verdict
+            return alert.node_id in verdict.cut_off_from or alert.node_id in verdict.unsure
         if alert.node_id not in self._fleet:
             return False
         if not self.inhibitor.is_observable(alert):
