@@ -61,8 +61,8 @@ class UnitWatch:
     ) -> list[Service]:
         """Polls the services, and returns `rows` with the missing, looping and noted ones marked or added.
 
-        `started` names the services that started within the last minute. `with_notes` also looks for stopped timers
-        and failed reloads, at one request per unit.
+        `started` names the services that started within the last minute. `with_notes` also looks for stopped timers,
+        hanging timer jobs and failed reloads, at one request per unit.
         """
         async with self._lock:
             await self._poll(manager, started)
@@ -70,7 +70,7 @@ class UnitWatch:
         if with_notes:
             from agent.host.services.unit_notes import read_notes  # an idle agent doesn't need it
 
-            for name, note in (await read_notes(manager)).items():
+            for name, note in (await read_notes(manager, monotonic_us())).items():
                 verdicts.setdefault(name, Verdict(is_missing=False, reason=note))
         found = {row.name: row for row in rows}
         for name in sorted({*verdicts, *self._looping}):
