@@ -109,6 +109,7 @@ def _base_row(
 ) -> ListedCheck:
     """Returns a check's row, without the fields for its certificate, outage and history."""
     target = status.target
+    headers = {name.lower(): value for name, value in status.check.headers.items()}
     return ListedCheck(
         name=status.check.name,
         kind=status.kind,
@@ -128,6 +129,7 @@ def _base_row(
         paused=status.pause.is_on,
         last_lines=_last_lines(aggregator, status),
         in_doubt=bool(status.awaited),
+        host_header=headers.get("host"),
     )
 
 

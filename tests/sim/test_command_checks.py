@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.checks.command_verdict import command_verdict
 from agent.checks.own_commands import Outcome, OwnCommands
 from agent.checks.probers import Host, Roster
-from agent.core.lists.checks import CHECKS
+from agent.core.lists.checks import CHECKS, check_problems
 from agent.core.lists.listing import Listing, Query
 from agent.rpc.unwatched import check_rows
 from agent.spec.spec_file import CheckSpec
@@ -165,3 +165,9 @@ def test_removed_check_keeps_its_history_for_30_days(days: int, states: list[str
     world.run(60)
     history = world.rows(query=Query(name="shop"))["shop"].history
     assert history is not None and [change.state for change in history.changes] == states
+
+
+def test_check_with_a_host_header_is_described_by_the_url_of_its_site() -> None:
+    watched = Watched(replace(SHOP, url="http://10.0.0.9:8080/health", headers={"Host": "shop.test"}))
+    [problem] = check_problems(watched.world.rows()["shop"])
+    assert problem.text.startswith("shop (http://shop.test/health at 10.0.0.9:8080) is ")

@@ -138,7 +138,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     deferred: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] = []
     """Receivers for which a notification has had to wait for a route's `hours`."""
     is_failed_run: bool = False
-    """True if a heartbeat's job has reported a failure."""
+    """True if a run of a heartbeat or timer job has failed."""
     was_routed: bool = False
     """True if routes have affected the alert's rule at some time since the alert fired."""
     unmuted_ms: UnixMs | None = None

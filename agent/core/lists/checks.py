@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from math import inf
 from typing import Annotated, Final
@@ -242,6 +243,7 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
             "the host that received its last ping: `node`, `node_id`, `absent`, and `planned` for a planned absence"
         ),
     ] = None
+    host_header: Annotated[str | None, Doc("the `Host` header that the check sets, if any")] = None
 
 
 def expiry_text(check: ListedCheck) -> str:
@@ -420,7 +422,15 @@ def _certificate_problem(check: ListedCheck, base: Problem) -> Problem:
 
 
 def _display_name(check: ListedCheck) -> str:
-    return check.name if check.kind == "heartbeat" else f"{check.name} ({shorten(check.target, 200)})"
+    if check.kind == "heartbeat":
+        return check.name
+    target = check.target
+    url = re.fullmatch(r"(https?://)([^/?]+)(.*)", target)
+    if check.host_header and url:
+        # Link to the site, because the probed address, such as 127.0.0.1, is useless on a phone.
+        scheme, address, path = url.groups()
+        target = f"{scheme}{check.host_header}{path} at {address}"
+    return f"{check.name} ({shorten(target, 200)})"
 
 
 def _has_expired(check: ListedCheck) -> bool:

@@ -210,6 +210,7 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
             ailment(row.node_id, failing(name)) for name in row.depends_on or () if row.is_failing
         ),
         is_recovering=row.recovering,
+        is_failed_run=row.is_failing and row.last_run is not None,
     )
     if last_error and not is_unhealthy and not row.is_failing:
         errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"

@@ -84,7 +84,7 @@ class Problem(NamedTuple):
 
     # --- routing
     is_failed_run: bool = False
-    """True if a heartbeat's job has reported a failure. A maintenance window only delays its notification."""
+    """True if a run of a heartbeat or timer job has failed. A maintenance window only delays its notification."""
     replaced_checks: tuple[str, ...] = ()
     """Names of the checks that raise no alert of their own, because this problem explains their failure."""
     check: str = ""

@@ -19,6 +19,7 @@ from tests.agent.alerts.route.test_timetable import (
     skip_to,
 )
 from tests.agent.alerts.test_check_matches import check, on
+from tests.agent.alerts.test_ends_and_holds import unit
 from tests.sim.test_command_checks import QUEUE, Watched
 
 WINDOW = '[[silence]]\non = "tag.role=db"\nschedule = "0 15 * * *"\nfor = "2h"\ntimezone = "UTC"\n'
@@ -168,6 +169,20 @@ def test_failed_run_in_a_window_is_notified_at_its_end(was_seen_down):
     assert mesh.titles() == []
     skip_to(mesh, WINDOW_END_MS)
     assert mesh.titles(60) == ["a: check failed: backup", "a: over: check failed: backup"]
+
+
+@pytest.mark.parametrize("is_timer_job", [False, True])
+def test_service_that_recovers_in_a_window_is_notified_only_if_it_is_a_timer_job(is_timer_job):
+    mesh = routed(WINDOW, route("b", after="30s"))
+    mesh.daemons = [unit(name="dump.service", last_run="failed" if is_timer_job else None)]
+    mesh.run(90)
+    mesh.daemons = [unit("stopped", name="dump.service", last_run="succeeded" if is_timer_job else None)]
+    mesh.run(30)
+    mesh.restart()
+    assert mesh.titles() == []
+    skip_to(mesh, WINDOW_END_MS)
+    title = "service failed: dump.service on n2"
+    assert mesh.titles(60) == ([f"a: {title}", f"a: over: {title}"] if is_timer_job else [])
 
 
 # --- alerts that stand for several hosts or checks
