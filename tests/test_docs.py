@@ -24,6 +24,20 @@ from tui.cli.program import command_first, program, split_verbose
 
 PAGES = (ROOT / "CHANGELOG.md", *TEXTS)
 ARCHITECTURE = TEXTS[DOCS / "internals/architecture.md"]
+SEARCH_TERMS = (
+    "notification",
+    "email",
+    "threshold",
+    "retention",
+    "rollback",
+    "failover",
+    "SMART",
+    "maintenance window",
+    "quiet hours",
+    "escalation",
+    "dead man's switch",
+    "uninstall",
+)
 
 
 def anchors(page: Path) -> set[str]:
@@ -38,6 +52,20 @@ def test_link_of_a_page_leads_to_a_file_and_a_heading(page: Path) -> None:
         target = page.parent / name if name else page
         assert target.exists(), name
         assert not anchor or anchor in anchors(target), f"{name}#{anchor}"
+
+
+def test_index_links_to_every_page() -> None:
+    """The site's navigation is built from these links."""
+    index = DOCS / "index.md"
+    linked = {DOCS / name for name in re.findall(r"\]\(([^)#]+)", TEXTS[index])}
+    assert set(DOCS.rglob("*.md")) - linked == {index}
+
+
+@pytest.mark.parametrize("term", SEARCH_TERMS)
+def test_common_search_term_is_in_a_heading_of_a_guide(term: str) -> None:
+    guides = "\n".join(text for page, text in TEXTS.items() if page.parent.name == "guides")
+    headings = re.findall(r"^#+ (.+)$", guides, re.MULTILINE)
+    assert any(term.lower() in heading.lower() for heading in headings)
 
 
 def test_each_picture_is_on_a_page() -> None:

@@ -40,3 +40,9 @@ def test_manual_has_each_step_of_the_manual_setup(start: str) -> None:
 def test_journey_types_each_command_of_the_readme() -> None:
     commands = {line for line in example_lines(TEXTS[ROOT / "README.md"]) if line.startswith("qd ")}
     assert {line for line in commands if not any(typed.startswith(line) for typed in TYPED)} == set()
+
+
+def test_journey_types_each_command_of_the_tutorial() -> None:
+    """The installation is not typed: tests/hosts/operator_machine.py installs the package from wheels."""
+    commands = example_lines(TEXTS[ROOT / "docs/guides/tutorial.md"]) - {"uv tool install ."}
+    assert commands and commands - TYPED == set()
