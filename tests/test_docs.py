@@ -118,10 +118,10 @@ def test_toml_block_parses_and_a_spec_is_valid(block: str) -> None:
 
 
 def commands_of_pages() -> list[str]:
-    """Returns each `qd` command that stands on a line of its own in an example, without its comment."""
+    """Returns each `qd` command that starts a line or follows a pipe in an example, without its comment."""
     found = []
     for page in PAGES:
-        found += re.findall(r"^    (qd\b.*)", page.read_text(encoding="utf-8"), re.MULTILINE)
+        found += re.findall(r"^    (?:.* \| )?(qd\b.*)", page.read_text(encoding="utf-8"), re.MULTILINE)
     return sorted({re.split(r"\s+(?:# |>>)", line)[0] for line in found})
 
 
