@@ -44,6 +44,7 @@ REFUSED_COUNTS_MS = 180_000
 """Time for which a host may refuse connections while it shuts down or starts."""
 LINE_DOWN: Final = "line_down"
 """The key under which a response with the list of checks reports an uplink outage (a `LineDown`)."""
+LINE_DOWN_PREFIX = "the internet line is probably down: "
 LINE = "(line)"
 """Kind and id of the synthetic row that represents an uplink outage. No real check can have this name."""
 LINE_STATE = "line down"
@@ -267,6 +268,7 @@ def check_problems(check: ListedCheck) -> Iterator[Problem]:
     if check.kind == LINE:
         yield base._replace(
             title=f"{check.name} is down",
+            reason=base.reason.removeprefix(LINE_DOWN_PREFIX),
             text=check.reason or "",
             more="qd checks",
             state=LINE_STATE,
@@ -516,7 +518,7 @@ def _uplink_rows(more: ListExtras) -> list[Row]:
         return []
     hosts = some_names((host.node for host in line.hosts), 3)
     reason = (
-        f"the internet line is probably down: all checks of public addresses fail on {hosts} ({line.detail}); "
+        f"{LINE_DOWN_PREFIX}all checks of public addresses fail on {hosts} ({line.detail}); "
         f"this affects {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
     )
     row = {
