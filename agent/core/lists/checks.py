@@ -268,7 +268,7 @@ def check_problems(check: ListedCheck) -> Iterator[Problem]:
     if check.kind == LINE:
         yield base._replace(
             title=f"{check.name} is down",
-            reason=base.reason.removeprefix(LINE_DOWN_PREFIX),
+            reason=(check.reason or "").removeprefix(LINE_DOWN_PREFIX),
             text=check.reason or "",
             more="qd checks",
             state=LINE_STATE,
