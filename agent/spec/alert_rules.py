@@ -164,7 +164,7 @@ def check_receiver(to: str) -> None:
                 f"{printable(to)!r} is not a contact; name one of `qd contacts`, or write json://HOST/PATH"
             )
         return
-    cure = "store the URL with `qd contacts add NAME URL`, and write NAME here"
+    advice = "store the URL with `qd contacts add NAME URL`, and write NAME here"
     try:
         parts = urlsplit(to)
         login = "@" in parts.netloc or parts.port == 0
@@ -172,10 +172,10 @@ def check_receiver(to: str) -> None:
         raise LocalError(f"not a URL ({error}); write it as json://HOST:PORT/PATH") from error
     keys = {key.lower() for key, _ in parse_qsl(parts.query, keep_blank_values=True)}
     if login or keys & {"user", "pass", "password", "token"} or any(key[:1] in (" ", "+") for key in keys):
-        raise LocalError(f"the URL contains a login, and every member can read the spec; {cure}")
+        raise LocalError(f"the URL contains a login, and every member can read the spec; {advice}")
     if parts.scheme not in SCHEMES:
         legal = ", ".join(f"{scheme}://" for scheme in SCHEMES)
-        raise LocalError(f"only {legal} URLs are allowed in a spec; {cure}")
+        raise LocalError(f"only {legal} URLs are allowed in a spec; {advice}")
     if not parts.hostname or not to.isascii() or not to.isprintable() or " " in to:
         raise LocalError("not a whole URL; write it as json://HOST:PORT/PATH")
 

@@ -441,10 +441,10 @@ def _check_signal(what: str, key: str, name: str) -> None:
     from agent.spec.key_hints import similar_word  # late: only for errors
 
     similar = similar_word(name, known)
-    cure = f"did you mean {similar}?" if similar else "use a name such as SIGTERM."
+    advice = f"did you mean {similar}?" if similar else "use a name such as SIGTERM."
     if key != "stop_signal":
-        cure += ' A command is a list: ["…"]'
-    raise LocalError(f"{what}: `{key}`: {printable(name)} is not a signal on this host; {cure}")
+        advice += ' A command is a list: ["…"]'
+    raise LocalError(f"{what}: `{key}`: {printable(name)} is not a signal on this host; {advice}")
 
 
 def _check_order(daemons: Iterable[DaemonSpec], text: str) -> None:

@@ -204,7 +204,7 @@ class AlertSpec(
     rename={"for_": "for", "again": "again"},
 ):
     """One `[[alert]]`: the rows that trigger it, and who is notified. With the name of a
-    [built-in alert](alerts.md#built-in-alerts) it changes that one."""
+    [built-in alert](alerts.md#built-in-alerts), the entry changes the built-in alert."""
 
     name: Annotated[str, Meta(min_length=1, max_length=64)]
     """The name in notifications."""

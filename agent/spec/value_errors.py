@@ -61,7 +61,8 @@ def error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> st
         )
         message = f'not the names of secrets; write secrets = {{ {name} = "{secret}" }}, and `qd secrets set {secret}`'
     elif first in _CHECK_FORMS:
-        key, message = first, _CHECK_FORMS[first]
+        key = first
+        message = _CHECK_FORMS[first]
     elif key == "readiness":
         message += "; use exec, sd_notify or none"
     elif key == "severity":

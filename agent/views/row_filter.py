@@ -54,7 +54,8 @@ def compile_filter(
     """Returns a test for an item at `now`; None if every item passes. `search(item)` is its text in lower case."""
     tests = [_compile(term, locator, schema, search, tags) for term in locator.terms]
     if locator.mesh is not None and "mesh" in schema:
-        wanted, mesh = locator.mesh, schema["mesh"].value
+        wanted = locator.mesh
+        mesh = schema["mesh"].value
         tests.append(lambda item, now: mesh(item, now) == wanted)
     if not tests:
         return None
@@ -171,7 +172,8 @@ def _literal(
 
 def _match(term: Term, column: Field) -> Predicate[Any]:
     wanted = [value.lower() for value in split_values(term.value)]
-    get, kind = column.value, column.kind
+    get = column.value
+    kind = column.kind
     if kind == "flag":
         if any(value not in _FLAGS for value in wanted):
             raise LocatorError(term.value_pos, f"{term.column} is yes or no")
