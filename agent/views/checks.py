@@ -155,7 +155,7 @@ VIEW: PolledView[CheckRow] = list_view(
     CHECKS,
     field("name", "", (8, 40), 0, role="name"),
     field.mesh(1),
-    field("state", "", (7,), 0, cell=STATES.cell, weight=_rank),
+    field("state", "", (8,), 0, cell=STATES.cell, weight=_rank),
     field("since_ms", "FOR", (4,), 1),
     field("took_ms", "TOOK", (5,), 2, kind="number", cell=lambda row, c, n: [(took_text(row.fields.took_ms), "text")]),
     field("recent", "LAST HOURS", (12, 24), 1, cell=_recent, ideal=None, grows=(5,)),
