@@ -21,7 +21,11 @@ def named(name: str) -> click.Command:
 
 
 def flags_in(text: str) -> list[str]:
-    return re.findall(r"^  (--[\w-]+)", text, re.MULTILINE)
+    """Returns the long name of each option.
+
+    Click caches a command's help option on first use, so whether `-h` precedes `--help` depends on earlier tests.
+    """
+    return re.findall(r"^  (?:-\w, )?(--[\w-]+)", text, re.MULTILINE)
 
 
 def test_every_command_that_takes_a_key_ends_its_help_with_the_common_options() -> None:
