@@ -177,7 +177,7 @@ class AdoptedService:
         if observed is not None and observed.job is not None:
             return f"{name}: {observed.job.status(wall_ms())}"
         if observed is not None and observed.state == "restarting":
-            return f"{name}: it ended, and will be restarted: {observed.reason or 'reason unknown'}"
+            return f"{name}: exited and will be restarted: {observed.reason or 'reason unknown'}"
         return name
 
     @property
@@ -250,7 +250,7 @@ class AdoptedService:
     def stop(self, timeout_s: float) -> None:
         """Has the manager stop the service normally, and kills it after `timeout_s` if a limit is set."""
         if self._context.is_host_leaving():
-            self.detach("its host leaves the mesh: it is left as it is")
+            self.detach("left unchanged: its host is leaving the mesh")
             return
         first_request = self._requested != "stop"
         self._requested = "stop"
@@ -367,9 +367,9 @@ class AdoptedService:
         """Reports a service whose manager gives no answer: as ended if its process is gone, else as unknown."""
         if self.up and self.observed is not None and self._process_seen and not _process_exists(self.pid):
             ended = self.observed._replace(state="failed", clean=False, pid=None, health=None)
-            self._apply_observation(ended._replace(reason=f"it ended; {why}"))
+            self._apply_observation(ended._replace(reason=f"exited; {why}"))
         else:
-            self.unknown_reason = f"its present state is unknown: {why}"
+            self.unknown_reason = f"its current state is unknown: {why}"
             self._health.reported = DaemonHealth.DEGRADED, self.unknown_reason
             self._health.publish()
 

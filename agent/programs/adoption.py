@@ -49,9 +49,7 @@ class ServiceAdoption:
         for name, service in tuple(self._services.items()):
             spec = specs.get(name)
             if spec is None or spec.adopts != service.spec.adopts:
-                self._services.pop(name).detach(
-                    "this node no longer manages it: it is left as it is", forget=True
-                )
+                self._services.pop(name).detach("left unchanged: this node no longer manages it", forget=True)
             else:
                 service.define(spec)
         for name, spec in specs.items():
@@ -77,7 +75,7 @@ class ServiceAdoption:
     def release(self) -> None:
         """Releases all services, because the agent ends. They keep running."""
         for service in self._services.values():
-            service.detach("the agent stops: it is left as it is")
+            service.detach("left unchanged: the agent is stopping")
         self._services = {}
 
     @property

@@ -215,7 +215,7 @@ class Assignments:
         if state.draining:
             return "its node is in maintenance" if state.maintenance.draining else "its node is drained"
         if spec is None:
-            return "the spec no longer has it"
+            return "removed from the spec"
         if self._is_limited:
             return f'this host has max_role = "{self._context.settings.max_role}"'
         if (by := self.stopped_by(name)) is not None:

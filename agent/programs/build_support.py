@@ -68,7 +68,7 @@ class BuildSupport:
             why = too_old(*old, to=f"read {compat.unsupported_keys(content.decode())}")
             records = (member.record for member in self._fanout.live_members())
             own = [record.name for record in records if record.name in old and not record.is_host]
-            raise Refused("old_build", f"{why}, but a workstation with `qd update {own[0]}`" if own else why)
+            raise Refused("old_build", f"{why}, or a workstation with `qd update {own[0]}`" if own else why)
         new_key = compat.key_since_0_6(content.decode(errors="replace"))
         if new_key is not None:
             # The level also reveals an old host that was too slow to respond.
@@ -108,7 +108,7 @@ class BuildSupport:
 
     def refuse_without_trial(self) -> None:
         """Raises Refused `old_build` with the names of live nodes that can't go back to an earlier spec by themselves."""
-        _require(self._live_hosts(), UNDOING, "go back to the spec before by itself")
+        _require(self._live_hosts(), UNDOING, "roll back a spec automatically")
 
     def refuse_without_secrets(self) -> None:
         """Raises Refused `old_build` with the names of live hosts that know no secrets and no stored contacts."""
@@ -130,8 +130,8 @@ class BuildSupport:
         if silent := {hosts[node] for node in hosts.keys() - answered} - responses.missing.old:
             raise Refused(
                 "no_answer",
-                f"{some_names(sorted(silent))}: no answer, so nothing is confirmed; all hosts go back to the spec before "
-                "when the time is over",
+                f"{some_names(sorted(silent))}: no response, so nothing is confirmed; all hosts roll back "
+                "to the previous spec at the deadline",
             )
         having = {
             id_text(member.id)
@@ -140,7 +140,7 @@ class BuildSupport:
             if change.id == confirm_id
         }
         if gone := sorted(hosts[node] for node in answered - having):
-            raise Refused("too_late", f"{some_names(gone)}: went back to the spec before already")
+            raise Refused("too_late", f"{some_names(gone)}: already rolled back to the previous spec")
 
     def refuse_old_host(self, node: int) -> None:
         """Raises Refused `old_build` for a host that would not obey an order when it is back, by its last record."""
@@ -166,7 +166,9 @@ class BuildSupport:
         if instead:
             records += [entry.record for entry in self._inventory.away()]
         _require(
-            (record for record in records if record.kind not in NO_HOSTS), ROLE_APPEND, "give the role append"
+            (record for record in records if record.kind not in NO_HOSTS),
+            ROLE_APPEND,
+            "grant the role append",
         )
 
     def refuse_bound(self, signer: SignerKey) -> None:

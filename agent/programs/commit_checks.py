@@ -60,8 +60,8 @@ class CommitChecks:
         if args.confirm is not None or (args.sha256, args.base) != (spec.sha256, spec.op_id):
             raise Refused(
                 "unconfirmed",
-                f"a spec by {spec.by} waits to be confirmed; run `qd confirm {spec.confirm.id}`, or wait "
-                f"{trial.left_ms / 1000:.0f} s until it is undone",
+                f"a spec by {spec.by} is awaiting confirmation; run `qd confirm {spec.confirm.id}`, or wait "
+                f"{trial.left_ms / 1000:.0f} s for the rollback",
             )
         nodes = self._admin.state().nodes
         ended = {node for node, each in nodes.items() if each.ended and each.ended.at_ms >= spec.at_ms}
@@ -107,8 +107,8 @@ class CommitChecks:
         pinged = {name for name, contact in self._admin.state().contacts.items() if contact.ping_ms}
         for alert in spec.alert:
             for name in pinged.intersection(alert.to or ()):
-                what = f"alert {alert.name}: `to`: {name} was added with --ping, and gets no messages"
-                raise Refused("bad_spec", f"{what}; name another contact")
+                what = f"alert {alert.name}: `to`: {name} was added with --ping and gets no notifications"
+                raise Refused("bad_spec", f"{what}; use another contact")
         self._build_support.refuse_misread(spec)
         if spec.route:
             self._check_route_contacts(spec, held)

@@ -246,7 +246,7 @@ class NodeChains:
         elif node not in self._other_genesis and len(self._other_genesis) < MAX_OTHER_ROSTERS:
             self._other_genesis.add(node)
             name = self._name_of(node)
-            why = f"{name} started with other operators than {self._context.name}: compare genesis_operators"
+            why = f"{name} started with different operators than {self._context.name}: compare genesis_operators"
             self._context.events.emit("roster.differs", other=name, reason=why)
 
     # --- folded state
@@ -304,7 +304,8 @@ class NodeChains:
 
     def _end_trial(self, spec: SpecInForce) -> None:
         """Goes back to the spec before, because nobody confirmed this one in time."""
-        what, why = f"spec {spec.op_id}", "not confirmed in time, so the one before is in force again"
+        what = f"spec {spec.op_id}"
+        why = "not confirmed in time, so the previous spec is active again"
         record_effect(self._context.journal, "undo", spec.op_id, spec.by, "done", why, what)
         reason = f"{what}: {why}"
         self._context.events.emit("unconfirmed.undone", op_id=spec.op_id, by=spec.by, reason=reason)
@@ -328,12 +329,14 @@ class NodeChains:
         if self._chain_spec in (None, self.spec_record):
             return []
         result = (
-            "runs none of its daemons and checks" if self.spec_record is None else "goes by the one before"
+            "runs none of its daemons and checks" if self.spec_record is None else "uses the previous one"
         )
         if self._chain_spec == self._unreadable_spec:
-            return [f"this node can't read the spec in force, and {result}: {self._why_unreadable}"]
+            return [f"this node can't read the active spec, and {result}: {self._why_unreadable}"]
         is_late = time.monotonic() - self._spec_wanted_s > SPEC_FETCH_S
-        return [f"this node gets no copy of the spec in force, and {result}; `qd apply` it again"] * is_late
+        if not is_late:
+            return []
+        return [f"this node can't fetch the active spec, and {result}; `qd apply` it again"]
 
     # --- commits
 
@@ -443,7 +446,7 @@ class NodeChains:
         if others := sorted(self._name_of(node) for node in self._other_genesis):
             names = some_names(others, MAX_NAMED)
             path = self._context.home.mesh_genesis_file(self._context.mesh)
-            found.append(f"{names}: started with other operators than this node; compare {path} on both")
+            found.append(f"{names}: started with different operators than this node; compare {path} on both")
         return found
 
     def _damage(self) -> list[str]:

@@ -55,10 +55,10 @@ class NodeTags:
         given, record = self._context.settings.tag, self._pool.swim.local.record
         wanted = {key: value for key, value in {**record.tags, **add}.items() if key not in remove}
         if wanted == record.tags:
-            return "nothing changed: it has these tags already"
+            return "nothing changed: the node already has these tags"
         if len(wanted) > MAX_TAGS or tags_excess(msgspec.structs.replace(record, tags=wanted)) > 0:
             raise Refused(
-                "too_long", "the node would have too many tags, or too long ones; remove some with --untag"
+                "too_long", "the node's tags would be too many or too long; remove some with --untag"
             )
         changes = {
             key: (given.get(key), wanted.get(key))

@@ -37,7 +37,7 @@ class Recorder:
             self._file: BinaryIO = path.open("wb", buffering=0)
             self._file.write(msgspec.json.encode(RunHeader(this_node, config.overrides())) + b"\n")
         except OSError as error:
-            raise LocalError(f"record {path}: {error.strerror}; name a file that can be written") from error
+            raise LocalError(f"record {path}: {error.strerror}; specify a writable file") from error
 
     def write(self, event: Event) -> None:
         """Adds an event, which the next `flush` writes."""

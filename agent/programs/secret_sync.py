@@ -109,7 +109,7 @@ class SecretSync:
     async def _serve(self, link: Link, request: SecretValuesRequest) -> SecretValuesResponse:
         caller = next((m.record for m in self._fanout.live_members() if m.id == link.login.node), None)
         if caller is None or not may_hold_secrets(caller.kind, caller.max_role):
-            raise Refused("max_role", "only hosts with max_role admin are given secrets and contacts")
+            raise Refused("max_role", "only hosts with max_role admin receive secrets and contacts")
         found = (self._store.envelope_for(digest, caller.pub) for digest in request["digests"])
         return {"envelopes": [envelope for envelope in found if envelope is not None]}
 

@@ -182,7 +182,7 @@ class ArtifactCopies:
             message = response.get("message")
             signature = response.get("signature")
             if not isinstance(message, bytes) or not isinstance(signature, str):
-                raise RemoteError(f"{name}: no signed put is shown")
+                raise RemoteError(f"{name}: the signed put is missing")
             signer = self._verify(message, signature, NAMESPACE)
             put = decode_put(message)
             if put.args.name != name or put.message.mesh != self._context.mesh:

@@ -133,7 +133,7 @@ class ArtifactRequests:
         if entry.name in self._reserved or (key is not None and key[0] == "chain"):
             raise Refused("name_taken", f"{entry.name} is a chain; give the file another --name")
         if self._context.is_draining():
-            raise Refused("draining", "this node is being emptied; use another one with --via")
+            raise Refused("draining", "this node is being drained; use another one with --via")
         if self._running_puts >= CONCURRENT_PUTS_MAX:
             raise Refused("busy", f"{self._running_puts} files are already being stored here; try again")
         current = self._context.holdings.current(("artifact", entry.name))
@@ -182,7 +182,7 @@ class ArtifactRequests:
         if current is None and link.login.kind != "member":
             raise Refused("unknown", f"{name}: no stored file has this name; see `qd chains`")
         if link.login.kind != "member":
-            raise Unreachable(f"{name}: no node that has it answers")
+            raise Unreachable(f"{name}: no node with a copy responds")
         raise Refused("unknown", f"{name}: this node has no copy")
 
     def _entry_row(self, entry: ArtifactEntry) -> Artifact:

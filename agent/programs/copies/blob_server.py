@@ -106,7 +106,7 @@ class BlobServer:
     def _in_range(self, key: str, value: int) -> int:
         if not 0 <= value <= SIZE_MAX_BYTES:
             self.counters["blob_malformed"] += 1
-            raise RemoteError(f"{key}: a number of at most {SIZE_MAX_BYTES} expected")
+            raise RemoteError(f"{key}: expected a number of at most {SIZE_MAX_BYTES}")
         return value
 
     @contextlib.contextmanager

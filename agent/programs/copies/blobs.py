@@ -100,7 +100,7 @@ class BlobStore:
             self._load()
         except OSError as error:
             raise LocalError(
-                f"artifacts {self.folder}: {error.strerror or error}; it needs a disk that you can write to"
+                f"artifacts {self.folder}: {error.strerror or error}; use a writable disk"
             ) from error
         return self
 
@@ -219,7 +219,7 @@ class BlobStore:
             raise Refused(
                 "disk_full",
                 f"{free // 2**20} MiB are free, {more // 2**20} MiB more are needed and "
-                f"{self.reserve_bytes // 2**20} MiB stay in reserve; it continues when there is free space",
+                f"{self.reserve_bytes // 2**20} MiB stay in reserve; free some space to continue",
             )
 
     def partial_file(self, hash: str, size: int, hashes: bytes) -> PartialFile:

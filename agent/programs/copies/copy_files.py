@@ -85,7 +85,7 @@ class CopyFiles:
 
     def _path(self, node: int, part: str) -> Path:
         if not _PART.fullmatch(part):
-            raise RemoteError(f"{part[:64]!r}: no part of a node's copies")
+            raise RemoteError(f"{part[:64]!r}: not a part of a node's copies")
         return self._folder / id_text(node) / part.replace("/", ",")
 
     def _make_room(self) -> None:

@@ -12,7 +12,7 @@ from discovery.errors import Refused
 def disk_refusal(error: OSError, subject: str) -> Refused:
     """Refusal for a disk error: `disk_full`, or `disk` for any other cause."""
     if error.errno in DISK_FULL_ERRNOS:
-        return Refused("disk_full", f"{subject}: {error.strerror}; it continues when there is free space")
+        return Refused("disk_full", f"{subject}: {error.strerror}; free some space to continue")
     return Refused("disk", f"{subject}: {error.strerror or error}; check the disk")
 
 

@@ -118,7 +118,7 @@ def decode_announcement(body: object) -> HoldingsAnnouncement:
     try:
         return msgspec.convert(body, HoldingsAnnouncement, strict=True)
     except msgspec.ValidationError as error:
-        raise RemoteError(f"no announcement of holdings: {error}") from error
+        raise RemoteError(f"invalid announcement of holdings: {error}") from error
 
 
 def decode_summary(body: object) -> HoldingsSummary | None:

@@ -255,7 +255,7 @@ async def _request_announcement(link: Link, since: Version | None) -> HoldingsAn
             if len(changes) > ITEMS_MAX:
                 raise RemoteError(f"an announcement of more than {ITEMS_MAX} holdings")
     if head is None or len(head) != 3:
-        raise RemoteError("no announcement of holdings: without a beginning")
+        raise RemoteError("invalid announcement of holdings: the first part is missing")
     return decode_announcement([*head, changes])
 
 

@@ -39,7 +39,7 @@ class PutAuthorizer:
     def __call__(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
         """Returns the authorised put. Otherwise Refused, with the codes of any other operation."""
         if len(message) > MESSAGE_MAX_BYTES or len(signature) > SIGNATURE_MAX_BYTES:
-            raise Refused("too_large", "a put and its signature of at most 16 KiB each are read")
+            raise Refused("too_large", "a put and its signature must be at most 16 KiB each")
         signer = sshsig.verify(message, signature, NAMESPACE)
         context = AuthorizationContext(
             *self._op_context, lambda op_id: None, self._take_nonce, self._state(), self._max_role

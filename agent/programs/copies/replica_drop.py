@@ -115,7 +115,7 @@ class ReplicaDrop:
             self.released.discard(name)
             self.cancel(key)
             self._context.send_event(LocalReplicaIntent(name, "none"))
-            self._emit("placement.dropped", name, "own copy removed: enough other nodes have one")
+            self._emit("placement.dropped", name, "local copy removed: enough other nodes have one")
         finally:
             del self._dropping[key]
 
@@ -185,7 +185,7 @@ class ReplicaDrop:
         if not holder.covers(key[1], head):
             return {"holds": False, "why": "this node has another version"}
         if self._context.is_draining():
-            return {"holds": False, "why": "this node is being emptied"}
+            return {"holds": False, "why": "this node is being drained"}
         irrevocable = self._dropping.get(key)
         if irrevocable or (irrevocable is False and caller > self._context.node_id):
             return {"holds": False, "why": "this node is dropping its copy"}

@@ -142,7 +142,7 @@ class SnapshotCopies:
                         elif isinstance(item, bytes) and len(data) + len(item) <= SNAPSHOT_MAX_BYTES:
                             data += item
                         else:
-                            raise RemoteError("snapshot: at most 16 MiB of bytes expected")
+                            raise RemoteError("snapshot: expected at most 16 MiB of binary data")
         except TimeoutError as error:
             raise RemoteError(f"snapshot: not sent within {FETCH_TIMEOUT_S:g} s") from error
         if version is None:
@@ -177,7 +177,7 @@ class SnapshotCopies:
                 await self._offer(name, version)
             if (size := self._own.size(name)) > SNAPSHOT_MAX_BYTES:
                 self._report_missing(
-                    name, f"its snapshot has {size:,} bytes, so the last one up to 16 MiB counts"
+                    name, f"its snapshot has {size:,} bytes, so the last one within 16 MiB is used"
                 )
         finally:
             del self._sending[name]
@@ -299,5 +299,5 @@ def _daemon_of(request: SnapshotRequest) -> str:
     """Returns the name of a daemon in a call."""
     name = request["name"]
     if not DAEMON_NAME.fullmatch(name):
-        raise RemoteError(f"{name[:64]!r}: no name of a daemon")
+        raise RemoteError(f"{name[:64]!r}: not a valid daemon name")
     return name

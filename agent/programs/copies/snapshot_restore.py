@@ -76,7 +76,7 @@ class SnapshotRestore:
         for name in wanted:
             if name in self._replaced:
                 if name in running:
-                    found[name] = f"was started elsewhere later, says {self._replaced[name]}"
+                    found[name] = f"was started elsewhere later, according to {self._replaced[name]}"
                     continue
                 del self._replaced[name]
                 self._ready.discard(name)
@@ -84,7 +84,7 @@ class SnapshotRestore:
                 self._ready.add(name)
             if name not in self._ready:
                 if name not in self._searches:
-                    self._hold_reasons[name] = "asks for its last snapshot"
+                    self._hold_reasons[name] = "requesting its last snapshot"
                     self._searches[name] = self._tasks.spawn(self._search(name))
                 found[name] = self._hold_reasons[name]
         return found
@@ -115,10 +115,10 @@ class SnapshotRestore:
                 asked = choice.runs_on
                 if asked is None:
                     self.elsewhere.discard(name)
-                    self._hold(name, f"no answer from {self._name_of(silent[0])}")
+                    self._hold(name, f"no response from {self._name_of(silent[0])}")
                 else:
                     self.elsewhere.add(name)
-                    self._hold(name, f"waits for the end of the one on {self._name_of(asked)}")
+                    self._hold(name, f"waiting for the instance on {self._name_of(asked)} to stop")
             else:
                 try:
                     version, data = await self._copies.fetch(choice.node, name)

@@ -39,7 +39,7 @@ class UploadSource:
                 raise IsADirectoryError(21, "Is a directory")
             self.size = os.fstat(self._handle).st_size
         except OSError as error:
-            raise LocalError(f"{path}: {error.strerror}; name a file that you can read") from error
+            raise LocalError(f"{path}: {error.strerror}; specify a readable file") from error
         self._hasher = ChunkHasher()
 
     @property
@@ -116,5 +116,5 @@ class UploadSource:
 
 def _in_range(key: str, value: int) -> int:
     if not 0 <= value <= SIZE_MAX_BYTES:
-        raise RemoteError(f"{key}: a number expected")
+        raise RemoteError(f"{key}: expected a number")
     return value

@@ -300,7 +300,7 @@ class UserChains:
 
     async def _sync_from(self, name: str, sources: Sequence[int]) -> None:
         """Syncs with every source that answers, because any of them may have the newest records."""
-        last: QuarterdeckError = Unreachable(f"chain {name}: no node that has it answers")
+        last: QuarterdeckError = Unreachable(f"chain {name}: no node with a copy responds")
         got = False
         for node in sources:
             member = self._members().get(node)
@@ -405,7 +405,7 @@ class UserChains:
         cure = (
             "a node will create it soon, try again"
             if name in self._spec
-            else "name it in a [[chain]] of the spec"
+            else "declare it in a [[chain]] of the spec"
         )
         return Refused("not_held", f"chain {name[:64]}: no running node has it; {cure}")
 

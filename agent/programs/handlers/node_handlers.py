@@ -100,7 +100,9 @@ class NodeHandlers:
 
     async def _forget(self, op: Op, by: str) -> str:
         name = op.args_as(Forget).name
-        return f"{name} is off the list; it can still come back: `qd rotate-key --retire 1s` locks it out"
+        return (
+            f"{name} was removed from the list but can still rejoin: `qd rotate-key --retire 1s` locks it out"
+        )
 
     async def _invite(self, op: Op, by: str) -> None:
         self._invitations.reserve_token(op.op_id, op.args_as(Invite).ttl_ms, by)
@@ -159,7 +161,7 @@ class NodeHandlers:
                 return "it was already cordoned"
             case "uncordon" if not state.life.cordon:
                 return (
-                    "its drain cordons it: `qd resume` ends both"
+                    "the drain keeps the node cordoned: `qd resume` ends both"
                     if state.life.drain
                     else "it was not cordoned"
                 )

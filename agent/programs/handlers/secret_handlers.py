@@ -46,7 +46,7 @@ class SecretHandlers:
     def _check(self, op: Op) -> None:
         if not self._context.place.secrets.holder:
             raise Refused(
-                "max_role", f"{self._context.name} is given no secrets or contacts; name another host"
+                "max_role", f"{self._context.name} doesn't receive secrets or contacts; use another host"
             )
         self._build_support.refuse_without_secrets()
         if isinstance(op.args, AddContact) and op.args.report is not None:
@@ -57,7 +57,7 @@ class SecretHandlers:
         if isinstance(op.args, AddContact) and op.args.ping_ms is not None:
             for alert in self._chains.spec.alert:
                 if op.args.name in (alert.to or ()):
-                    why = f"alert {alert.name} has {op.args.name} in `to`, and no message goes to a --ping contact"
+                    why = f"alert {alert.name} has {op.args.name} in `to`, and a --ping contact gets no notifications"
                     raise Refused("in_use", f"{why}; choose another name")
 
     async def _take(self, op: Op, content: bytes | None) -> None:
@@ -69,7 +69,7 @@ class SecretHandlers:
         except RemoteError as error:
             raise Refused("malformed", str(error)) from error
         if not value or b"\0" in value:
-            raise Refused("malformed", "the value is empty, or has a NUL in it")
+            raise Refused("malformed", "the value is empty or contains a NUL byte")
         if isinstance(args, AddContact):
             await self._check_contact(args, value)
         try:
@@ -80,7 +80,7 @@ class SecretHandlers:
     async def _spread(self, op: Op, by: str) -> str | None:
         if await self._sync.spread(_args(op).sha256):
             return None
-        return f"only {self._context.name} has it so far; the other hosts fetch it when they answer"
+        return f"only {self._context.name} has it so far; the other hosts fetch it once they are reachable"
 
 
 def _args(op: Op) -> SetSecret | AddContact:

@@ -185,5 +185,5 @@ def refusal(state: State, op: str, maintenance: MaintenanceState = MaintenanceSt
         return Refused("in_maintenance", "the node is in maintenance; `qd maintenance exit` ends it")
     if op == "exit_maintenance" and maintenance not in EXITED_FROM:
         words = maintenance.value.replace("_", " ")
-        return Refused("not_in_maintenance", f"it is not in maintenance: its status is {words}")
+        return Refused("not_in_maintenance", f"the node is not in maintenance: its status is {words}")
     return None

@@ -188,10 +188,10 @@ def _held_back(snapshot: Snapshot, now_ms: int) -> list[HeldBackStep]:
         if view.held or view.held_by_cordon:
             found.append({"what": f"start daemon {key}", "reason": _held_by(view), "in_ms": None})
         elif view.waits_for is not None and view.state == "stopped":
-            why = f"{view.waits_for} is not running well yet"
+            why = f"{view.waits_for} is not healthy yet"
             found.append({"what": f"start daemon {key}", "reason": why, "in_ms": None})
         elif view.state in ("backing_off", "crash_looping"):
-            why = "backs off after a crash" if view.state == "backing_off" else "crash-looping"
+            why = "backing off after a crash" if view.state == "backing_off" else "crash-looping"
             found.append(
                 {"what": f"start daemon {key}", "reason": why, "in_ms": _left(now_ms, view.until_ms)}
             )

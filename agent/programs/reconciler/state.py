@@ -347,7 +347,7 @@ class EngineState:
             for key, code in sorted(self.unhealthy_daemons.items(), key=lambda item: str(item[0]))[:MAX_NAMED]
         }
         if more := len(self.unhealthy_daemons) - len(causes):
-            causes[Cause(CauseCode.MORE_DAEMONS)] = f"{more} more daemons in trouble"
+            causes[Cause(CauseCode.MORE_DAEMONS)] = f"{more} more daemons with problems"
         return causes | self.own_health.causes(self.config)
 
     def remaining_work(self) -> list[str]:

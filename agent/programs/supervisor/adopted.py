@@ -21,7 +21,7 @@ def taken_over_text(running_ms: int) -> str:
         return ""
     from agent.core.formatting import age  # imported here because an idle agent needs no views
 
-    return f"taken over, it had run for {age(running_ms)}"
+    return f"taken over after running for {age(running_ms)}"
 
 
 class AdoptedUnit(Protocol):

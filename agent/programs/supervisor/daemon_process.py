@@ -370,7 +370,7 @@ class DaemonProcess:
         """Reports a snapshot that could not be saved, once for each reason."""
         self.has_snapshots = True
         if result not in (SNAPSHOT_SAVED, self._snapshot_result):
-            self._report_failure(f"snapshot not saved, the one before stays: {result}")
+            self._report_failure(f"snapshot not saved, the previous one is kept: {result}")
         self._snapshot_result = result
         self._context.on_snapshot(self.run.daemon)
 

@@ -131,17 +131,17 @@ def _explain_missing(program: str, env: Mapping[str, str], system_error: str) ->
         words = program.split()
     if len(words) > 1:
         listed = ", ".join(f'"{escaped(word)}"' for word in words)
-        return f"no program has this name; `command` is a list of words: [{listed}]"
+        return f"no program has this name; `command` is a list of arguments: [{listed}]"
     if "/" in program:
         return system_error
     folders = escaped(":".join(os.get_exec_path(env)))
-    return f"{system_error}: not in PATH ({folders}); install it or give its whole path"
+    return f"{system_error}: not in PATH ({folders}); install it or use its full path"
 
 
 def _whole_path_hint(word: str, env: Mapping[str, str]) -> str:
     home = env.get("HOME")
     if home is None or not word.startswith("~/"):
-        return "write the whole path"
+        return "use the full path"
     return f"write {escaped(home.rstrip('/') + word[1:])}"
 
 

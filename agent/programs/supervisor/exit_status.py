@@ -61,7 +61,7 @@ def with_full_disk(event: DaemonLifecycle, full: FullDisk | None) -> DaemonLifec
     """Returns a crash with the full disk in its reason. Other events stay as they are."""
     if full is None or event.signal != "crashed":
         return event
-    reason = f"{event.reason}; disk {full.mount} is full: remove some files, and it starts at once"
+    reason = f"{event.reason}; disk {full.mount} is full: remove some files, and it starts immediately"
     return msgspec.structs.replace(event, reason=reason, full_disk=str(full.folder))
 
 

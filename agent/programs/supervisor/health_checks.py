@@ -53,7 +53,7 @@ async def check_once(check: HealthCheck, spec: DaemonSpec, env: Mapping[str, str
         async with asyncio.timeout(check.timeout_s):
             return await _check_exec(check.exec, spec, env, check.timeout_s)
     except TimeoutError:
-        return f"exec check: no answer within {check.timeout_s:g} s"
+        return f"exec check: no response within {check.timeout_s:g} s"
     except DispatchError as error:
         return f"exec check: {error.reason}"
     except OSError as error:
@@ -81,7 +81,7 @@ async def _check_address(check: HealthCheck) -> str:
     if found.ok:
         return ""
     if found.result == "timeout":
-        return f"{kind} check: no answer within {check.timeout_s:g} s"
+        return f"{kind} check: no response within {check.timeout_s:g} s"
     if found.status is not None:
-        return f"http check: answered {found.detail}"
+        return f"http check: returned {found.detail}"
     return f"{kind} check: {endpoint.host_header}: {found.detail}"

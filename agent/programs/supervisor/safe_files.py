@@ -68,7 +68,7 @@ def _open(name: str, flags: int, folder: int) -> int:
     try:
         info = os.fstat(fd)
         if not stat.S_ISREG(info.st_mode) or info.st_nlink != 1:
-            raise OSError(errno.ELOOP, "not a regular file, or it has several names", name)
+            raise OSError(errno.ELOOP, "not a regular file, or it has several hard links", name)
         os.set_blocking(fd, True)
     except BaseException:
         os.close(fd)

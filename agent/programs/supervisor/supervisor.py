@@ -212,7 +212,7 @@ class Supervisor:
                 if name not in self._starting or not self._admit(name, resources):
                     return  # stopped meanwhile, or held back by the engine
             if not spec.entry_point and not spec.command:
-                raise DispatchError(f"daemon {name}: neither `command` nor `entry_point`; say what to run")
+                raise DispatchError(f"daemon {name}: neither `command` nor `entry_point`; set one of them")
             await self._launch(spec)
         except OSError as error:
             from agent.programs.supervisor.exec_errors import resource_error
@@ -443,7 +443,7 @@ class Supervisor:
                 with contextlib.suppress(OSError):
                     path.parent.mkdir(exist_ok=True, mode=0o700)
                     path.unlink()
-                left = "what was left of its last run is stopped" if name in found else "it was not running"
+                left = "stopping processes left from its last run" if name in found else "it was not running"
                 context.on_failure(name, f"{path} was {'damaged' if is_damaged else 'missing'}; {left}")
         return runs
 

@@ -183,7 +183,7 @@ def test_adopted_unit_keeps_running_after_agent_end_or_removal_from_spec(
             await engine.hears("started")
             assert engine.adopting.present == engine.adopting.running == {"web"}
             end()
-            assert "left as it is" in await engine.hears("released")
+            assert "left unchanged" in await engine.hears("released")
         assert there.asked == [] and there.units[NGINX]["ActiveState"] == "active"
 
     run_scenario(socket_folder, monkeypatch, scenario)
@@ -227,7 +227,7 @@ def test_adopted_unit_survives_drain_of_leaving_host_and_is_watched_again_if_hos
         assert adopted is not None
         (tmp_path / LEAVING_FILE).touch()
         adopted.stop(5.0)
-        assert "left as it is" in await engine.hears("released")
+        assert "left unchanged" in await engine.hears("released")
         assert there.asked == [] and not engine.adopting.running
         (tmp_path / LEAVING_FILE).unlink()
         while not engine.adopting.running:  # the engine, too, tries again until its connection is back
@@ -275,7 +275,7 @@ def test_crashed_adopted_unit_is_reported_and_restarted_only_without_restart_by_
             NGINX, "activating", "auto-restart", Result="exit-code", ExecMainStatus=1, ExecMainCode=1
         )
         assert await engine.hears("crashed") == "exit status 1"
-        assert adopted.status == f"unit {NGINX}: it ended, and will be restarted: exit status 1"
+        assert adopted.status == f"unit {NGINX}: exited and will be restarted: exit status 1"
         await adopted.start()
         assert there.asked == []  # systemd is at it
         there.becomes(NGINX, "active", "running", Result="success", NRestarts=1)
@@ -361,7 +361,7 @@ def test_unit_that_ran_before_the_agent_has_its_true_age(
         there.add(NGINX, StateChangeTimestampMonotonic=began_us)
         engine = EngineEvents(tmp_path)
         engine.adopting.set_specs({"web": SPEC})
-        assert (await engine.hears("started")).startswith("taken over, it had run for 1m")
+        assert (await engine.hears("started")).startswith("taken over after running for 1m")
         assert 78_000 <= engine.running_ms < 120_000
 
     run_scenario(socket_folder, monkeypatch, scenario)

@@ -200,7 +200,7 @@ def test_reason_why_a_daemon_ended_is_its_new_place_or_the_spec() -> None:
         host.wanted._running = frozenset()
         host.wanted.evaluate()
         assert host.wanted.stop_reason("a") == f"it runs on {other.record.name}"
-        assert host.wanted.stop_reason("ghost") == "the spec no longer has it"
+        assert host.wanted.stop_reason("ghost") == "removed from the spec"
 
     play(DaemonSpec(name="a", command=["x"]), then=then)
 

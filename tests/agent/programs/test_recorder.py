@@ -122,7 +122,7 @@ def test_record_of_an_earlier_process_is_renamed_and_kept(tmp_path: Path) -> Non
 
 
 def test_record_that_cannot_be_opened_is_refused_in_one_line(tmp_path: Path) -> None:
-    with pytest.raises(LocalError, match=r"record .*/no/run\.jsonl: No such file or directory; name a file"):
+    with pytest.raises(LocalError, match=r"record .*/no/run\.jsonl: No such file or directory; specify a"):
         Recorder(tmp_path / "no" / "run.jsonl", 1, CONFIG)
 
 

@@ -145,7 +145,7 @@ def test_interrupted_get_resumes_from_partial_file(
     [
         (("get", "nothing"), 2, "nothing: no stored file has this name; see `qd chains`"),
         (("get", "../x"), 2, "../x: not a valid name for a stored file; use a-z"),
-        (("put", "missing"), 2, "missing: No such file or directory; name a file that you can read"),
+        (("put", "missing"), 2, "missing: No such file or directory; specify a readable file"),
         (("put", "Odd Name"), 2, "Odd Name: not a valid name for a stored file; name it with --name"),
         (("put", "file", "--replicas", "65"), 2, "65 is not in the range 0<=x<=64"),
         (("put", "file", "--name", "admin"), 1, "admin is a chain; give the file another --name"),

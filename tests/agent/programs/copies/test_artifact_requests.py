@@ -367,7 +367,7 @@ class _Pull:
 
 def test_upload_of_missing_file_or_folder_fails_with_one_line(tmp_path: Path) -> None:
     for path in (tmp_path, tmp_path / "nothing"):
-        with pytest.raises(LocalError, match="name a file that you can read"):
+        with pytest.raises(LocalError, match="specify a readable file"):
             UploadSource(path)
 
 

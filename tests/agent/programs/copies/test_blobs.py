@@ -115,7 +115,7 @@ def test_entry_that_contradicts_its_signed_put_is_quarantined(tmp_path: Path) ->
 
 def test_store_folder_that_is_a_file_fails_with_one_line(tmp_path: Path) -> None:
     (tmp_path / "f").write_text("")
-    with pytest.raises(LocalError, match="it needs a disk that you can write to"):
+    with pytest.raises(LocalError, match="use a writable disk"):
         BlobStore(tmp_path / "f").load()
 
 

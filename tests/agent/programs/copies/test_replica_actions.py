@@ -285,7 +285,7 @@ def test_pull_that_fills_disk_is_postponed_and_resumes(
 
             def no_more(more: int) -> None:
                 if full and more < 2**20:
-                    raise Refused("disk_full", "no room; it continues when there is free space")
+                    raise Refused("disk_full", "no room; free some space to continue")
 
             store.check_space = no_more  # type: ignore[method-assign]
             entry = await high.take("model", DATA, replicas=1)
@@ -311,7 +311,7 @@ async def blocked_pull(low: DataNode, high: DataNode) -> list[bool]:
 
     def no_more(more: int) -> None:
         if up[0] and more < 2**20:
-            raise Refused("disk_full", "no room; it continues when there is free space")
+            raise Refused("disk_full", "no room; free some space to continue")
 
     low.data.store.check_space = no_more  # type: ignore[method-assign]
     entry = await high.take("model", DATA, replicas=2)

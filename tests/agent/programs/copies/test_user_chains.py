@@ -325,7 +325,7 @@ def test_refused_append_writes_nothing(tmp_path: Path) -> None:
                 with pytest.raises(Refused) as why:
                     await node.append("log", content, **changes)
                 assert why.value.code == code
-            with pytest.raises(Refused, match="name it in a") as why:
+            with pytest.raises(Refused, match="declare it in a") as why:
                 await node.append("other", b"x")
             assert why.value.code == "not_held"
             assert not await node.tail("log")

@@ -93,7 +93,7 @@ def test_many_unhealthy_daemons_are_summarised() -> None:
     node = SimulatedNode().publish(Synced()).running(*range(9))
     for number in range(9):
         node.healthy(number, "unhealthy")
-    assert node.state.life.reason.endswith("daemon 2 unhealthy, 6 more daemons in trouble")
+    assert node.state.life.reason.endswith("daemon 2 unhealthy, 6 more daemons with problems")
 
 
 @pytest.mark.parametrize(

@@ -61,7 +61,7 @@ def test_daemon_starts_once_the_daemons_in_after_run_well() -> None:
         .publish(DaemonIntent("web", "run", None, ("db", "elsewhere")))
     )
     assert kinds(node.tick(500)) == [("start_daemon", "db")]
-    assert {"what": "start daemon web", "reason": "db is not running well yet", "in_ms": None} in (
+    assert {"what": "start daemon web", "reason": "db is not healthy yet", "in_ms": None} in (
         node.snapshot()["held_back"]
     )
     node.signal("db", "starting")

@@ -56,7 +56,7 @@ def test_command_that_is_no_program_is_explained(
     ("command", "fields", "reason"),
     [
         (["~/run.sh"], {"env": {"HOME": "/home/ops1"}}, "`~` is not expanded here; write /home/ops1/run.sh"),
-        (["~ops2/run.sh"], {}, "`~` is not expanded here; write the whole path"),
+        (["~ops2/run.sh"], {}, "`~` is not expanded here; use the full path"),
         (["$HOME/run.sh"], {}, "`$` is not expanded here"),
         (["sleep 9"], {}, '`command` is a list of words: ["sleep", "9"]'),
         (["/usr/bin/env true"], {}, '`command` is a list of words: ["/usr/bin/env", "true"]'),

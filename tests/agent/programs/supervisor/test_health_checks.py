@@ -80,12 +80,12 @@ async def answering(answer: bytes | None) -> AsyncIterator[int]:
     [
         (b"HTTP/1.1 204 No Content\r\n\r\n", ""),
         (b"HTTP/1.1 302 Found\r\n\r\n", ""),
-        (b"HTTP/1.1 503 Not\x1b now\r\n\r\n", "http check: answered 503 Service Unavailable"),
-        (b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 503 x\r\n\r\n", "answered 503"),
+        (b"HTTP/1.1 503 Not\x1b now\r\n\r\n", "http check: returned 503 Service Unavailable"),
+        (b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 503 x\r\n\r\n", "returned 503"),
         (b"SSH-2.0-x\r\n", "not in HTTP"),
         (b"x" * 70_000, "http check"),
         (b"", "closed the connection"),
-        (None, "http check: no answer within 0.3 s"),
+        (None, "http check: no response within 0.3 s"),
     ],
 )
 def test_http_check_with_status_2xx_or_3xx_succeeds(answer: bytes | None, words: str) -> None:

@@ -349,7 +349,7 @@ def test_daemon_without_readable_run_file_is_stopped_and_reported(
                 assert pids_with_argument(argument) == [] and is_alive(copy.pid())
                 state = "missing" if content is None else "damaged"
                 assert second.failures == [
-                    ("d", f"{path} was {state}; what was left of its last run is stopped")
+                    ("d", f"{path} was {state}; stopping processes left from its last run")
                 ]
 
     asyncio.run(play())
