@@ -86,13 +86,13 @@ class AlertRow(ReportedRow):
         """Returns the line below an alert whose message is held back; empty for others. An operator has a column."""
         until = self.fields.held_until
         if self.fields.not_sent:
-            retry = f"it is tried until {until}" if until else ""
+            retry = f"retrying until {until}" if until else ""
             return "; ".join(
                 filter(None, (f"not sent to {self.fields.not_sent}", retry, self.upcoming_text()))
             )
         if self.fields.upcoming:
             return self.upcoming_text()
-        what = "not sent" if self.fields.told_at_ms is None else "further messages wait"
+        what = "not sent" if self.fields.told_at_ms is None else "further notifications postponed"
         return f"{what}: {self.note}; until {until}" if until and not self.operator else ""
 
     def paragraph(self, now: float) -> str:

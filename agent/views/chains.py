@@ -113,7 +113,7 @@ class ChainRow(ReportedRow):
     def repair_text(self, now: float) -> str:
         """Returns what is done about its missing copies, or what holds that back."""
         coming, left = self.pulls_text(), self.left_ms(now)
-        again = f"made again in {formatting.countdown(left)}" if left else "about to be made again"
+        again = f"replaced in {formatting.countdown(left)}" if left else "about to be replaced"
         soon = again if self.held else "no copy is being made"
         how = f"being copied to {coming}" if coming else self.fields.held_back or soon
         return "; ".join(filter(None, (how, self.uncounted_text)))
@@ -185,7 +185,7 @@ def _summary(chains: list[ChainRow]) -> Line:
     """Returns the number of chains that lack replicas, and of those with copies under way."""
     lacking, moving = sum(chain.missing > 0 for chain in chains), sum(bool(chain.pulls) for chain in chains)
     out: Line = [(f"{lacking} short of copies  ", "hot")] if lacking else []
-    return [*out, (f"{moving} on the way", "text")] if moving else out
+    return [*out, (f"{moving} being copied", "text")] if moving else out
 
 
 def chain_lead(chain: ChainRow, context: CellContext) -> Line:

@@ -42,7 +42,7 @@ STATES = States(
     },
     counted=(DOWN, PARTIAL, UNKNOWN, WARNING, PENDING, DISABLED),
 )
-IN_PAUSE = "in its pause, so no alert begins"
+IN_PAUSE = "within its pause, so no new alert fires"
 _LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
 """Height and colour of each letter of a bar. The height alone tells them apart, too."""
 
@@ -171,5 +171,5 @@ VIEW: PolledView[CheckRow] = list_view(
     summary=STATES.summary,
     every_s=2,
     none="no checks; add one with `qd checks add NAME URL`",
-    empty=("no checks", "`qd checks add NAME URL` watches a web site or a port"),
+    empty=("no checks", "`qd checks add NAME URL` monitors a website or a port"),
 )  # fmt: skip

@@ -190,7 +190,7 @@ class DaemonRow(ReportedRow):
         if self.last_error:
             parts.append(f"logs {self.errors_text()}: {self.last_error}")
         if self.state in WAITING_STATES and (wait := self.restart_text(now)):
-            parts.append(f"started again {wait}")
+            parts.append(f"restarts {wait}")
         if self.held_back and self.state != "running":
             parts.append(f"held back: {self.held_back}")
         elif self.is_waiting:
@@ -210,7 +210,7 @@ class DaemonRow(ReportedRow):
         parts = [
             f"{self.name} on {self.node}" if self.node else self.name,
             self.word + (f" for {formatting.age(age)}" if age is not None else ""),
-            f"started again {self.restart_text(now)}" if self.restart_text(now) else "",
+            f"restarts {self.restart_text(now)}" if self.restart_text(now) else "",
             health or self.reason,
             f"held back: {self.held_back}" if self.held_back else "",
             f"status: {self.status}" if self.status else "",

@@ -74,6 +74,6 @@ VIEW: PolledView[EntryRow] = list_view(
     order=lambda row: (-(row.fields.size_bytes or 0), row.id),
     noun=("entry", "entries"),
     every_s=3600,
-    none="nothing is in it; file systems mounted below it don't count",
+    none="the folder is empty; file systems mounted below it don't count",
     empty=("nothing to show", "Enter on a file system of `:disks` shows what fills it"),
 )

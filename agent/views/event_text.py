@@ -57,7 +57,7 @@ LOGIN_REFUSAL_TEXTS = {
 """Text for the code of the rule that refused a connection."""
 KIND_TEXTS = {
     "address.arrived": "has its address now",
-    "address.awaited": "waits for its address",
+    "address.awaited": "is waiting for its address",
     "admission.invited": "created an invitation",
     "admission.joined": "let a host join with an invitation",
     "admission.refused": "refused a host that wanted to join",
@@ -73,14 +73,14 @@ KIND_TEXTS = {
     "host.fault": "",
     "host.fault_cleared": "cleared",
     "host.problem": "reports a kernel error",
-    "job.begin": "begins its part of a job",
-    "job.check": "waits for its services, in a job",
-    "job.done": "is done with its part of a job",
-    "job.drain": "drains for a job",
+    "job.begin": "started its part of a job",
+    "job.check": "is waiting for its services during a job",
+    "job.done": "finished its part of a job",
+    "job.drain": "is draining for a job",
     "job.failed": "failed in a job",
-    "job.reboot": "reboots for a job",
-    "job.run": "runs the command of a job",
-    "job.waits": "can't begin a window yet",
+    "job.reboot": "is rebooting for a job",
+    "job.run": "is running a job's command",
+    "job.waits": "can't start a patch window yet",
     "journal.damaged": "found damaged records in its journal",
     "journal.refused": "can't write its journal",
     "keys.problem": "has a problem with its keys",
@@ -93,7 +93,7 @@ KIND_TEXTS = {
     "node.rekeyed": "has a new node key",
     "node.renamed": "was renamed",
     "node.taken_up": "restored its cordon, drain or maintenance after the restart",
-    "node.twins": "runs twice",
+    "node.twins": "is running twice",
     "roster.differs": "",
     "spec.kept": "keeps its previous spec",
     "spec.superseded": "a spec applied during a network split was replaced",
@@ -140,7 +140,7 @@ def _state(event: EventFields) -> str:
             return f"dead: its process has exited{f', reported by {who}' if who else ''}"
         if source == "left":
             return "dead: stopped or shut down, and not back in time"
-        return f"dead: it doesn't answer{f' {who}' if who else ''}" if source == "silent" else "dead"
+        return f"dead: it doesn't respond{f' to {who}' if who else ''}" if source == "silent" else "dead"
     new_state = to
     if event.kind == "node.joined":
         new_state = "joined" if to in ("joining", "alive") else f"joined, {to}"
@@ -237,7 +237,7 @@ def _placement(event: EventFields) -> str:
 def _alert(event: EventFields) -> str:
     words = {
         "firing": "alert",
-        "over": "alert over",
+        "over": "alert resolved",
         "told": "notification sent",
         "failed": "notification failed",
     }

@@ -58,9 +58,9 @@ def _maps(items: list[M] | None) -> list[M]:
 
 
 def acked_text(alert: AckedAlert) -> str:
-    """Returns `ops takes care of host down: web-2: new disk is coming`."""
+    """Returns `ops is handling host down: web-2: new disk is coming`."""
     sentence = (
-        f"{clean(alert.get('by'))} takes care of {clean(alert.get('name'))}: {clean(alert.get('subject'))}"
+        f"{clean(alert.get('by'))} is handling {clean(alert.get('name'))}: {clean(alert.get('subject'))}"
     )
     return ": ".join(filter(None, (sentence + _in_mesh(alert), clean(alert.get("reason")))))
 

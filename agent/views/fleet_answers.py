@@ -197,7 +197,7 @@ class FleetAnswers(Generic[T]):
 
     def failed(self, reason: str) -> None:
         """Notes that a request failed. The rows stay, and age."""
-        self.error = clean(reason) or "no answer"
+        self.error = clean(reason) or "no response"
 
     def is_stale(self, row: T, now: float) -> bool:
         """Returns True if a row is older than three periods."""
@@ -207,15 +207,15 @@ class FleetAnswers(Generic[T]):
         """Returns the age of the answer and the silent nodes, in at most `cells`. Without room for names,
         only their number is shown."""
         if self.error and self.answered_at is None:
-            return _first([[("no answer", "hot")]], cells)
+            return _first([[("no response", "hot")]], cells)
         age = (
             "asking…"
             if self.answered_at is None
             else f"{formatting.age((now - self.answered_at) * 1000)} old"
         )
         if self.error:
-            return _first([[(f"no answer: {self.error}", "hot"), (f", {age}", "soft")],
-                           [("no answer", "hot"), (f", {age}", "soft")], [("no answer", "hot")]], cells)  # fmt: skip
+            return _first([[(f"no response: {self.error}", "hot"), (f", {age}", "soft")],
+                           [("no response", "hot"), (f", {age}", "soft")], [("no response", "hot")]], cells)  # fmt: skip
         if not self.silent:
             return _first([[(age, "soft")]], cells)
         count = len(self.silent)

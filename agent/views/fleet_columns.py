@@ -279,7 +279,7 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
         "stale", "flag", "whether it runs an older version than the one installed on its host",
         lambda r, now: r.runs_old_code,
     ),
-    _hidden_flag("suspect", "whether it doesn't answer and other nodes are checking it"),
+    _hidden_flag("suspect", "whether it doesn't respond and other nodes are checking it"),
     _hidden_flag("cordoned", "whether it takes no new work"),
     _hidden_flag("overdue", "whether it is out of service beyond the planned end"),
     hidden("away", "flag", "whether it is away: gone, and neither back nor forgotten", lambda r, now: r.away),
@@ -289,7 +289,7 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
     _hidden_text("disk_mount", "text", "the folder of the fullest local file system"),
     *figure_columns.HIDDEN,
     _hidden_text("os", "text", "the operating system of its host"),
-    _hidden_text("source", "word", "how the answering node knows it"),
+    _hidden_text("source", "word", "how the queried node knows it"),
     hidden("expired", "flag", "whether its mesh has expired", lambda r, now: r.expired),
     hidden("evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence.kind or None),
     hidden("reason", "text", "why it is in its state", lambda r, now: r.reason or None),
@@ -401,7 +401,7 @@ def node_key(row: NodeRow) -> tuple[float, str, str]:
 
 
 FLEET_VIEW: ViewSpec[NodeRow] = ViewSpec(
-    name="fleet", about="all nodes, trouble first",
+    name="fleet", about="all nodes, problems first",
     columns=FLEET, hidden=FLEET_HIDDEN, values={"state": STATES},
     items=node_rows, order=node_key, facts=fleet_facts, tags=lambda row: row.tags,
     detail=detail_for_scripts, text_columns=text_columns,

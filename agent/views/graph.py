@@ -111,7 +111,7 @@ def each_graph(
         known = [value for value in values if value is not None]
         highest = max((value for value in peaks if value is not None), default=None)
         if known:
-            caption = f"{load_share(key, known[-1])} last, {load_share(key, highest)} at most"
+            caption = f"{load_share(key, known[-1])} last, {load_share(key, highest)} peak"
             plot = load_graph(values, from_ms, to_ms, cells, lines - 1, peaks=peaks, glyphs=glyphs, role=role)
             yield [[(f" {name}", "title"), (f"  {caption}", "soft")], *plot]
         else:
@@ -120,9 +120,7 @@ def each_graph(
         values = [None if value is None else value / figure.scale for value in read_figure(series, figure)]
         if not (known := [value for value in values if value is not None]):
             continue
-        caption = (
-            f"{figure_text(known[-1], figure.unit)} last, {figure_text(max(known), figure.unit)} at most"
-        )
+        caption = f"{figure_text(known[-1], figure.unit)} last, {figure_text(max(known), figure.unit)} peak"
         drawn: list[Line] = [[(f" {figure.name}", "title"), (f"  {caption}", "soft")]]
         if figure.unit != "share" or max(known) >= FLAT_SHARE:
             top, label = _top(figure, max(known))

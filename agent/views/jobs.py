@@ -123,7 +123,7 @@ VIEW: PolledView[JobRow] = list_view(
     every_s=1,
     empty=(
         "no job was started",
-        "`qd patch`, `qd reboot` and `qd run --rolling` take one host after the other",
+        "`qd patch`, `qd reboot` and `qd run --rolling` work on one host at a time",
     ),
 )  # fmt: skip
 

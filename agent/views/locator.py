@@ -234,7 +234,7 @@ def parse(
             if not scan.peek().strip():
                 raise LocatorError(start, "nothing after !")
             if scan.peek() in "!@":
-                raise LocatorError(scan.at, f"! can't turn {scan.peek()} round")
+                raise LocatorError(scan.at, f"! can't negate {scan.peek()}")
         if scan.peek() == "@":
             scan.at += 1
             name = scan.run()
@@ -263,7 +263,7 @@ def parse(
                 else:
                     terms.append(term)
             elif negated:
-                raise LocatorError(start, "! can't turn an order round; use sort:-column")
+                raise LocatorError(start, "! can't reverse a sort order; use sort:-column")
             else:
                 sort.extend(term)
                 sort_pos = start
@@ -321,7 +321,7 @@ def _term(scan: _Scanner, start: int, negated: bool, schema: Schema) -> Term | l
         scan.at += 1
         values.append(scan.value(","))
     if scan.at < len(scan.text) and not scan.peek().isspace():
-        raise LocatorError(scan.at, "a blank is missing here")
+        raise LocatorError(scan.at, "a space is missing here")
     if len(values) == 1 and scan.at == pos:
         raise LocatorError(pos, f"nothing after {column}{op}")
     if column.startswith("tag.") and len(column) > 4:

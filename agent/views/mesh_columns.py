@@ -205,7 +205,7 @@ MESHES_HIDDEN: tuple[Column[MeshRow], ...] = (
     hidden(
         "version", "number", "the version of its published list of nodes", lambda m, now: m.figure("version")
     ),
-    hidden("reason", "text", "a remark by the agent", lambda m, now: m.text("reason") or None),
+    hidden("reason", "text", "a note from the agent", lambda m, now: m.text("reason") or None),
     *(_count(state) for state in STATES),
 )
 

@@ -212,7 +212,7 @@ class MeshRow:
             found.append(MeshMark("no publisher", "hot", sentence))
         if self.text("access") == "refused":
             found.append(
-                MeshMark("no access", "text", "refuses your key: an admin of it can grant you a role")
+                MeshMark("no access", "text", "refuses your key: one of its admins can grant you a role")
             )
         elif self.counts_only and not self.expired:
             sentence = "counts only: it must list this mesh's key in its config/authorized_meshes"

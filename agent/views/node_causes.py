@@ -17,8 +17,8 @@ MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTE
 """Causes that leave the state of a node as it is."""
 CAUSES_MAX = 16
 _PLAIN_WORDS = (
-    (re.compile(r"\bloop late by \d+ ms or more for [\d.]+ s"), "slow to answer"),
-    (re.compile(r"\bloop on time for [\d.]+ s"), "answers in time"),
+    (re.compile(r"\bloop late by \d+ ms or more for [\d.]+ s"), "slow to respond"),
+    (re.compile(r"\bloop on time for [\d.]+ s"), "responds in time"),
     (re.compile(r"(?:[\w-]+\.)?\bconsole\.[0-9a-f]{6}\b"), "a console"),
     (re.compile(r"a console(?:, a console)+"), "consoles"),
     (re.compile(r"(?<= %) for [\d.]+ s\b"), ""),

@@ -333,7 +333,7 @@ class NodeRow:
             if names and kind == "exited":
                 return f"process has exited, or a firewall closed its port; seen by {names}"
             if names and kind == "silent":
-                return f"no answer to {names}: host down, frozen or disconnected"
+                return f"no response to {names}: host down, frozen or disconnected"
             description = text or kind
             return f"{description}: by {names}" if description and names else description or names
         return self.evidence.text if self.away else self.fields.reason or ""
@@ -391,14 +391,14 @@ def node_marks(
             ("STALE", "hot", "runs an older version than the one installed on its host: update restarts it")
         )
     if row.fields.suspect:
-        found.append(("no answer", "hot", "other nodes are checking it; dead if it still doesn't answer"))
+        found.append(("no answer", "hot", "other nodes are checking it; dead if it still doesn't respond"))
     if row.fields.cordoned and row.state != "draining":
         found.append(("cordoned", "text", "takes no new work"))
     if row.fields.workstation:
         found.append(("workstation", "text", "an operator's own machine: only its name selects it"))
     if (max_role := row.fields.max_role) not in (None, "admin"):
         found.append(
-            (f"max_role {max_role}", "text", "refuses what needs a higher role; the spec leaves it out")
+            (f"max_role {max_role}", "text", "refuses commands above this role; excluded from the spec")
         )
     if row.fields.behind_nat:
         found.append(("behind NAT", "text", "reached from outside through a node that has a link to it"))

@@ -40,7 +40,7 @@ COLUMNS: tuple[Column[OperatorRow], ...] = (
     ),
     field("at_ms", "SINCE", cell=text_cell(lambda row: date(_last_change(row).get("at_ms")))),
     text_column(
-        "only", "ONLY", (8, 200), 1, _limits, "until when and from where it counts", needs="only",
+        "only", "ONLY", (8, 200), 1, _limits, "until when and from where the key is valid", needs="only",
         cell=lambda row, context, cells: [(elide(_limits(row, context.wall_ms), cells), "text")],
     ),
 )  # fmt: skip

@@ -279,7 +279,7 @@ def without_lasting_notes(troubles: Iterable[TroubleLine]) -> list[TroubleLine]:
     ]
 
 
-def all_is_well(troubles: Iterable[TroubleLine], words: str = "all is well") -> str:
+def all_is_well(troubles: Iterable[TroubleLine], words: str = "all healthy") -> str:
     """Returns these words, with what is no longer seen."""
     names = [name for each in troubles if each.is_blind_spot for name in each.names]
     return f"{words}, but not watched: {name_list(names, 3)}" if names else words
@@ -326,7 +326,7 @@ def _alerts(
     found = []
     for name, of in names.items():
         title, word = (f"alert {name}", "fires") if for_scripts else (name, "")
-        why = f"{of[0].subject} is well again; {END_WAITS}" if of[0].note == END_WAITS else of[0].reason
+        why = f"{of[0].subject} is healthy again; {END_WAITS}" if of[0].note == END_WAITS else of[0].reason
         if len(of) > 1:
             word = f"fires {len(of)} times" if for_scripts else f"({len(of)} alerts)"
             why = name_list([alert.subject for alert in of], NAMES_MAX)

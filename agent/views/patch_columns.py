@@ -18,7 +18,7 @@ def _count(key: NumberKey, title: str, priority: int, role: str, about: str) -> 
 
 SHOWN: tuple[Column[NodeRow], ...] = (
     _count("patches", "PATCHES", 5, "text", "pending upgrades of its host"),
-    _count("security_patches", "SEC", 6, "degraded", "pending upgrades that fix security faults"),
+    _count("security_patches", "SEC", 6, "degraded", "pending upgrades with security fixes"),
     Column(
         "reboot_needed", "REBOOT", "flag", (6,), 5, lambda row, context, cells: reboot_line(row.fields.reboot_needed),
         lambda row, now: bool(row.fields.reboot_needed), "whether its host needs a reboot", right=True,

@@ -208,7 +208,7 @@ def check_values(locator: Locator, schema: Schema, words: Mapping[str, Collectio
             if (
                 schema[column].kind not in FIGURE_KINDS
             ):  # a figure column here means that the user has quoted the comparison
-                raise LocatorError(at, f"{column} holds no figure; use {column}:value")
+                raise LocatorError(at, f"{column} is not numeric; use {column}:value")
         known = words.get(term.column, ()) if term.kind in ("match", "compare") else ()
         if has_wildcard(term) or is_host_kind(term, schema):
             known = ()
@@ -245,7 +245,7 @@ def _figure(text: str, kind: Kind, term: Term) -> float:
         figure = None
     if figure is None or figure != figure:
         example = {"duration": "30s, 5m or 2d", "share": "80 (percent)"}.get(kind, "4")
-        raise LocatorError(term.value_pos, f"{term.column} takes a figure such as {example}")
+        raise LocatorError(term.value_pos, f"{term.column} takes a value such as {example}")
     return figure / 100 if kind == "share" else figure
 
 
@@ -263,7 +263,7 @@ def _compare(term: Term, column: Field) -> Predicate[Any]:
     if kind in ("text", "word", "flag"):
         if op != "=":
             raise LocatorError(
-                term.pos + term.negated, f"{term.column} holds no figure; use {term.column}:value"
+                term.pos + term.negated, f"{term.column} is not numeric; use {term.column}:value"
             )
         if kind == "flag":
             return _match(term, column)

@@ -33,5 +33,5 @@ VIEW: PolledView[SpecRow] = list_view(
     *(*COLUMNS[:2], field.mesh(), *COLUMNS[2:]),
     printed=COLUMNS,
     order=lambda row: -(row.at_ms or 0),
-    empty=("no spec was applied", "`qd apply SPEC.toml` says what a mesh runs"),
+    empty=("no spec was applied", "`qd apply SPEC.toml` defines what a mesh runs"),
 )

@@ -49,7 +49,7 @@ def fleet_problems(
     found = [trouble for mesh in meshes for trouble in mesh.unknown]
     silent = {name for mesh in meshes for name in mesh.lists.get(DAEMONS.name, Listing()).missing.silent}
     if names := sorted(silent & {row.name for row in fleet.rows.values() if row.is_host and row.present}):
-        found.append(TroubleLine(WAITING, "degraded", tuple(names), "did not answer", "nodes"))
+        found.append(TroubleLine(WAITING, "degraded", tuple(names), "did not respond", "nodes"))
     return overview(
         [*fleet.rows.values(), *fleet.away.values()],
         0.0,
@@ -66,7 +66,7 @@ def count_hosts(fleet: Fleet) -> int:
 
 
 def verdict(fleet: Fleet, troubles: Sequence[TroubleLine]) -> str:
-    """Returns `3 hosts: all is well` or `3 hosts: 2 problems`."""
+    """Returns `3 hosts: all healthy` or `3 hosts: 2 problems`."""
     count = sum(len(trouble.cases) or 1 for trouble in troubles if not trouble.is_note)
     words = counted(count, "problem") if count else all_is_well(troubles)
     return f"{counted(count_hosts(fleet), 'host')}: {words}"

@@ -24,7 +24,7 @@ REJECT_TEXTS = {
     (
         "forged",
         "unknown_key",
-    ): ("packets under another key dropped", "another mesh uses this port, or a host has an old key"),
+    ): ("packets with another key dropped", "another mesh uses this port, or a host has an old key"),
     ("login", "rate", "flood"): ("agent logins refused", "Events shows whose"),
     (
         "journal_replaced",
@@ -156,7 +156,7 @@ def _hidden_mesh(mesh: MeshRow) -> TroubleLine:
             "refuses your key",
             f"an admin can run `qd operators grant KEY.pub --role ROLE --mesh {mesh.name}`",
         ),
-    }.get(mesh.text("access"), ("is out of reach", mesh.text("reason")))
+    }.get(mesh.text("access"), ("is unreachable", mesh.text("reason")))
     name = mesh_source(mesh.name)
     case = Case("", name, "", mesh.name, reason, None)
     return TroubleLine(
@@ -213,7 +213,7 @@ def out_of_reach(fleet: Fleet) -> TroubleLine | None:
     sentence = (
         f"this machine reaches none of the {len(hosts)} hosts: its own network is down, or all of them are"
     )
-    return notice(DEAD, "", sentence, "no host in reach")
+    return notice(DEAD, "", sentence, "no host reachable")
 
 
 def silence_text(fleet: Fleet, now: float) -> str:

@@ -23,5 +23,5 @@ VIEW: PolledView[UnwatchedRow] = list_view(
     every_s=10,
     noun=("thing", "things"),
     none="everything is watched",
-    empty=("everything is watched", "a source, check or contact that gives no answer would show up here"),
+    empty=("everything is watched", "a source, check or contact that doesn't respond would show up here"),
 )

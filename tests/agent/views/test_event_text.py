@@ -28,7 +28,7 @@ def printed(kind: str, **fields: object) -> str:
         ("node.changed", {"from_": "alive", "to": "dead", "source": "exited", "by": ["alpha.a", "beta.b"]},
          "dead: its process has exited, reported by a, beta.b"),
         ("node.changed", {"from_": "alive", "to": "dead", "source": "silent", "by": ["alpha.a"]},
-         "dead: it doesn't answer a"),
+         "dead: it doesn't respond to a"),
         ("node.changed", {"from_": "draining", "to": "alive", "source": "gossip"}, "alive again"),
         ("node.state_changed", {"from_": "alive", "to": "draining", "reason": "drain", "by": "ops1"}, "draining, by ops1"),
         ("node.joined", {"to": "joining", "source": "gossip"}, "joined"),

@@ -293,5 +293,5 @@ def test_alert_whose_end_waits_says_that_its_thing_is_well() -> None:
     rows = [AlertRow({**alert, "reason": reason}, 0.0) for reason in (None, FLAPPING.why)]
     assert [overview([], 0.0, alerts=[row])[0].reason for row in rows] == [
         "web-1 is dead",
-        "web-1 is well again; it flaps, so its end waits",
+        "web-1 is healthy again; it flaps, so its end waits",
     ]

@@ -48,7 +48,7 @@ def test_graphs_rules_and_signs_of_a_command_are_not_read_out() -> None:
  daemons ─────────────
  ✕ crasher  crash looping  2m  –
  cpu  ━━━━──── 41%
- CPU  41% last, 98% at most
+ CPU  41% last, 98% peak
 100%│
  50%│⣿⣿⣀⣀
     ╰──────┬───────┬
@@ -56,5 +56,5 @@ def test_graphs_rules_and_signs_of_a_command_are_not_read_out() -> None:
   NAME   TOTAL
   14:53  7"""
     assert list(spoken_lines(seen.splitlines())) == [
-        "daemons", "crasher crash looping 2m –", "cpu 41%", " CPU  41% last, 98% at most", "  NAME   TOTAL", "  14:53  7",
+        "daemons", "crasher crash looping 2m –", "cpu 41%", " CPU  41% last, 98% peak", "  NAME   TOTAL", "  14:53  7",
     ]  # fmt: skip
