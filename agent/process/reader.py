@@ -69,19 +69,21 @@ class Reader(Generic[Request, Answer]):
             end, output = ended or await run(Program(words))
         except START_ERRORS as error:
             if type(error) is TimeoutError:
-                raise ReaderFailed("timeout", f"no answer within {timeout_s:g} s") from None
+                raise ReaderFailed("timeout", f"no response within {timeout_s:g} s") from None
             raise ReaderFailed("start", f"the reader can't be started: {error_text(str(error))}") from error
         last_line = output.rstrip("\n").rpartition("\n")[2]
         if end.signal is not None:
             raise ReaderFailed("killed", f"the reader was killed by signal {end.signal}")
         if end.status:
-            failure = ReaderFailed("error", last_line or f"the reader ended with status {end.status}")
+            failure = ReaderFailed("error", last_line or f"the reader exited with status {end.status}")
             _log_if_bug(self.function, failure, output)
             raise failure
         try:
             return msgspec.json.decode(last_line, type=self.answer)
         except msgspec.DecodeError as error:
-            raise ReaderFailed("answer", f"the reader's answer is too long or malformed: {error}") from error
+            raise ReaderFailed(
+                "answer", f"the reader's response is too long or malformed: {error}"
+            ) from error
 
 
 def _log_if_bug(function: str, failure: ReaderFailed, output: str) -> None:

@@ -58,12 +58,12 @@ def hanging_text(entry: RunEntry) -> str:
     """Returns the error text for a node that hangs, with the command that helps."""
     import psutil  # late: slow to import, and needed only when an agent hangs
 
-    cure = f"`qd spawn --mesh {entry.mesh} --name {entry.name}` ends it and starts it again"
+    cure = f"`qd spawn --mesh {entry.mesh} --name {entry.name}` kills and restarts it"
     with contextlib.suppress(psutil.Error):
         process = psutil.Process(entry.pid)
         if _is_managed(process, process.environ()):
-            cure = f"`kill -9 {entry.pid}` ends it, and its service starts it again"
-    return f"{entry.name}: its process {entry.pid} hangs: it runs, but doesn't answer; {cure}"
+            cure = f"`kill -9 {entry.pid}` stops it, and its service restarts it"
+    return f"{entry.name}: its process {entry.pid} is running but doesn't respond; {cure}"
 
 
 def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:
@@ -79,7 +79,7 @@ def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:
         process = psutil.Process(entry.pid)
         words, env, folder = process.cmdline(), process.environ(), process.cwd()
         if not entry.alive() or not is_agent(words):
-            raise LocalError(f"{entry.name}: process {entry.pid} is no agent any more; try again")
+            raise LocalError(f"{entry.name}: process {entry.pid} is no longer an agent; try again")
         managed = _is_managed(process, env)
         process.kill()
         process.wait(END_LIMIT_S)
@@ -89,11 +89,11 @@ def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:
         ) from error
     except psutil.TimeoutExpired as error:
         raise LocalError(
-            f"{entry.name}: process {entry.pid} can't be ended: it waits for a disk or for the network; "
+            f"{entry.name}: process {entry.pid} can't be killed: it is blocked on disk or network I/O; "
             "restart the host"
         ) from error
     except psutil.NoSuchProcess as error:
-        raise LocalError(f"{entry.name}: process {entry.pid} has ended; try again") from error
+        raise LocalError(f"{entry.name}: process {entry.pid} has exited; try again") from error
     if managed:
         return None
     words = [word for word in words if word != "--stdin-goodbye"]
@@ -110,7 +110,7 @@ def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:
             )
     except OSError as error:
         raise LocalError(
-            f"{entry.name}: ended, but not started again: {error.strerror}; start it with `{shlex.join(words)}`"
+            f"{entry.name}: killed, but not restarted: {error.strerror}; start it with `{shlex.join(words)}`"
         ) from error
 
 

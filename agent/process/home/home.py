@@ -264,7 +264,7 @@ def read_private(path: Path, what: str) -> bytes:
     return data
 
 
-def read_identity(path: Path, what: str, cure: str = "restore it from a copy or remove it") -> Identity:
+def read_identity(path: Path, what: str, cure: str = "restore it from a backup or remove it") -> Identity:
     """Reads an ed25519 key file, with the checks of `read_private`. `cure`: the advice for a damaged one."""
     data = read_private(path, what)
     if not data.strip():
@@ -296,9 +296,9 @@ def read_secret(path: Path, what: str) -> bytes:
     try:
         key = base64.b64decode(read_private(path, what).strip(), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise LocalError(f"{what} {path}: not base64; restore it from a copy") from error
+        raise LocalError(f"{what} {path}: not base64; restore it from a backup") from error
     if len(key) != KEY_BYTES:
-        raise LocalError(f"{what} {path}: holds {len(key)} bytes, not {KEY_BYTES}; restore it from a copy")
+        raise LocalError(f"{what} {path}: holds {len(key)} bytes, not {KEY_BYTES}; restore it from a backup")
     return key
 
 

@@ -37,7 +37,7 @@ class PathHangs(OSError):
     """Raised for a path that doesn't answer. `strerror` names the path."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(errno.ETIMEDOUT, f"{host_text(path)} does not answer; check its mount")
+        super().__init__(errno.ETIMEDOUT, f"{host_text(path)} does not respond; check its mount")
 
     def __str__(self) -> str:
         return str(self.strerror)

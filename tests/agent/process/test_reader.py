@@ -48,7 +48,7 @@ def test_reader_at_idle_priority_returns_a_long_answer_whole(reader):
     [
         ("raise", 120, "error", "ValueError: two lines"),
         ("die", 120, "killed", "the reader was killed by signal 9"),
-        ("hang", 0.05, "timeout", "no answer within 0.05 s"),
+        ("hang", 0.05, "timeout", "no response within 0.05 s"),
     ],
 )
 def test_reader_without_an_answer_gives_the_cause(reader, what, limit_s, cause, text):

@@ -47,7 +47,7 @@ def test_stopped_process_hangs_and_is_not_ended_if_it_is_no_agent() -> None:
         os.waitid(os.P_PID, stopped.pid, os.WSTOPPED)
         try:
             assert hangs(of_sleep)
-            with pytest.raises(LocalError, match="is no agent any more"):
+            with pytest.raises(LocalError, match="is no longer an agent"):
                 end_and_start(of_sleep, log=None)  # type: ignore[arg-type]
             assert stopped.poll() is None
         finally:
