@@ -132,7 +132,7 @@ class DoctorMethods:
         found = await self._lists.ask(DEFECTS, query)
         old, found.missing.old = found.missing.old, set()  # `qd unwatched` names them
         if not query.brief and query.nodes is None:
-            why = "its version can't read the spec in force, so it doesn't follow it; `qd deploy` upgrades it"
+            why = "its version can't read the active spec, so the node ignores it; `qd deploy` upgrades it"
             hosts = (
                 m.record for m in self._fanout.live_members() if m.record.is_host and m.record.name in old
             )
@@ -159,7 +159,7 @@ class DoctorMethods:
             {
                 "what": "spec",
                 "ok": None,
-                "text": f"daemon {daemon.name}: no node that answers has the {' '.join(daemon.adopts or ())}; "
+                "text": f"daemon {daemon.name}: no reachable node has the {' '.join(daemon.adopts or ())}; "
                 "`qd services --all` shows all that exist; only an agent that runs as root can "
                 "manage system units",
             }

@@ -124,7 +124,7 @@ class FleetMethods:
             found.notes += [
                 Note(
                     mesh,
-                    f"daemon {each.name} runs on {each.placed} of {each.wanted} nodes; `qd daemons` says why",
+                    f"daemon {each.name} runs on {each.placed} of {each.wanted} nodes; `qd daemons` shows why",
                     UNPLACED,
                 )
                 for each in self._missing_daemons.unplaced()

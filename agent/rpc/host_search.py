@@ -36,7 +36,7 @@ from discovery.identity import id_text
 
 LOGS_TIMEOUT_S = 8.0
 """Time for all logs of one kind on a host."""
-TOO_LONG = "its logs are too long to be searched to the end; --since searches the newest"
+TOO_LONG = "its logs are too long to search completely; --since searches the newest"
 
 
 class HostSearch:

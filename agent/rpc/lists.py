@@ -42,7 +42,7 @@ Gather = Callable[[Query], Awaitable[Listing]]
 NOTES_PER_NODE = 20
 BRIEF_S = 6.0
 """Least time for an answer to a brief query. No person waits for it, and a slow host must not go unheard."""
-ONLY_COPIES = "only what other nodes have copied of it is listed"
+ONLY_COPIES = "only data copied to other nodes is listed"
 
 
 @dataclass
@@ -95,9 +95,7 @@ class Lists:
             )
         found = await self._gatherers[spec.name](query)
         if spec.asks == "nobody" and self._fanout.is_cut_off():
-            found.notes.append(
-                Note(me.name, "sees no other host, so what they have recorded lately may be missing")
-            )
+            found.notes.append(Note(me.name, "sees no other hosts, so their recent records may be missing"))
         return Listing(
             spec.unique(found.rows),
             found.missing,
@@ -155,7 +153,7 @@ class Lists:
         if query.nodes is None and spec.asks != "nodes":  # no deploy upgrades a workstation
             found.missing.old -= {member.record.name for member in members if not member.record.is_host}
         found.responses = [*own, *((node_fields(member), response) for member, response in responses.given)]
-        lacks = ONLY_COPIES if about_others else "what is there now is not listed"
+        lacks = ONLY_COPIES if about_others else "current data is not listed"
         found.notes += self._fanout.away_notes(lacks, query.mesh, query.nodes)
         for node, response in found.responses:
             rows = rows_of(response) if about_others else [{**row, **node} for row in rows_of(response)]

@@ -167,9 +167,7 @@ class LoadHistory:
             answers += [answer for answer in received if answer is not None]
             if answers:
                 return max(answers, key=_newest)
-        raise Refused(
-            "not_held", "no node that answers has stored values of it in a version that can send them"
-        )
+        raise Refused("not_held", "no reachable node has its metrics and runs a version that can send them")
 
     async def _possible_holders(self, query: HistoryQuery, target: Member | None) -> list[list[Member]]:
         """Returns members that may hold the node's chain: first those that should hold it now, then the others. The
@@ -195,7 +193,7 @@ class LoadHistory:
         for feed in store.feeds(node_chain(node)):
             if node_id(feed.writer) == node:
                 return await _read_history(store, feed, query, 0, self._context.name)
-        raise Refused("not_held", f"{self._context.name} has no stored values of {query.node}")
+        raise Refused("not_held", f"{self._context.name} has no stored metrics for {query.node}")
 
 
 async def _read_history(

@@ -115,7 +115,7 @@ class OpMethods:
         except Unreachable as error:
             if not error.maybe_arrived:
                 raise
-            raise Unreachable(f"{name}: no answer; it may be stopped or unreachable") from error
+            raise Unreachable(f"{name}: no response; it may be stopped or unreachable") from error
         target_ms = response.get("wall_ms")
         if isinstance(target_ms, int):
             # The signer takes this for the time in the middle of its whole wait, which may have had many attempts. An op

@@ -118,7 +118,7 @@ class PastUsage:
             except Refused as error:
                 found.missing.refused[name] = error
             if name not in found.missing.names:
-                more = ", or the nodes with a copy of its journal didn't answer" if silent_holders else ""
+                more = ", or the nodes with a copy of its journal didn't respond" if silent_holders else ""
                 found.notes.append(
                     Note(name, f"its agent didn't run for that minute, or was older than 0.4.0{more}")
                 )

@@ -105,7 +105,7 @@ class ReachMethods:
         elif refusal is not None:
             response = _not_probed(refusal.code, f"this node refused: {refusal.sentence}")
         else:
-            response = _not_probed("silent", "this node doesn't answer")
+            response = _not_probed("silent", "this node doesn't respond")
         # Only known keys are copied, so that a node can't report under another node's name.
         return {
             "node": member.record.name,
@@ -127,7 +127,7 @@ class ReachMethods:
         except Refused as error:
             return _not_probed(error.code, error.sentence)
         if self._running >= CHECKS_MAX:
-            busy = f"this node already makes {self._running} checks; try again"
+            busy = f"this node is already running {self._running} checks; try again"
             return _not_probed("busy", busy)
         from agent.mesh.network.probe import probe  # late: few agents ever need it
 

@@ -143,7 +143,7 @@ class ReadMethods:
             if name in has:
                 raise Refused("unknown", f"{name}: no output on {self._context.name}; it never ran")
             listed = ", ".join(has[:NAMES_SHOWN]) or "none"
-            raise Refused("unknown", f"{name[:64]}: no daemon of {self._context.name}; it has {listed}")
+            raise Refused("unknown", f"{name[:64]}: no such daemon on {self._context.name}; it has {listed}")
         async with contextlib.aclosing(read_log(log, query)) as lines:
             async for message in messages((line.data() async for line in lines), query):
                 yield message

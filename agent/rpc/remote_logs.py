@@ -156,7 +156,7 @@ class RemoteLogs:
         gone = self._resolver.departure(node)
         if gone is None:
             gone = Refused("gone", f"{text if member is None else member.record.name}: dead")
-        return Refused("gone", f"{gone.sentence}; no other node has lines of {program[:64]}")
+        return Refused("gone", f"{gone.sentence}; no other node has logs of {program[:64]}")
 
     async def _copied_lines(self, node: int, program: str) -> list[SentLine]:
         """Returns the lines that others kept of a program. Of systemd services and containers there are only the last

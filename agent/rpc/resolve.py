@@ -191,7 +191,7 @@ class NodeResolver:
                 )
         named = [m for m in dead.values() if m.record.name.startswith(text) or id_text(m.id).startswith(text)]
         if not text or not named:
-            raise Refused("unknown", f"{text}: no node of that name died in the view of {self._context.name}")
+            raise Refused("unknown", f"{text}: {self._context.name} knows no dead node of that name")
         return max(named, key=lambda m: (text in (m.record.name, id_text(m.id)), m.since))
 
     def _machine(self, member: Member) -> HostFacts | None:
@@ -228,10 +228,10 @@ class NodeResolver:
         if tombstone.evidence is Evidence.LEFT:
             return Refused("gone", f"{tombstone.name}: left {ago}")
         return Refused(
-            "gone", f"{tombstone.name}: dead and off the list; {EVIDENCE_TEXT[tombstone.evidence]}"
+            "gone", f"{tombstone.name}: dead and removed from the list; {EVIDENCE_TEXT[tombstone.evidence]}"
         )
 
 
 def _ambiguous(text: str, names: list[str]) -> Refused:
     several = some_names(sorted(set(names)), NAMES_SHOWN)
-    return Refused("ambiguous", f"{text}: matches {several}; write more of the name")
+    return Refused("ambiguous", f"{text}: matches {several}; use a longer prefix")

@@ -301,5 +301,5 @@ def _query_of(request: LogFilter) -> LogQuery:
     """Returns the text that is searched, and since when."""
     query = LogQuery.of(request)
     if not query.text or "\0" in query.text:
-        raise RemoteError("text: empty, or with a zero byte in it")
+        raise RemoteError("text: empty, or contains a NUL byte")
     return msgspec.structs.replace(query, limit=None, follow=False)

@@ -138,7 +138,7 @@ class ServiceMethods:
         if not lines:
             raise Refused(
                 "unknown",
-                f"{name[:40]}: {me.name} has no output of it; that of failed commands is kept for a day",
+                f"{name[:40]}: {me.name} has no output for it; the output of failed commands is kept for a day",
             )
         for line in lines:
             yield {"at_ms": None, "line": line}

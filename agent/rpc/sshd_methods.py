@@ -64,7 +64,7 @@ class SshdMethods:
         target = await self._target(link, request)
         if self._open_streams >= STREAMS_MAX:
             error = Refused(
-                "busy", f"{self._context.name} already carries {self._open_streams} connections to sshd"
+                "busy", f"{self._context.name} already relays {self._open_streams} connections to sshd"
             )
             raise self._record_refusal(error, link, target)
         self._open_streams += 1
@@ -75,7 +75,7 @@ class SshdMethods:
             target_name = self._context.name if target is None else target.record.name
             self._context.events.emit("ssh.opened", by=self.caller_name(link.login), target=target_name)
             tunnel.accept()
-            lost = Unreachable(f"{target_name}: the connection was lost, because an agent on its way stopped")
+            lost = Unreachable(f"{target_name}: the connection was lost because a relaying agent stopped")
             await splice(tunnel, stream, failed=lambda error: tunnel.fail(lost))
         finally:
             self._open_streams -= 1
@@ -138,7 +138,7 @@ class SshdMethods:
         return key
 
     def _sshd_error(self, error: Exception) -> Refused:
-        error_text = error.strerror if isinstance(error, OSError) and error.strerror else "no answer"
+        error_text = error.strerror if isinstance(error, OSError) and error.strerror else "no response"
         fix = "start it, or set its port as ssh_port in that node's configuration"
         return Refused(
             "no_sshd",

@@ -65,7 +65,7 @@ FIRST_READINGS_S = 90.0
 """Time after a start by which each source has answered or failed."""
 UNANSWERED_MS = 60_000
 """Time for which a message may wait without a failed attempt."""
-AS_USER = "it doesn't run as root, so it can't ask drives, fetch lists of packages, or see other users' units and containers"
+AS_USER = "it doesn't run as root, so it can't query drives, fetch package lists, or see other users' units and containers"
 OF_MESH: Final = "of_mesh"
 """Key of the rows in a host's response that are not about that host."""
 
@@ -173,14 +173,14 @@ class Unwatched:
             if not record.is_host or is_planned(record, member.state):
                 continue
             if record.name in missing.old:
-                why = "its version doesn't say what it can't see; `qd deploy` upgrades it"
+                why = "its version doesn't report monitoring gaps; `qd deploy` upgrades it"
                 row = ListedUnwatched(subject=AGENT, reason=why, since_ms=round((now - member.since) * 1000))
                 rows.append({**msgspec.to_builtins(row), **node})
             elif record.name in missing.silent:
                 since_s = max(member.since, self._silent_since.setdefault(node["node_id"], now))
                 row = ListedUnwatched(
                     subject=AGENT,
-                    reason="it runs, but doesn't answer",
+                    reason="it is running but doesn't respond",
                     since_ms=round((now - since_s) * 1000),
                     lost=True,
                 )
@@ -243,7 +243,7 @@ def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[Lis
         elif check.state == UNKNOWN and not has_host_rows:
             yield ListedUnwatched(
                 subject=check.name,
-                reason=check.reason or "it has no verdict",
+                reason=check.reason or "it has no result",
                 since_ms=check.since_ms,
                 lost=bool(check.lost),
                 kind=CHECK,
