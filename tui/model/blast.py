@@ -116,7 +116,7 @@ def forecast(
         warnings.append(f"no other node has a copy of {_some(lost)}")
     for name in _together(orphaned):
         until = "" if verb == "kill" else " until it is back"
-        warnings.append(f"no other node can publish {name}: other meshes lose sight of it{until}")
+        warnings.append(f"no other node can publish {name}: other meshes won't see it{until}")
     if any(row.id == attached for row in targets) and verb in ("kill", "update"):
         after = "it will connect to another node" if verb == "kill" else "it reconnects after the restart"
         warnings.append(f"this console is connected to {by_id[attached].name}: {after}")
@@ -268,7 +268,7 @@ def _effect(row: NodeRow, verb: str, names: Sequence[str] | None, chains: Sequen
     if row.state == "leaving":
         return "is already leaving"
     if (max_role := row.fields.max_role) and not role_suffices(max_role, max_role_for(verb)):
-        return f'refuses it: has max_role = "{max_role}"'
+        return f'will refuse: has max_role = "{max_role}"'
     running = _running(row, names)
     named = f" ({_some(names)})" if names else ""
     daemons = f"{counted(running, 'daemon')} stop" + "s" * (running == 1) + named if running else ""
@@ -344,11 +344,11 @@ def _quiet_effect(row: NodeRow, verb: str, running: int, named: str, chains: Seq
         return "takes new work again" if cordoned else "nothing to do: is not cordoned"
     if verb == "restart_daemons":
         if not running:
-            return "no daemon runs there" if row.daemons else "restarts all that runs there"
+            return "no daemon runs there" if row.daemons else "restarts all its daemons"
         each = "restarts" if running == 1 else "restart"
         return f"{counted(running, 'daemon')} {each}{named}"
     if verb == "tag":
-        return "gets other tags; daemons whose place depends on them may start, stop or move"
+        return "gets new tags; daemons whose placement depends on them may start, stop or move"
     if verb == "clear_avoid":
         return "clears its list of nodes to avoid"
     if verb == "drop_replicas":
@@ -384,7 +384,7 @@ def _losses(view: list[NodeRow], targets: list[NodeRow], verb: str) -> list[str]
             of = [row for row in here if row.kind == kind]
             if of and all(row.id in struck for row in of):
                 meshes.append(mesh)
-    end = "ends" if verb == "kill" else "takes no new work"
+    end = "shuts down" if verb == "kill" else "takes no new work"
     found = [
         f"every node of {mesh}: {'the mesh' if mesh in whole else 'each'} {end}" for mesh in _together(whole)
     ]

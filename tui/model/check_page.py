@@ -21,7 +21,7 @@ from agent.views.checks import IN_PAUSE, STATES, CheckRow, state_bar, took_text,
 from agent.views.glyphs import UNICODE, Glyphs, spark
 from agent.views.spans import Line, Span, line_width
 from agent.views.table import CellContext
-from discovery.wording import span_text
+from discovery.wording import counted, span_text
 from tui.model.line_layout import labelled_lines
 from tui.model.page_data import PageLists, rows_of
 from tui.model.page_parts import LABEL_CELLS, fact, section, without_margin
@@ -38,7 +38,7 @@ def check_page(
     row = CheckRow(data, 0.0)
     check = row.fields
     if not check.state:
-        return [[(" this version can't read what the agent says about this check", "error")]]
+        return [[(" this version can't read the agent's data for this check", "error")]]
     role = STATES.roles.get(row.state, "text")
     state = f"{row.state} {formatting.age(row.age_ms(passed_ms / 1000))}"
     lines: list[Line] = [[(f" {row.name}  ", "title"), (f"{glyphs.state(role)} {state}", role)]]
@@ -203,7 +203,7 @@ def checks_of_node(document: PageLists, node_id: str, node: str, cells: int, gly
         text = row.detail(0.0) or row.fields.target
         lines.append([*head, (shorten(text, max(1, cells - line_width(head) - 1), glyphs.ellipsis), "text")])
     if rest := len(rows) - len(lines):
-        what = f"and {rest} more" if lines else f"it probes {rest}"
+        what = f"and {rest} more" if lines else f"probes {counted(rest, 'check')}"
         lines.append([(f" {what}; `qd checks {node}` lists them", "soft")])
     return lines
 

@@ -49,7 +49,7 @@ KeyInUse = Callable[[str, frozenset[str]], str]
 def read_commands(entries: object, fields: Fields, taken: KeyInUse) -> tuple[list[OwnCommand], list[str]]:
     """Returns the commands of `[[command]]`, and an error line for each invalid entry: what, why, what to do."""
     if not isinstance(entries, list):
-        return [], ["command: not a list of tables; write [[command]]"]
+        return [], ["command: not a list of tables; use [[command]]"]
     found: list[OwnCommand] = []
     wrong: list[str] = []
     for at, entry in enumerate(entries[:COMMANDS_MAX], 1):
@@ -59,39 +59,40 @@ def read_commands(entries: object, fields: Fields, taken: KeyInUse) -> tuple[lis
                 (c.title for c in found if c.key == made.key and c.views & made.views), ""
             )
             if there:
-                raise LocalError(f"key {made.key!r} is {there}; give it another key")
+                raise LocalError(f"key {made.key!r} is bound to {there}; choose another key")
         except LocalError as error:
             name = entry.get("title") if isinstance(entry, dict) else None
             wrong.append(f"command {name if isinstance(name, str) and name else at}: {error}")
         else:
             found.append(made)
     if len(entries) > COMMANDS_MAX:
-        wrong.append(f"command: {len(entries)} of them; the first {COMMANDS_MAX} are taken")
+        wrong.append(f"command: {len(entries)} entries; only the first {COMMANDS_MAX} are used")
     return found, wrong
 
 
 def _read(entry: object, fields: Fields) -> OwnCommand:
     if not isinstance(entry, dict):
-        raise LocalError("not a table; write it below [[command]]")
+        raise LocalError("not a table; put it under [[command]]")
     for key in entry:
         if key not in KEYS:
             near = get_close_matches(str(key), KEYS, 1)
             raise LocalError(
-                f"no key {key!r}; " + (f"did you mean {near[0]}?" if near else f"it takes {', '.join(KEYS)}")
+                f"unknown key {key!r}; "
+                + (f"did you mean {near[0]}?" if near else f"valid keys: {', '.join(KEYS)}")
             )
     key, title = (_text(entry, name) for name in ("key", "title"))
     wait = entry.get("wait", True)
     if not isinstance(wait, bool):
-        raise LocalError("wait: neither true nor false; write one of them")
+        raise LocalError("wait: not a boolean; use true or false")
     views = [SECOND_NAMES.get(view, view) for view in _words(entry, "views", 'views = ["fleet"]')]
     for view in views:
         if view not in fields:
             near = get_close_matches(view, fields, 1)
             raise LocalError(
-                f"no view {view!r}; "
-                + (f"did you mean {near[0]}?" if near else f"there are {', '.join(fields)}")
+                f"unknown view {view!r}; "
+                + (f"did you mean {near[0]}?" if near else f"valid views: {', '.join(fields)}")
             )
-    program = _words(entry, "program", 'program = ["ping", "{host}"]; no shell reads it')
+    program = _words(entry, "program", 'program = ["ping", "{host}"]; no shell is involved')
     _check_program(program)
     for view in views:
         known = set(fields[view])
@@ -106,7 +107,7 @@ def _read(entry: object, fields: Fields) -> OwnCommand:
 def _check_program(program: Sequence[str]) -> None:
     """Raises LocalError if a value from a row could decide what runs."""
     if FIELD.search(program[0]):
-        raise LocalError("program: its first word can't be a field; write the name of a program")
+        raise LocalError("program: its first word can't be a field; use the name of a program")
     called = [PurePath(word).name for word in program]
     for at, word in enumerate(program[2:], 2):
         if (
@@ -115,7 +116,7 @@ def _check_program(program: Sequence[str]) -> None:
             and any(map(INTERPRETER.fullmatch, called[: at - 1]))
         ):
             raise LocalError(
-                "program: a field inside a script would be run as code; hand it over behind the script, "
+                "program: a field inside a script would be run as code; pass it as an argument: "
                 '["sh", "-c", \'ping "$1"\', "sh", "{host}"]'
             )
 
@@ -123,7 +124,7 @@ def _check_program(program: Sequence[str]) -> None:
 def _text(entry: Mapping[str, Any], name: str) -> str:
     value = entry.get(name)
     if not isinstance(value, str) or not value.strip() or not value.isprintable():
-        raise LocalError(f'{name}: missing, or no text; write {name} = "…"')
+        raise LocalError(f'{name}: missing or not a string; use {name} = "…"')
     return value
 
 
@@ -135,7 +136,7 @@ def _words(entry: Mapping[str, Any], name: str, example: str) -> list[str]:
         or not all(isinstance(word, str) and "\0" not in word for word in value)
         or not value[0]
     ):
-        raise LocalError(f"{name}: not a list of texts; write {example}")
+        raise LocalError(f"{name}: not a list of strings; use {example}")
     return value
 
 
@@ -152,12 +153,12 @@ def fill_program(program: Sequence[str], values: Mapping[str, str]) -> list[str]
             if not (value := values.get(name)):
                 raise LocalError(f"{{{name}}} of this row is not known")
             if (remote or template != f"{{{name}}}") and not SHELL_SAFE.fullmatch(value):
-                who = "the shell behind ssh would" if remote else "inside a longer word a shell could"
-                raise LocalError(f"{{{name}}} of this row is {value!r}: {who} read more into it")
+                who = "the remote shell would" if remote else "inside a longer argument, a shell could"
+                raise LocalError(f"{{{name}}} of this row is {value!r}: {who} interpret it")
         word = FIELD.sub(lambda found: values[found[1]], template)
         if (first := FIELD.match(template)) and word.startswith("-"):
             raise LocalError(
-                f"{{{first[1]}}} of this row is {values[first[1]]!r}: {program[0]} would take it for an option"
+                f"{{{first[1]}}} of this row is {values[first[1]]!r}: {program[0]} would treat it as an option"
             )
         words.append(word)
     return words

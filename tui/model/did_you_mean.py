@@ -39,7 +39,7 @@ def suggest_node(word: str, rows: Iterable[NodeInfo]) -> str:
     if "," in word:
         return "separate names with spaces"
     if word.lower() in ("*", "all"):
-        return "the filter state:alive selects all that run"
+        return "the filter state:alive selects all live nodes"
     if "*" in word:
         return f"a filter selects several nodes, such as node:{max(word.split('*'), key=len)}"
     near = suggest(plain, names)
@@ -60,7 +60,7 @@ def suggest_correction(
             known |= {*VIEWS}
         for word in split_values(term.value):
             if not any(word.lower() in each.lower() for each in known) and (near := suggest(word, known)):
-                return f"nothing has {word!r}; did you mean {near}?"
+                return f"nothing matches {word!r}; did you mean {near}?"
     return None
 
 

@@ -38,7 +38,7 @@ def agent_facts(row: NodeRow, document: NodePage, fleet: Fleet, passed_ms: float
     fresh = "fresh" if judged is True else "stale" if judged is False else "installed version not known"
     me = fleet.rows.get(fleet.my_id)
     if me is not None and row.fields.build not in (None, me.fields.build):
-        fresh += f"; another build than {me.name}"
+        fresh += f"; differs from the build of {me.name}"
     lines += fact(
         "build",
         f"{row.text('build') or formatting.UNKNOWN}, {fresh}",
@@ -97,10 +97,10 @@ def sections(
     emitted = document.get("recently_emitted")
     return [
         ("copies", node_sections.replicas(document, cells, glyphs)),
-        ("nodes that it avoids", node_sections.avoided(document, passed_ms, cells)),
+        ("avoided nodes", node_sections.avoided(document, passed_ms, cells)),
         ("recent decisions", _items(emitted, cells) if emitted != document.get("wants") else []),
         ("other nodes", node_sections.peers(document, cells, glyphs)),
-        ("counters since its start", node_sections.stats(document, cells)),
+        ("counters since startup", node_sections.stats(document, cells)),
         ("refused or dropped", _items(document.get("counters"), cells)),
     ]
 

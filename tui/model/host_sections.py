@@ -108,7 +108,9 @@ def hardware(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
         lines.append([(f"   and {len(rows) - ROWS_MAX} more; `qd hardware` lists them", "soft")])
     if healthy_sensors:
         hottest = max(healthy_sensors, key=lambda row: row.fields.temperature or 0.0)
-        text = f"{counted(len(healthy_sensors), 'sensor')} without trouble; the hottest: {hottest.name}, {hottest.degrees}"
+        text = (
+            f"{counted(len(healthy_sensors), 'healthy sensor')}; hottest: {hottest.name}, {hottest.degrees}"
+        )
         lines += [[(f"   {part}", "soft")] for part in wrap(text, cells - 4)]
     return lines
 
@@ -125,7 +127,7 @@ def patch_lines(document: PageLists, cells: int) -> list[Line]:
         return []
     age_ms = row.fields.lists_age_ms
     lines = wrapped(
-        row.headline + ("" if age_ms is None else f", by lists of {formatting.age(age_ms)} ago"), cells
+        row.headline + ("" if age_ms is None else f", package index {formatting.age(age_ms)} old"), cells
     )
     lines += [line for remark in row.remarks for line in wrapped(remark, cells)]
     for package in row.packages[:SHOWN_MAX]:

@@ -31,8 +31,8 @@ else:
     AuditRecord = Event = ListResponse = SentLine = NodePage = PastRow = WatchFrame = Row
 
 CONTENTS = (
-    "It has names, addresses, command lines of processes, and log lines. What looks like a password is replaced by •••, "
-    "but other secrets may be left: read it before you pass it on. Files with contacts are never read."
+    "The file has names, addresses, process command lines and log lines. Likely passwords are replaced by •••, "
+    "but other secrets may remain: review it before you share it. Contact files are never read."
 )
 COMMAND_EVENTS = ("control.received", "control.sent")
 """Kinds of events that the audit has, too."""

@@ -133,7 +133,7 @@ def _names(hosts: Iterable[JobHost]) -> str:
 def left_by_cancel(job: ListedJob, mesh_option: str = "") -> list[str]:
     """Says what the cancellation of a failed job doesn't repair."""
     lines = [
-        f"{host['node']} is not resumed by this; when it is well: `qd resume {host['node']}{mesh_option}`"
+        f"{host['node']} is not resumed automatically; once it is healthy: `qd resume {host['node']}{mesh_option}`"
         for host in job.hosts
         if host.get("failed") and host.get("drained")
     ]

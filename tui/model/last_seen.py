@@ -19,7 +19,7 @@ from tui.model.page_data import rows_of
 LINES_MAX = 12
 FULL = 0.9
 """Used share from which a disk is shown as nearly full."""
-NOT_ALLOWED = "Its processes, commands and log lines are shown to the role operate and above."
+NOT_ALLOWED = "Its processes, commands and log lines require the operate role or higher."
 
 
 def section_title(doc: NodePage, passed_ms: float) -> str:

@@ -170,12 +170,10 @@ def node_page(
         notices += [[], [(" loading…", "soft")]]
     elif unanswered := document.get("unanswered"):
         notices += node_sections.wrapped(
-            f"! no answer about {', '.join(unanswered)}: old or missing below", cells, "hot"
+            f"! no response for {', '.join(unanswered)}: stale or missing below", cells, "hot"
         )
     if denied := document.get("denied"):
-        notices += node_sections.wrapped(
-            f"your role here doesn't show {', '.join(denied)}", cells, "degraded"
-        )
+        notices += node_sections.wrapped(f"your role can't view {', '.join(denied)}", cells, "degraded")
     beside = cells >= TWO_COLUMN_CELLS
     left_cells = LEFT_COLUMN_CELLS if beside else cells
     right_cells = cells - left_cells - 2 if beside else cells
@@ -240,7 +238,7 @@ def _source(row: NodeRow, document: PageData, passed_ms: float, cells: int) -> l
         return lines + fact("last loads", _last_loads_text(last), cells)
     lines = fact(
         "reported by",
-        f"the node itself, {age} old" if itself else f"{by}, {age} old: the node itself didn't answer",
+        f"the node itself, {age} old" if itself else f"{by}, {age} old: the node itself didn't respond",
         cells,
     )
     return lines
@@ -267,9 +265,9 @@ def _host_sections(
     )
     problems = _problems_by_list(document)
     first = (
-        ("changed shortly before, perhaps the cause", changes_before(document, cells)),
+        ("recent changes, possibly the cause", changes_before(document, cells)),
         ("maintenance", node_sections.maintenance(document, passed_ms, cells)),
-        ("what it will do next", node_sections.wants(document, passed_ms, cells)),
+        ("pending actions", node_sections.wants(document, passed_ms, cells)),
         ("held back", node_sections.held_back(document, passed_ms, cells)),
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
         *((title, lines) for name, title, lines in parts if problems.get(name)),
@@ -285,7 +283,7 @@ def _host_sections(
         ("patches", patch_lines(document, cells)),
         ("busiest processes", busiest if is_healthy else []),
         ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
-        ("what it did, newest first", _action_events(document, cells, glyphs)),
+        ("recent actions, newest first", _action_events(document, cells, glyphs)),
     )
     trouble, rest = (_titled(found, document, passed_ms, cells, glyphs) for found in (first, then))
     if last := last_seen(document, cells, glyphs):

@@ -111,7 +111,7 @@ class OpEntry:
             "refused": "no reason given",
         }.get(self.result, "")
         if self.result == "unknown":
-            explanation = "no answer; the command may have arrived" + (
+            explanation = "no response; the command may have arrived" + (
                 f" ({self.reason})" if self.reason else ""
             )
         return f"{self.result}: {explanation}", "error"

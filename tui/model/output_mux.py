@@ -114,7 +114,7 @@ def summary(voices: Sequence[HostOutput]) -> list[str]:
         return []
     ends: dict[str, list[HostOutput]] = {}
     for voice in voices:
-        ends.setdefault(voice.outcome or "broken off, and ended there", []).append(voice)
+        ends.setdefault(voice.outcome or "interrupted and stopped", []).append(voice)
     (usual, most), *others = sorted(ends.items(), key=lambda end: (-len(end[1]), not end[1][0].succeeded))
     of = f" of {len(voices)}" if others else ""
     named = f" ({some_names([voice.name for voice in most], NAMES_MAX)})" if others and most[0].reason else ""
@@ -129,7 +129,7 @@ def _others(voices: Sequence[HostOutput]) -> list[str]:
     if count < 2 or 2 * count < len(voices) or count == len(voices):
         return []
     rest = next(voice for voice in voices if voice.digest == usual)
-    lines = [f"{count} hosts wrote the same, others differ:"]
+    lines = [f"{count} hosts had the same output, others differ:"]
     for voice in voices:
         if voice.digest != usual:
             theirs, ours = _first_difference(voice.sample, rest.sample)

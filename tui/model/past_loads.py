@@ -117,7 +117,7 @@ class PastLoads:
     def failed(self, query: LoadQuery, reason: str) -> None:
         """Notes that a request failed."""
         if (window := self._windows.get(_key(query.to_ms - 1, query.mesh))) is not None:
-            window.error = clean(reason) or "no answer"
+            window.error = clean(reason) or "no response"
 
     def at(self, moment_ms: float, mesh: str | None) -> dict[str, PastLoad]:
         """Returns the last load recorded up to this time, by node id, if it is recent enough."""

@@ -34,9 +34,9 @@ def reboot_warnings(services: Sequence[ListedService]) -> list[str]:
     for product, patterns in GUEST_MANAGERS.items():
         if any(matches_any(unit, patterns) for unit in units):
             warnings.append(
-                f"{product} guests are not awaited after a reboot; add a check for each that matters"
+                f"the job doesn't wait for {product} guests after a reboot; add a check for each that matters"
             )
             break  # Proxmox also runs LXC's unit
     if any(matches_any(unit, CEPH_UNITS) for unit in units):
-        warnings.append("Ceph's recovery is not awaited; allow time for it with --settle")
+        warnings.append("the job doesn't wait for Ceph to recover; allow time for it with --settle")
     return warnings

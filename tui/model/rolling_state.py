@@ -62,7 +62,7 @@ def health_problem(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms:
     if verb == "update" and before.incarnation is not None and node.incarnation in (None, before.incarnation):
         return "is not back yet" if state in ("updating", "joining") else f"is {state}, and has not restarted"
     if before.name not in (clean(page.get("told_by")), clean(page.get("answered_by"))):
-        return f"is {state}, and does not answer"
+        return f"is {state}, and does not respond"
     if state == "degraded":
         if node.problems - before.problems:
             return f"is degraded: {node.reason}"
@@ -87,7 +87,7 @@ def _idle(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms: float, s
             missing.append(f"{name} ({state}{': ' if why else ''}{why})")
         elif verb == "restart_daemons" and daemon.pid == pid and (daemon.age_ms or 0) >= sent_ms:
             missing.append(f"{name} (not restarted yet)")
-    return f"does not run {some_names(missing, NAMES_MAX)}" if missing else None
+    return f"is not running {some_names(missing, NAMES_MAX)}" if missing else None
 
 
 def rolling_text(verb: str, names: Sequence[str], answering: str = "") -> str:

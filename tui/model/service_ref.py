@@ -33,7 +33,7 @@ def parse_service_ref(text: str) -> ServiceRef:
     node, _, name = text.partition("/")
     kind, colon, rest = name.partition(":")
     if not node or not name or (colon and (kind not in (*KINDS, "project") or not rest)):
-        raise Refused("unknown", f"{text}: write NODE/NAME, as `qd services` shows it")
+        raise Refused("unknown", f"{text}: use NODE/NAME, as `qd services` shows it")
     return ServiceRef(node, name)
 
 

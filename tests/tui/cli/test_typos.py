@@ -12,7 +12,7 @@ from tests.tui.fake_agent import CannedAgent
 
 def test_filter_without_matches_succeeds_with_a_suggestion(agent: CannedAgent, qd: Qd) -> None:
     assert qd("view", "fleeet") == 0
-    assert qd.out == "nothing to show\n" and qd.err == "view: nothing has 'fleeet'; did you mean fleet?\n"
+    assert qd.out == "nothing to show\n" and qd.err == "view: nothing matches 'fleeet'; did you mean fleet?\n"
     assert qd.json("view", "kind:brokr") == [] and "did you mean" in qd.err
     assert qd("view", "fleet kind:console") == 0 and qd.err == ""
 

@@ -26,19 +26,19 @@ def test_entry_is_a_command_with_its_views() -> None:
 @pytest.mark.parametrize(
     ("changes", "printed"),
     [
-        ({"key": "d"}, "command ping: key 'd' is drain; give it another key"),
-        ({"key": ""}, "key: missing, or no text"),
-        ({"titel": "x"}, "no key 'titel'; did you mean title?"),
-        ({"views": ["flet"]}, "no view 'flet'; did you mean fleet?"),
-        ({"views": "fleet"}, 'views: not a list of texts; write views = ["fleet"]'),
-        ({"program": "ping {host}"}, "program: not a list of texts"),
-        ({"program": []}, "program: not a list of texts"),
+        ({"key": "d"}, "command ping: key 'd' is bound to drain; choose another key"),
+        ({"key": ""}, "key: missing or not a string"),
+        ({"titel": "x"}, "unknown key 'titel'; did you mean title?"),
+        ({"views": ["flet"]}, "unknown view 'flet'; did you mean fleet?"),
+        ({"views": "fleet"}, 'views: not a list of strings; use views = ["fleet"]'),
+        ({"program": "ping {host}"}, "program: not a list of strings"),
+        ({"program": []}, "program: not a list of strings"),
         ({"program": ["ping", "{hots}"]}, "a row of fleet has no {hots}; did you mean {host}?"),
         ({"program": ["{host}"]}, "its first word can't be a field"),
         ({"program": ["sh", "-c", "ping {host}"]}, "would be run as code"),
         ({"program": ["sudo", "/bin/bash", "-ec", "echo; ping {host}"]}, "would be run as code"),
         ({"program": ["python3", "-c", "print('{host}')"]}, "would be run as code"),
-        ({"wait": "no"}, "wait: neither true nor false"),
+        ({"wait": "no"}, "wait: not a boolean"),
     ],
 )
 def test_bad_entry_is_one_line_and_the_others_stay(changes: dict[str, Any], printed: str) -> None:
@@ -58,7 +58,7 @@ def test_key_that_two_entries_have_goes_to_the_first() -> None:
         PING, {**PING, "title": "again"}, {**PING, "views": ["daemons"], "program": ["x", "{node}"]}
     )
     assert [command.title for command in found] == ["ping", "ping"]
-    assert wrong == ["command again: key 'ctrl+g' is ping; give it another key"]
+    assert wrong == ["command again: key 'ctrl+g' is bound to ping; choose another key"]
 
 
 def test_script_gets_a_field_as_its_argument() -> None:
@@ -70,9 +70,9 @@ def test_script_gets_a_field_as_its_argument() -> None:
 
 @pytest.mark.parametrize("value", ["-oProxyCommand=x", "--help", "-"])
 def test_value_like_an_option_is_refused(value: str) -> None:
-    with pytest.raises(LocalError, match="would take it for an option"):
+    with pytest.raises(LocalError, match="would treat it as an option"):
         fill_program(["ping", "{host}"], {"host": value})
-    with pytest.raises(LocalError, match="would take it for an option"):
+    with pytest.raises(LocalError, match="would treat it as an option"):
         fill_program(["ping", "--", "{host}"], {"host": value})
     assert fill_program(["ping", "--to={host}"], {"host": value}) == ["ping", f"--to={value}"]
 
@@ -80,7 +80,7 @@ def test_value_like_an_option_is_refused(value: str) -> None:
 def test_value_that_a_shell_behind_ssh_would_read_is_refused() -> None:
     program = ["ssh", "{ip}", "systemctl", "status", "{name}"]
     assert fill_program(program, {"ip": "10.0.0.4", "name": "web"})[-1] == "web"
-    with pytest.raises(LocalError, match="shell behind ssh"):
+    with pytest.raises(LocalError, match="remote shell"):
         fill_program(program, {"ip": "10.0.0.4", "name": "web; reboot"})
 
 
@@ -96,5 +96,5 @@ def test_braces_that_name_no_field_stay_as_they_are() -> None:
 @pytest.mark.parametrize("program", [["watch", "ping {host}"], ["su", "-c", "ping {host}"]])
 def test_value_inside_a_longer_word_must_be_shell_safe(program: list[str]) -> None:
     assert fill_program(program, {"host": "web-1"})[-1] == "ping web-1"
-    with pytest.raises(LocalError, match="inside a longer word"):
+    with pytest.raises(LocalError, match="inside a longer argument"):
         fill_program(program, {"host": "a;id"})

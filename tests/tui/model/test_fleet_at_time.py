@@ -241,7 +241,7 @@ def test_events_are_scrubbed_back_with_the_fleet_as_it_was_and_to_now_again() ->
                 await here.press("7")
                 await here.shows(" of 12  a all", "left: shut down")
                 await here.press("]")
-                await here.shows("this is the present")
+                await here.shows("already at the present")
                 await here.press("[", "[")
                 await here.shows(
                     "all  as of ",

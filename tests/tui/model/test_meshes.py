@@ -303,8 +303,8 @@ def test_forecast_of_a_drain_keeps_the_lease_where_it_is() -> None:
 @pytest.mark.parametrize(
     ("verb", "printed"),
     [
-        ("kill", "no other node can publish beta: other meshes lose sight of it"),
-        ("update", "no other node can publish beta: other meshes lose sight of it until it is back"),
+        ("kill", "no other node can publish beta: other meshes won't see it"),
+        ("update", "no other node can publish beta: other meshes won't see it until it is back"),
     ],
 )
 def test_forecast_warns_when_nobody_is_left_who_can_speak_for_a_mesh(verb: str, printed: str) -> None:

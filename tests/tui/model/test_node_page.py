@@ -95,10 +95,10 @@ def test_page_has_what_is_in_trouble_before_the_plots_and_what_is_well_after_the
 def test_page_begins_with_what_changed_before_the_trouble() -> None:
     change = {"text": "libssl3 3.0.15 → 3.0.17", "before_ms": 240_000, "well_on": ["web-2"], "ill_on": []}
     printed = page({**DOC, "changes": [change, {**change, "text": "\x1b[2J"}, *[change] * 9]})
-    at = next(at for at, line in enumerate(printed) if "changed shortly before, perhaps the cause" in line)
+    at = next(at for at, line in enumerate(printed) if "recent changes, possibly the cause" in line)
     assert printed[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2, which is well"
     assert any("and 3 more; `qd changes` lists them" in line for line in printed)
-    assert not any("changed shortly" in line or "\x1b" in line for line in page({**DOC, "changes": []}))
+    assert not any("recent changes" in line or "\x1b" in line for line in page({**DOC, "changes": []}))
 
 
 def test_page_on_a_wide_terminal_has_two_columns() -> None:
@@ -118,7 +118,7 @@ def test_page_lists_healthy_values_and_their_source() -> None:
     assert "reported by the node itself, 0s old" in text and "avoids      no node" in text
     assert "maintenance none" in text
     other = "\n".join(page({**DOC, "answered_by": "alpha.gateway.4f1a77"}, passed_ms=4_000))
-    assert "alpha.gateway.4f1a77, 4s old: the node itself didn't answer" in other and "avoids" not in other
+    assert "alpha.gateway.4f1a77, 4s old: the node itself didn't respond" in other and "avoids" not in other
 
 
 def test_page_of_a_dead_node_names_the_replica_and_its_age_in_every_section() -> None:

@@ -66,7 +66,7 @@ def test_host_that_differs_from_the_rest_is_named_with_the_first_line_that_does(
     d.end("exit 0", True, 0.0)
     e.end("exit 1", False, 0.0)
     assert summary(all_) == [
-        "3 hosts wrote the same, others differ:",
+        "3 hosts had the same output, others differ:",
         "  d: 5.10 (the rest: 6.1)",
         "4 of 5 hosts: exit 0",
         "e: exit 1",
@@ -79,7 +79,7 @@ def test_host_that_differs_from_the_rest_is_named_with_the_first_line_that_does(
     assert summary([f, a]) == ["1 of 2 hosts: exit 0", "f: unreachable"]
     assert summary([f, g, a]) == ["2 of 3 hosts: unreachable (f, g)", "a: exit 0"]
     assert summary([a, e, *outputs("f", "g")]) == [
-        "2 of 4 hosts: broken off, and ended there",
+        "2 of 4 hosts: interrupted and stopped",
         "a: exit 0",
         "e: exit 1",
     ]

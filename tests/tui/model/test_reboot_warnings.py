@@ -24,5 +24,5 @@ def test_every_service_that_will_not_start_again_is_named():
 def test_guests_and_ceph_are_named_as_not_awaited():
     services = [unit("pve-guests"), unit("lxc"), unit("pve-container@100", by_hand=True), unit("ceph-osd@0")]
     guests, ceph = reboot_warnings(services)
-    assert guests.startswith("Proxmox guests are not awaited")
-    assert ceph.startswith("Ceph's recovery is not awaited")
+    assert guests.startswith("the job doesn't wait for Proxmox guests")
+    assert ceph.startswith("the job doesn't wait for Ceph to recover")

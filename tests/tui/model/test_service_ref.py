@@ -23,7 +23,7 @@ def test_service_reference_is_split_at_the_first_slash(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["n1", "n1/", "/web", "n1/disk:sda", "n1/unit:"])
 def test_other_forms_are_refused_with_the_right_one(text: str) -> None:
-    with pytest.raises(Refused, match="write NODE/NAME"):
+    with pytest.raises(Refused, match="use NODE/NAME"):
         parse_service_ref(text)
 
 

@@ -72,7 +72,7 @@ class _Converted:
 
     def remarks(self) -> Iterator[str]:
         if self.imported_as:
-            yield f"{self.title}: skipped: it is carried over already, as the check {self.imported_as}"
+            yield f"{self.title}: skipped: already imported as check {self.imported_as}"
             return
         yield from (f"{self.title}: {note}" for note in self.entry.notes)
         if self.entry.off:
@@ -105,7 +105,7 @@ def convert(source: Source, in_force: Sequence[CheckSpec] = (), mesh: MeshTarget
     text = spec_text([Entry("", {}, [*notes, *skipped]), *entries])
     if len(text.encode()) > SPEC_MAX_BYTES or len(entries) > ENTRIES_MAX:
         most = f"{ENTRIES_MAX} checks and {SPEC_MAX_BYTES // 1024} KiB"
-        raise LocalError(f"its {len(entries)} monitors don't fit into a spec; one has {most} at most")
+        raise LocalError(f"its {len(entries)} monitors don't fit into a spec; the limit is {most}")
     return Conversion(
         text,
         remarks=[*(remark for each in converted for remark in each.remarks()), *notes],
@@ -158,7 +158,7 @@ def _masked_keys(monitor: Monitor) -> dict[str, Value]:
         if key in keys and (masked := mask(str(keys[key]))) != keys[key]:
             keys[key] = masked
             monitor.obstacles.append(
-                f"its `{key}` seems to hold a password, key or token, which every node could read"
+                f"its `{key}` seems to contain a password, key or token, which every node could read"
             )
     return keys
 

@@ -13,7 +13,7 @@ from tui.model.importing import gatus, healthchecks, kuma
 from tui.model.importing.monitor import Source
 
 TAKES = (
-    "`qd import` takes Uptime Kuma's kuma.db or JSON backup, a Gatus configuration, or the answer of Healthchecks' "
+    "`qd import` accepts Uptime Kuma's kuma.db or JSON backup, a Gatus configuration, or the response of Healthchecks' "
     "/api/v3/checks/"
 )
 JSON_MAX_BYTES = 16 << 20
@@ -43,14 +43,14 @@ def read_document(text: str, environment: Mapping[str, str] | None = None) -> So
             case dict(document) if any(key in document for key in gatus.LISTS):
                 return gatus.read_config(document, environment or {})
             case {"error": str()}:
-                raise LocalError("it is an error message of the tool; check the API key, and fetch it again")
+                raise LocalError("the file is an API error response; check the API key, and fetch it again")
             case {"kind": "ConfigMap"}:
-                raise LocalError("it is a ConfigMap; save the configuration under its `data` as a file")
+                raise LocalError("the file is a ConfigMap; save the configuration under its `data` as a file")
     except RecursionError as error:
-        raise LocalError(f"it is nested too deeply; {TAKES}") from error
+        raise LocalError(f"the file is nested too deeply; {TAKES}") from error
     except ValueError as error:
         raise LocalError(f"{error}; {TAKES}") from error
-    raise LocalError(f"it has no monitors; {TAKES}")
+    raise LocalError(f"the file has no monitors; {TAKES}")
 
 
 def _json(text: str) -> object:
@@ -62,7 +62,7 @@ def _json(text: str) -> object:
 
 def _yaml(text: str) -> object:
     if len(text) > YAML_MAX_CHARS:
-        raise ValueError("it is not JSON, and YAML may have 1 MiB at most")
+        raise ValueError("the file is not JSON, and YAML is limited to 1 MiB")
     try:
         loader = _TextLoader(text)
         if (root := loader.get_single_node()) is None:
@@ -89,12 +89,12 @@ def _check_nodes(root: yaml.Node) -> None:
             children = [child for pair in node.value for child in pair]
             keys = [key.value for key, _ in node.value if isinstance(key.value, str) and key.value != "<<"]
             if len(set(keys)) < len(keys):
-                raise ValueError(f"the mapping that begins in {line} has a key twice")
+                raise ValueError(f"the mapping that starts at {line} has a duplicate key")
         else:
             children = node.value
         values += len(children)
         if depth > DEPTH_MAX:
-            raise ValueError("it is nested too deeply")
+            raise ValueError("the file is nested too deeply")
         if values > VALUES_MAX or chars > JSON_MAX_BYTES:
-            raise ValueError("it is too large once its aliases are written out")
+            raise ValueError("the file is too large once its aliases are expanded")
         waiting += [(child, depth + 1) for child in children]

@@ -38,7 +38,8 @@ CERTIFICATE_ALERT_MS = 14 * UNIT_MS["d"]
 THRESHOLD = 3
 """Gatus' default for `failure-threshold`."""
 STAYS_BEHIND = (
-    "Gatus' alert providers, status page, labels and history stay behind; `qd contacts add` sets who is told."
+    "Gatus' alert providers, status page, labels and history aren't imported; "
+    "add contacts with `qd contacts add`."
 )
 _DURATION = re.compile(r"(\d{1,12}(?:\.\d{1,9})?)(ms|s|m|h)")
 
@@ -145,7 +146,7 @@ def _suite(suite: _Endpoint) -> Monitor:
 def _heartbeat(config: _Config, endpoint: _Endpoint) -> Monitor:
     monitor = _monitor(endpoint)
     if not (period_ms := _duration_ms(endpoint.heartbeat.get("interval") or "0s")):
-        monitor.obstacles.append("it has no `heartbeat.interval`, and a heartbeat has to know when it is due")
+        monitor.obstacles.append("it has no `heartbeat.interval`, which a heartbeat check requires")
         return monitor
     monitor.keys |= {"heartbeat": duration_text(period_ms), "grace": duration_text(min(period_ms, 60_000))}
     monitor.token = _literal(endpoint.token)
@@ -185,12 +186,12 @@ def _probe(config: _Config, endpoint: _Endpoint) -> Monitor:
         _read_request(monitor, endpoint)
         monitor.set_answers(demands.statuses, 0 if _is_on(client.ignore_redirect) else REDIRECTS_MAX)
     elif endpoint.body:
-        monitor.weaker(f"send a body by {scheme}")
+        monitor.weaker(f"send a body over {scheme}")
     for key, value in endpoint.client.items():
         if value and key not in _Client.__struct_encode_fields__:
             monitor.weaker(f"use `client.{key}`")
     if client.network != "ip":
-        monitor.weaker(f"insist on {client.network}")
+        monitor.weaker(f"be restricted to {client.network}")
     monitor.set_times(_duration_ms(endpoint.interval) or 60_000, demands.timeout_ms)
     threshold = _lowest_threshold(config, endpoint)
     if threshold is not None:
@@ -288,13 +289,13 @@ def _missing_variable(text: str, what: str) -> str:
     name = masked_text(unfilled_names(text)[0])
     if not name.isupper():
         name = "$…"  # this may be a part of a password that has a dollar sign
-    return f"its {what} has a variable, {name}, that is unset or a credential; give values with --env-file"
+    return f"its {what} has a variable, {name}, that is unset or a credential; provide values with --env-file"
 
 
 def _is_on(flag: Flag) -> bool:
     """Reads a boolean in all spellings of YAML."""
     if (word := str(flag).lower()) not in ("true", "yes", "y", "on", "false", "no", "n", "off"):
-        raise ValueError("one of its switches is neither true nor false")
+        raise ValueError("one of its boolean options is neither true nor false")
     return word in ("true", "yes", "y", "on")
 
 

@@ -11,12 +11,12 @@ from agent.core.quantities import duration_text
 from tui.model.importing.monitor import Monitor, Source, read_each
 
 NOTES = (
-    "Healthchecks' integrations, tags, descriptions and history stay behind; `qd contacts add` sets who is told.",
-    "Jobs report to /ping/UUID. Addresses by ping key and slug aren't taken, and neither is mail.",
+    "Healthchecks' integrations, tags, descriptions and history aren't imported; add contacts with `qd contacts add`.",
+    "Jobs report to /ping/UUID. Slug URLs with a ping key and pings by email aren't supported.",
     "A /start sets no time limit for the run: a job that hangs is noticed when its grace time is over.",
 )
 READ_ONLY = (
-    "This answer came from a read-only API key and has no UUIDs. To keep the old addresses, fetch it with a "
+    "This response came from a read-only API key and has no UUIDs. To keep the old addresses, fetch it with a "
     "read-write key."
 )
 
@@ -47,7 +47,7 @@ def _monitor(check: _Check) -> Monitor:
     if check.schedule:
         monitor.keys |= {"heartbeat": check.schedule, "timezone": check.tz}
         if len(check.schedule.split()) != 5 or ":" in check.schedule:
-            monitor.obstacles.append("its schedule is an OnCalendar expression; write it as in a crontab")
+            monitor.obstacles.append("its schedule is an OnCalendar expression; use crontab syntax")
     elif check.timeout is not None:
         monitor.keys["heartbeat"] = duration_text(check.timeout * 1000)
     else:
@@ -59,10 +59,10 @@ def _monitor(check: _Check) -> Monitor:
         monitor.obstacles.append("it is paused in Healthchecks")
     elif check.status in ("down", "grace"):
         monitor.notes.append(
-            "it is late or down in Healthchecks; here it rings only once its next run is late"
+            "it is late or down in Healthchecks; here it alerts only once its next run is late"
         )
     if check.filter_subject or check.filter_body or check.filter_http_body:
-        monitor.weaker("judge a mail or a report by its keywords")
+        monitor.weaker("filter emails or reports by keyword")
     if check.methods == "POST":
-        monitor.notes.append("Healthchecks takes only POST for it; here GET and HEAD count, too")
+        monitor.notes.append("Healthchecks accepts only POST for it; here GET and HEAD count, too")
     return monitor

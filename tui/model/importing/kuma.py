@@ -27,15 +27,15 @@ Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 
 HTTP_TYPES = ("http", "keyword", "json-query", "real-browser")
 _WATCHED = (
-    "on a host with an agent rings as `service failed` when it crashes, but not when it is stopped or paused; "
+    "on a host with an agent fires `service failed` when it crashes, but not when it is stopped or paused; "
     "for that, check its port: `qd suggest` prints the entry"
 )
 NO_CHECK = {
     **dict.fromkeys(
         ("postgres", "mysql", "sqlserver", "mongodb", "redis", "mqtt", "smtp"),
-        "no check speaks its protocol; one of tcp://HOST:PORT would try the port",
+        "its protocol isn't supported; a tcp://HOST:PORT check can test the port",
     ),
-    "group": "it is a group; its monitors are checks of their own",
+    "group": "it is a group; its monitors become separate checks",
     "docker": f"a container {_WATCHED}",
     "system-service": f"a service {_WATCHED}",
 }
@@ -51,8 +51,8 @@ GRACE_MIN_S = 60
 LATER_MAX_S = 300
 """Time by which retries may make a check ring later than Kuma did."""
 STAYS_BEHIND = (
-    "Kuma's notifications, status pages, tags, descriptions and history stay behind; "
-    "`qd contacts add` sets who is told. A certificate rings two weeks before its end."
+    "Kuma's notifications, status pages, tags, descriptions and history aren't imported; "
+    "add contacts with `qd contacts add`. Certificates alert two weeks before they expire."
 )
 
 
@@ -172,10 +172,10 @@ def _monitor(
         monitor.obstacles.append("it is upside down: Kuma expects it to fail")
     if row.resend_interval:
         monitor.notes.append(
-            "Kuma repeats its notification; for that, give the alert `check failed` an `again`"
+            "Kuma repeats its notification; for that, set `again` on the alert `check failed`"
         )
     if row.domain_expiry_notification:
-        monitor.notes.append("the expiry of its domain is not watched")
+        monitor.notes.append("the expiry of its domain is not monitored")
     for window in windows:
         if window.active and window.monitor_id in lineage:
             _read_window(monitor, window, timezone)
@@ -198,14 +198,14 @@ def _read_window(monitor: Monitor, window: _Window, server_zone: str) -> None:
         monitor.obstacles.append(f"it is paused in Kuma by the maintenance {window.title!r}")
     elif window.strategy == "single" or window.end_date or skips_days or not window.cron:
         monitor.notes.append(
-            f"its maintenance {window.title!r} is not carried over: a `pause` recurs as in a crontab, without an end"
+            f"its maintenance {window.title!r} is not imported: a `pause` follows a cron schedule and has no end date"
         )
     else:
         zone = window.timezone
         if zone == "SAME_AS_SERVER":
             zone = server_zone
             monitor.notes.append(
-                f"its maintenance is in Kuma's own time zone, taken as {zone}; if Kuma runs with another `TZ`, write that"
+                f"its maintenance is in Kuma's own time zone, assumed to be {zone}; if Kuma runs with another `TZ`, use that"
             )
         monitor.add_pause(" ".join(window.cron.split()), round(window.duration * 1000), zone)
 
@@ -219,7 +219,7 @@ def _read_push(monitor: Monitor, row: _Row) -> None:
     monitor.keys["grace"] = duration_text(round(grace_s * 1000))
     monitor.token = row.push_token
     if row.max_retries:
-        monitor.notes.append("its retries are now its `grace`; a report of `down` rings at once")
+        monitor.notes.append("its retries are now its `grace`; a report of `down` alerts immediately")
 
 
 def _read_probe(monitor: Monitor, row: _Row) -> None:
@@ -232,7 +232,7 @@ def _read_probe(monitor: Monitor, row: _Row) -> None:
     elif row.type == "ping":
         monitor.keys["url"] = f"ping://{place(row.hostname)}"
         if row.packet_size != 56:
-            monitor.notes.append(f"its packet size of {row.packet_size} bytes is not carried over")
+            monitor.notes.append(f"its packet size of {row.packet_size} bytes is not imported")
     elif row.type == "dns":
         _read_dns(monitor, row)
     else:
@@ -241,7 +241,7 @@ def _read_probe(monitor: Monitor, row: _Row) -> None:
     monitor.set_times(round(row.interval * 1000), timeout_ms)
     _read_retries(monitor, row)
     if row.ip_family:
-        monitor.weaker(f"insist on {row.ip_family}")
+        monitor.weaker(f"be restricted to {row.ip_family}")
 
 
 def _read_retries(monitor: Monitor, row: _Row) -> None:
@@ -250,7 +250,7 @@ def _read_retries(monitor: Monitor, row: _Row) -> None:
     if retries and retry_s != row.interval and row.interval > 0:
         retries = min(retries, int((retries * retry_s + LATER_MAX_S) // row.interval))
         monitor.notes.append(
-            f"a check retries only at its interval: it rings {retries * row.interval:g} s after the first failure, "
+            f"a check retries only at its interval: it alerts {retries * row.interval:g} s after the first failure, "
             f"Kuma after {row.max_retries * retry_s:g} s"
         )
     monitor.set_failures(retries + 1)
@@ -260,7 +260,7 @@ def _read_keyword(monitor: Monitor, row: _Row) -> None:
     monitor.keys["absent" if row.invert_keyword else "contains"] = row.keyword
     if _JSON_PART.search(row.keyword):  # a blank in the answer makes `absent` pass, and `contains` fail
         (monitor.obstacles if row.invert_keyword else monitor.notes).append(
-            "Kuma takes the blanks out of JSON before it searches; write the keyword as the site sends it"
+            "Kuma strips whitespace from JSON before it searches; write the keyword as the site sends it"
         )
 
 
@@ -277,7 +277,7 @@ def _read_http(monitor: Monitor, row: _Row) -> None:
     if row.proxy_id:
         monitor.weaker("use a proxy")
     if row.cache_bust:
-        monitor.weaker("add a random parameter against caches")
+        monitor.weaker("add a cache-busting parameter")
     body = row.body if row.body.strip() else ""
     headers = {"Content-Type": CONTENT_TYPES.get(row.http_body_encoding, "text/plain")} if body else {}
     headers["Accept"] = ACCEPT
@@ -302,9 +302,9 @@ def _login(monitor: Monitor, row: _Row) -> dict[str, str]:
     if row.auth_method == "basic":
         return {"Authorization": f"Basic {base64.b64encode(login).decode()}"} if login != b":" else {}
     if row.auth_method not in ("", "null"):
-        monitor.weaker(f"log in by {row.auth_method}")
+        monitor.weaker(f"authenticate with {row.auth_method}")
     elif login != b":":
-        monitor.notes.append("its stored login is not carried over, because Kuma doesn't send it either")
+        monitor.notes.append("its stored login is not imported, because Kuma doesn't send it either")
     return {}
 
 
@@ -313,7 +313,7 @@ def _statuses(row: _Row) -> set[int]:
     statuses: set[int] = set()
     for text in set(ranges):
         if not (found := re.fullmatch(r"([1-5]\d\d)(?:-(\d{3}))?", str(text))):
-            raise ValueError("one of its accepted statuses is none of HTTP")
+            raise ValueError("one of its accepted statuses is not an HTTP status")
         statuses.update(range(int(found[1]), min(int(found[2] or found[1]), 599) + 1))
     return statuses
 
@@ -322,7 +322,7 @@ def _read_port(monitor: Monitor, row: _Row) -> None:
     security = row.smtp_security if row.expiry_notification else ""
     monitor.keys["url"] = f"{'tls' if security == 'secure' else 'tcp'}://{place(row.hostname, row.port)}"
     if security == "starttls":
-        monitor.weaker("see a certificate behind STARTTLS")
+        monitor.weaker("read a certificate over STARTTLS")
     if row.expected_tls_alert != "none":
         monitor.weaker("expect a TLS alert")
 
@@ -341,7 +341,7 @@ def _read_dns(monitor: Monitor, row: _Row) -> None:
             monitor.weaker("test its conditions")
     server, *others = row.dns_resolve_server.split(",")
     if others:
-        monitor.notes.append("only the first of its DNS servers is asked")
+        monitor.notes.append("only the first of its DNS servers is queried")
     port = None if row.port == 53 or not server else row.port
     monitor.set_lookup(place(server, port), row.hostname.strip(), row.dns_resolve_type)
 
@@ -351,4 +351,4 @@ def _json(text: str, form: type[T], what: str) -> T:
     try:
         return msgspec.json.decode(text, type=form)
     except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
-        raise ValueError(f"its {what} are not JSON as Kuma takes it") from error
+        raise ValueError(f"its {what} are not in Kuma's JSON format") from error

@@ -49,7 +49,7 @@ class Monitor:
         if every_ms != EVERY_MS:
             self.keys["every"] = duration_text(every_ms)
         if timeout_ms is not None and timeout_ms < TIMEOUT_MIN_MS:
-            self.weaker(f"have a time limit of {timeout_ms} ms")
+            self.weaker(f"have a timeout of {timeout_ms} ms")
         elif timeout_ms is not None and timeout_ms != min(TIMEOUT_MS, every_ms):
             self.keys["timeout"] = duration_text(timeout_ms)
 
@@ -74,7 +74,7 @@ class Monitor:
             elif name.lower() in READABLE_HEADERS:
                 self.obstacles.append(f"the file lacks the value of its header {name}")
             elif name.lower() in OWN_HEADERS or value == "":
-                self.notes.append(f"its header {name} is not carried over")
+                self.notes.append(f"its header {name} is not imported")
             else:
                 self.secret_headers[name] = value
         if readable:
@@ -93,7 +93,7 @@ class Monitor:
         """Sets the URL of a DNS check. Call it after `contains` is set, which can tell the two kinds of address apart."""
         self.keys["url"] = f"dns://{server}/{name}" if server else f"dns://{name}"
         if record != "A" and not (record == "AAAA" and "contains" in self.keys):
-            self.weaker(f"ask for a record of type {record}, only for any address")
+            self.weaker(f"query {record} records, only resolve a name to any address")
 
     def add_pause(self, schedule: str, for_ms: int, timezone: str) -> None:
         """Carries over a window of maintenance. Without its window a check only rings more often, so it can run."""
@@ -101,10 +101,10 @@ class Monitor:
             check_schedule(schedule)
             check_timezone(timezone)
             if "pause" in self.keys or duration_ms(f"{for_ms}ms") < 1000:
-                raise ValueError("a check has one pause, of a second at least")
+                raise ValueError("a check can have only one pause, of at least a second")
         except ValueError as error:
             reason = str(error).partition(";")[0]
-            self.notes.append(f"its maintenance at `{schedule}` is not carried over: {reason}")
+            self.notes.append(f"its maintenance at `{schedule}` is not imported: {reason}")
         else:
             self.keys["pause"] = {"schedule": schedule, "for": duration_text(for_ms), "timezone": timezone}
 
@@ -136,7 +136,7 @@ def read_each(rows: Sequence[object], form: type[T], read: Callable[[T], Monitor
     """Returns a monitor for each row. A row that doesn't fit `form`, or for which `read` raises ValueError, is left out
     with the reason."""
     if len(rows) > ENTRIES_MAX:
-        raise LocalError(f"it has more than {ENTRIES_MAX} monitors; a spec takes no more checks than that")
+        raise LocalError(f"it has more than {ENTRIES_MAX} monitors; a spec can't hold more checks than that")
     monitors = []
     for number, row in enumerate(rows, 1):
         try:

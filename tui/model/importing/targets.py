@@ -53,7 +53,7 @@ def _translate(
     if is_mesh_host:
         meanings.append(f"the host {host}")
     if len(meanings) > 1:
-        monitor.obstacles.append(f"{host} may mean {some_names(meanings)}; give the right address")
+        monitor.obstacles.append(f"{host} may mean {some_names(meanings)}; specify the address")
     elif is_mesh_host:
         _point_at(keys, endpoint, place(mesh.addresses[host], urlsplit(str(keys["url"])).port))
         monitor.notes.append(f"the host {host} is checked at its current address, {mesh.addresses[host]}")
@@ -61,7 +61,7 @@ def _translate(
         _point_at_container(monitor, keys, endpoint, containers[0])
     else:
         monitor.obstacles.append(
-            f"{host} may exist only where the old monitor runs; give an address that your hosts reach, or `on`"
+            f"{host} may exist only where the old monitor runs; use an address that your hosts can reach, or set `on`"
         )
 
 

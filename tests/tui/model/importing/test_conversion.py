@@ -31,7 +31,7 @@ def test_target_that_only_the_old_monitor_reaches_is_commented_out(host):
 )
 def test_password_in_url_or_body_is_printed_nowhere(monitor):
     conversion = imported(backup(monitor))
-    assert_commented_out(conversion, "seems to hold a password")
+    assert_commented_out(conversion, "seems to contain a password")
     assert "hunter2" not in conversion.text + " ".join(conversion.remarks) and "•••" in conversion.text
 
 
@@ -61,7 +61,7 @@ def test_monitors_of_one_title_in_two_files_share_no_secret(first, second):
 def test_heartbeat_that_is_in_force_already_is_commented_out():
     in_force = read_spec(imported(backup(PUSH)).text).check
     again = convert(read_document(backup(PUSH)), in_force)
-    assert checks(again.text) == {} and "carried over already, as the check shop" in again.text
+    assert checks(again.text) == {} and "already imported as check shop" in again.text
 
 
 def test_many_monitors_fit_into_a_spec_and_too_many_are_refused():

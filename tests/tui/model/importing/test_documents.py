@@ -18,7 +18,7 @@ ALIASES = "a0: &a0 {x: y}\n" + "".join(
         ("endpoints:\n- token: hunter2: x", "line 2 is not valid YAML"),
         ("endpoints: \0", "not valid YAML"),
         ("endpoints: hunter2", "`endpoints`"),
-        ("endpoints: []\nendpoints: []", "a key twice"),
+        ("endpoints: []\nendpoints: []", "a duplicate key"),
         ("endpoints: !!python/name:os.getcwd", "tag"),
         ("endpoints: &a [*a]", "nested too deeply"),
         pytest.param("[" * 100_000, "nested too deeply", id="deep JSON"),

@@ -65,7 +65,7 @@ def test_monitor_becomes_the_check_that_does_the_same(monitor, keys):
         ({"authMethod": "ntlm"}, "ntlm"),
         ({"proxyId": 1}, "proxy"),
         ({"ipFamily": "ipv6"}, "ipv6"),
-        ({"headers": "{oops"}, "headers are not JSON"),
+        ({"headers": "{oops"}, "headers are not in Kuma's JSON format"),
         ({"interval": "often"}, "`interval`"),
         ({"url": "https://"}, "no host"),
         ({**DNS, "dns_resolve_type": "MX"}, "type MX"),
@@ -82,7 +82,7 @@ def test_monitor_that_no_check_equals_is_commented_out(monitor, reason):
     [
         ({"maxredirects": 20}, "10 redirects, not 20"),
         ({"retryInterval": 20}, "rings 60 s after the first failure, Kuma after 20 s"),
-        ({"type": "keyword", "keyword": '"status":"ok"'}, "blanks out of JSON"),
+        ({"type": "keyword", "keyword": '"status":"ok"'}, "whitespace from JSON"),
         ({"resendInterval": 5}, "`again`"),
         ({"interval": 1}, "less often"),
         ({"headers": '{"Connection": "close"}'}, "header Connection"),
@@ -125,7 +125,7 @@ def test_quick_retries_never_make_a_check_ring_much_later(interval, failures):
 def test_inverted_keyword_in_json_is_commented_out():
     """Kuma finds it in `{"healthy": false}`, and a check would be up."""
     monitor = {"type": "keyword", "keyword": '"healthy":false', "invertKeyword": True}
-    assert_commented_out(imported(backup(monitor)), "blanks out of JSON")
+    assert_commented_out(imported(backup(monitor)), "whitespace from JSON")
 
 
 GROUP = {"id": 1, "name": "All", "type": "group", "parent": 1}
@@ -137,7 +137,7 @@ def test_monitor_shares_pause_and_maintenance_of_its_group():
     conversion = convert(read_database(Database([GROUP, MEMBER], [NIGHTLY], "Europe/Berlin")))
     pause = {"schedule": "0 4 * * *", "for": "30m", "timezone": "Europe/Berlin"}
     assert checks(conversion.text)["router"]["pause"] == pause
-    assert "Kuma's own time zone, taken as Europe/Berlin" in conversion.text
+    assert "Kuma's own time zone, assumed to be Europe/Berlin" in conversion.text
     assert_commented_out(
         convert(read_database(Database([MEMBER, {**GROUP, "active": 0}], [], "UTC"))), "paused"
     )
