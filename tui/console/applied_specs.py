@@ -89,7 +89,7 @@ class AppliedSpecs:
     async def _list(self, mesh: str) -> None:
         history = await self._read(mesh)
         if not history.specs:
-            raise LocalError(f"none was applied to mesh {mesh} yet")
+            raise LocalError(f"no spec has been applied to mesh {mesh} yet")
         if self._may_open(f"specs of mesh {mesh} loaded"):
             self._open_list(history, 0)
 
@@ -110,7 +110,7 @@ class AppliedSpecs:
         history = await self._read(mesh)
         spec = next((each for each in history.specs if each.id == op_id), None)
         if spec is None:
-            raise LocalError(f"this one is no longer listed, or never was in force ({op_id})")
+            raise LocalError(f"this spec is no longer listed, or was never active ({op_id})")
         await self._open(history, spec, None)
 
     async def _open(self, history: SpecHistory, spec: ListedSpec, go_back: Callable[[], None] | None) -> None:
@@ -127,9 +127,9 @@ class AppliedSpecs:
         other = history.before(spec, other_text=True)
         commands = []
         if other is not None:
-            commands.append(Command("b", "back to the one before", partial(self._restore, history, other)))
+            commands.append(Command("b", "roll back to previous", partial(self._restore, history, other)))
         if not spec.in_force:
-            commands.append(Command("r", "back to this one", partial(self._restore, history, spec)))
+            commands.append(Command("r", "restore this one", partial(self._restore, history, spec)))
         commands.append(
             Command("h", "all specs", partial(self._open_list, history, history.specs.index(spec)))
         )
@@ -140,7 +140,7 @@ class AppliedSpecs:
         current = next((spec for spec in history.specs if spec.in_force), None)
         earlier = None if current is None else history.before(current, other_text=True)
         if earlier is None:
-            raise LocalError(f"mesh {mesh} had no other spec before this one")
+            raise LocalError(f"mesh {mesh} has no earlier spec")
         await self._confirm_rollback(history, earlier)
 
     def _restore(self, history: SpecHistory, spec: ListedSpec) -> None:
@@ -150,5 +150,5 @@ class AppliedSpecs:
         """Shows what an earlier spec would change now; it is applied when the user confirms."""
         from agent.core.formatting import date
 
-        title = f"Go back to the spec that {spec.by} applied at {date(spec.at_ms, year=False)}?"
+        title = f"Roll back to the spec that {spec.by} applied at {date(spec.at_ms, year=False)}?"
         await self._editor.confirm_rollback(history.mesh, await history.text(spec), title, self._may_open)

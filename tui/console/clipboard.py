@@ -29,7 +29,7 @@ def copy(app: App[int], text: str) -> str:
     ssh_client_in_tmux = os.environ.get("TERM", "").startswith(("tmux", "screen"))
     if ssh_client_in_tmux:
         return f"copied, if your tmux has {SETTING}"
-    return "copied, if your terminal takes OSC 52"
+    return "copied, if your terminal supports OSC 52"
 
 
 def _copy_with_tmux(text: str) -> bool:

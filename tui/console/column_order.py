@@ -55,7 +55,7 @@ class ColumnOrder:
             self._chosen.pop(view.view, None)
             if keys:
                 self._chosen[view.view] = list(keys)
-            self.ctx.show_status(f"columns of {view.view}: as chosen, {self._save()}")
+            self.ctx.show_status(f"columns of {view.view} saved {self._save()}")
 
         def undo() -> None:
             table.chosen_columns = before
@@ -69,4 +69,4 @@ class ColumnOrder:
     def _save(self) -> str:
         """Writes the file, and returns for how long the choices apply."""
         lines = [" ".join([view_name, *columns]) for view_name, columns in self._chosen.items()]
-        return write_lines(self._path, lines) or "from now on"
+        return write_lines(self._path, lines) or "as the default"

@@ -58,7 +58,7 @@ class ConsoleOps:
         if ctx.options.read_only:
             return f"read-only mode: no commands are sent; {ctx.options.unlocked_by}"
         if ctx.read_only:
-            return f"read-only mode: no commands are sent; {ctx.key_of('read_only')} switches it off"
+            return f"read-only mode: no commands are sent; {ctx.key_of('read_only')} turns it off"
         if ctx.session.client is None:
             return "no agent connected: the command can't be sent now"
         return ""

@@ -76,7 +76,7 @@ class CustomCommands:
     def run(self, command: OwnCommand) -> None:
         """Runs the command in the terminal, once for each marked row or for the selected row."""
         if self.ctx.read_only or self.ctx.options.visiting:
-            self.ctx.show_status("your own commands don't run in read-only mode or in a console over ssh")
+            self.ctx.show_status("custom commands don't run in read-only mode or in a console over ssh")
             return
         try:
             argvs = [fill_program(command.program, fields) for fields in self._selected_fields()]

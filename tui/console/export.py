@@ -53,7 +53,7 @@ class Exporter:
                 ("t", "text", lambda: self._write("txt", get_export())),
             ]
         if save_all is not None:
-            answers.append(("a", "text, all that the nodes have stored", save_all))
+            answers.append(("a", "text, the full stored log", save_all))
         if not answers:
             self.ctx.show_status("there are no rows to save")
             return

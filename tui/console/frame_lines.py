@@ -213,7 +213,7 @@ class FrameLines:
         """Returns the message for a terminal that is too small for anything else."""
         ctx = self.ctx
         size = self._app.size
-        text = f"Terminal too small: {size.width}×{size.height}, needs {MIN_WIDTH}×{MIN_HEIGHT}. q leaves."
+        text = f"Terminal too small: {size.width}×{size.height}, needs {MIN_WIDTH}×{MIN_HEIGHT}. q quits."
         counts = ctx.fleet.by_state()
         if counts:
             text += " " + ", ".join(f"{count} {state}" for state, count in counts.items() if state != "alive")

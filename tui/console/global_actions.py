@@ -327,5 +327,5 @@ class GlobalActions:
         consequence = "Commands that were sent continue without the console."
         if self._ops.runs.is_running:
             consequence = "Quitting stops the shell command on all hosts."
-        text = f"{subject} no answer yet. {consequence}"
+        text = f"{subject} no response yet. {consequence}"
         self.ctx.post(OpenDialog(Choice("Quit?", text, [("enter", "quit", exit_console)])))

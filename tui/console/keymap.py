@@ -50,7 +50,7 @@ GROUPS = ("Act", "Mark", "Move", "Find", "Look", "Leave")
 ACTIONS: tuple[Action, ...] = (
     Action(
         "menu", (".",), "actions",
-        "Show what can be done to the selected row, or to the marked ones",
+        "Show the actions for the selected or marked rows",
         "Act", ROWS | SERVICES | {"alerts", "checks", "jobs", "patches"}, None, 17,
     ),
     Action(
@@ -103,7 +103,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "op_cordon", ("c",), "cordon",
-        "Cordon the node: it takes no new work; what runs there continues",
+        "Cordon the node: it takes no new work; running daemons stay",
         "Act", ROWS, "cordon",
     ),
     Action("op_uncordon", ("C",), "uncordon", "Uncordon the node: it takes new work again", "Act", ROWS, "uncordon"),
@@ -129,7 +129,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "confirm", ("O",), "confirm",
-        "Keep your changes that were made with --confirm; otherwise hosts undo them when their time is over",
+        "Keep the changes that you made with --confirm; otherwise hosts roll them back at the deadline",
         "Act",
     ),
     Action(
@@ -149,7 +149,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "op_ack", ("a",), "ack",
-        "Acknowledge the alert: you work on it, and no more reminders are sent",
+        "Acknowledge the alert: you are working on it, and no more reminders are sent",
         "Act", frozenset({"alerts"}), "ack", 20,
     ),
     Action(
@@ -159,17 +159,17 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "op_job_pause", ("x",), "pause",
-        "Pause the job: no further host begins",
+        "Pause the job: no more hosts are started",
         "Act", frozenset({"jobs"}), "job_pause", 20,
     ),
     Action(
         "op_job_resume", ("r",), "resume",
-        "Resume the job that is paused or has failed, without the hosts that failed",
+        "Resume a paused or failed job, skipping the hosts that failed",
         "Act", frozenset({"jobs"}), "job_resume", 21,
     ),
     Action(
         "op_job_cancel", ("X",), "cancel",
-        "Cancel the job: no further host begins",
+        "Cancel the job: no more hosts are started",
         "Act", frozenset({"jobs"}), "job_cancel", 22,
     ),
     Action("add_check", ("a",), "add", "Add a check for a URL or a port", "Act", frozenset({"checks"}), None, 20),
@@ -190,7 +190,7 @@ ACTIONS: tuple[Action, ...] = (
         "Add a contact that gets alerts, after a test notification",
         "Act", frozenset({"alerts", "contacts"}), None, 34,
     ),
-    Action("test_contact", ("t",), "test", "Send the contact a test", "Act", frozenset({"contacts"}), None, 21),
+    Action("test_contact", ("t",), "test", "Send a test notification", "Act", frozenset({"contacts"}), None, 21),
     Action(
         "revive", ("t",), "start",
         "Start a node that is dead or has left; on another host over ssh",
@@ -237,7 +237,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "everything", ("a",), "all",
-        "Show what is hidden: consoles, the system's own units, routine events",
+        "Show what is hidden: consoles, system units, routine events",
         "Look", PAGE | {"fleet", "daemons", "events"}, None, 30,
     ),
     Action(
@@ -270,7 +270,7 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "search_all", ("L",), "search",
-        "Look for a text everywhere: events, failures, commands, alerts, services, logs, changes and specs of all nodes",
+        "Search everywhere: events, failures, commands, alerts, services, logs, changes and specs of all nodes",
         "Find", None, None, 36,
     ),
     Action(
@@ -283,15 +283,15 @@ ACTIONS: tuple[Action, ...] = (
         "Find text in the lines shown, newest first; N finds the next older line, n the next newer one",
         "Find", frozenset({"logs"}), None, 32,
     ),
-    Action("search_next", ("n",), "next find", "Go to the next line that has the text", "Find", frozenset({"logs"})),
-    Action("search_back", ("N",), "last find", "Go to the previous line that has the text", "Find", frozenset({"logs"})),
+    Action("search_next", ("n",), "next match", "Go to the next matching line", "Find", frozenset({"logs"})),
+    Action("search_back", ("N",), "prev match", "Go to the previous matching line", "Find", frozenset({"logs"})),
     Action(
         "level", ("w",), "level",
         "Show only warnings and errors, then only errors, then all lines",
         "Find", frozenset({"logs"}), None, 13,
     ),
     Action(
-        "run_before", ("p",), "run before",
+        "run_before", ("p",), "prev run",
         "Go to the last lines of the program's previous run; press again for the run before that",
         "Find", frozenset({"logs"}), None, 33,
     ),
@@ -302,12 +302,12 @@ ACTIONS: tuple[Action, ...] = (
     ),
     Action(
         "wrap", ("W",), "wrap",
-        "Wrap long lines, or cut them",
+        "Wrap or truncate long lines",
         "Look", frozenset({"logs"}), None, 14,
     ),
     Action("sort", ("s",), "sort", "Sort by the next column", "Find", LISTS),
-    Action("sort_cpu", ("P",), "by CPU", "Sort by CPU use, the highest first; press again to reverse", "Find", LOADS),
-    Action("sort_mem", ("U",), "by memory", "Sort by memory use, the highest first; press again to reverse", "Find", LOADS),
+    Action("sort_cpu", ("P",), "by CPU", "Sort by CPU use, highest first; press again to reverse", "Find", LOADS),
+    Action("sort_mem", ("U",), "by memory", "Sort by memory use, highest first; press again to reverse", "Find", LOADS),
     Action("sort_turn", ("S",), "reverse", "Reverse the order", "Find", LISTS),
     Action(
         "columns", ("V",), "columns",
@@ -360,11 +360,11 @@ ACTIONS: tuple[Action, ...] = (
     Action("copy_row", ("Y",), "copy row", "Copy the whole row, or the whole page", "Look"),
     Action(
         "spec", ("E",), "spec",
-        "Show the spec, which says what the mesh runs; edit it, go back to the one before, or see all earlier ones",
+        "Show the spec, which configures the mesh; edit it, roll it back, or list earlier specs",
         "Look",
     ),
     Action("specs", (), "all specs", "List the specs that were applied to the mesh, and what each changed", "Look"),
-    Action("widen", (), "every mesh", "Show all meshes again, after a start with --mesh", "Look"),
+    Action("widen", (), "every mesh", "Show all meshes again, after starting with --mesh", "Look"),
     Action(
         "export", ("e",), "export",
         "Save the rows shown to a file: CSV, JSON or text",
@@ -493,7 +493,7 @@ class Keymap:
             if name not in known:
                 near = get_close_matches(name, known, 1)
                 raise LocalError(
-                    f"keys: no action {name!r}" + (f"; did you mean {near[0]!r}?" if near else "")
+                    f"keys: unknown action {name!r}" + (f"; did you mean {near[0]!r}?" if near else "")
                 )
             given = (keys,) if isinstance(keys, str) else tuple(keys)
             known[name] = replace(known[name], keys=given)
@@ -535,7 +535,7 @@ class Keymap:
         share_a_view = one.views is None or other.views is None or bool(one.views & other.views)
         if one.id < other.id and shared and share_a_view:
             raise LocalError(
-                f"keys: {min(shared)!r} is both {one.id} and {other.id}; give one of them another key"
+                f"keys: {min(shared)!r} is bound to both {one.id} and {other.id}; rebind one of them"
             )
 
     def find(self, key: str, view: str) -> Action | None:

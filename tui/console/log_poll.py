@@ -154,7 +154,7 @@ class LogPoll:
 
     async def _follow(self, client: Client, source: LogSource) -> None:
         """Reads one stream to its end. Stores any error instead of raising it."""
-        reason = "it has ended"
+        reason = "the stream ended"
         backlog = self._backlogs[source.key]
         others = [asyncio.create_task(self._look_for_older(client, source, backlog))]
         if source.daemon and is_daemon(source.daemon):  # units and containers have no start and exit events

@@ -23,5 +23,5 @@ class Overlays(OverlayHost):
         """Returns True if a late response may take over the screen. If the user is typing, shows a hint instead."""
         if self.current is None:
             return True
-        self.ctx.show_status(f"{what}, and you are typing: press {self.ctx.key_of(action_id)} again")
+        self.ctx.show_status(f"{what}, but you were typing: press {self.ctx.key_of(action_id)} again")
         return False

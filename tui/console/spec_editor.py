@@ -97,7 +97,7 @@ class SpecEditor:
         try:
             await work
         except (QuarterdeckError, TimeoutError) as error:
-            self.ctx.show_status(f"spec: {clean(str(error)) or 'no answer in time'}", "error")
+            self.ctx.show_status(f"spec: {clean(str(error)) or 'no response in time'}", "error")
 
     async def find_target(self, mesh: str) -> SpecTarget:
         """Returns a node of the mesh, with a client that reaches it."""
@@ -107,7 +107,7 @@ class SpecEditor:
         client = ctx.session.client
         rows = [row.data for row in ctx.fleet.rows.values()]
         if client is None:
-            raise Unreachable("no agent connected: it can't be read now")
+            raise Unreachable("no agent connected: the spec can't be read now")
         return await find_target(await client.closest_to(mesh), rows, mesh)
 
     async def _show(self, mesh: str, requester: Overlay | None) -> None:
@@ -136,7 +136,7 @@ class SpecEditor:
         draft = None if self._folder is None else self._draft_path(mesh)
         commands = [Command("e", "edit", lambda: self._edit(target, current))]
         if current.op_id:
-            commands.append(Command("b", "back to the one before", partial(self.applied.back, mesh)))
+            commands.append(Command("b", "roll back to previous", partial(self.applied.back, mesh)))
             commands.append(Command("h", "all specs", partial(self.applied.list, mesh)))
         title = f"Spec of mesh {mesh}"
         if current.op_id:
@@ -186,7 +186,7 @@ class SpecEditor:
         try:
             text = await self._run_editor(target.mesh, before)
         except (LocalError, OSError, ValueError) as error:
-            kept = "; what was saved is kept as a draft" if self._keep_if_changed(draft, before) else ""
+            kept = "; your saved edits are kept as a draft" if self._keep_if_changed(draft, before) else ""
             ctx.show_status(f"spec: {clean(str(error))}{kept}", "error")
             return
         if text is None:
@@ -208,7 +208,7 @@ class SpecEditor:
         except LocalError as error:
             answers = [("e", "continue editing", lambda: self._edit(target, current))]
             ctx.post(
-                OpenDialog(Choice("Not a spec yet", f"{clean(str(error))}. It is kept as a draft.", answers))
+                OpenDialog(Choice("Invalid spec", f"{clean(str(error))}. It is kept as a draft.", answers))
             )
 
     def propose(
@@ -262,11 +262,11 @@ class SpecEditor:
         from tui.ops.apply_spec import read_current
 
         if self.ctx.read_only:
-            raise LocalError("it can't be changed in read-only mode")
+            raise LocalError("can't be changed in read-only mode")
         target = await self.find_target(mesh)
         current = await read_current(target, TIMEOUT_S)
         if text == current.text:
-            raise LocalError("this one is in force already")
+            raise LocalError("this spec is already active")
         await self._review(target, current, text, title, None, may_open)
 
     @staticmethod
@@ -288,7 +288,7 @@ class SpecEditor:
             write_private(path, text.encode())
         status = await self._suspend.lend([*argv, str(path)])
         if status:
-            raise LocalError(f"the editor ended with status {status}")
+            raise LocalError(f"the editor exited with status {status}")
         return None if status is None else decode_text(path.read_bytes())
 
     async def _review(

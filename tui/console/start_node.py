@@ -62,7 +62,7 @@ class NodeStart:
         """Opens the dialog, or says in one line why nothing can be started here."""
         ctx = self.ctx
         if ctx.read_only:
-            ctx.show_status("read-only mode: no node is started", "error")
+            ctx.show_status("read-only mode: nodes can't be started", "error")
             return
         if self._spawner is None:
             ctx.show_status("no configuration folder here: a node can't be started", "error")
@@ -96,7 +96,7 @@ class NodeStart:
         ]
         spawner = self.ctx.options.spawner
         is_temporary = spawner is not None and spawner.ends_with_caller
-        lifetime = "ends when" if is_temporary else "keeps running after"
+        lifetime = "stops when" if is_temporary else "keeps running after"
         form = Form(
             "Start a node here",
             fields,
@@ -117,7 +117,7 @@ class NodeStart:
                 f"{rows[0].name} is running: only a dead node or one that left can be started"
             )
         elif self.ctx.read_only:
-            self.ctx.show_status("read-only mode: no node is started", "error")
+            self.ctx.show_status("read-only mode: nodes can't be started", "error")
         elif len(stopped) == 1:
             self._revive_one(stopped[0])
         else:
@@ -148,8 +148,10 @@ class NodeStart:
                 )
             answers.append(Command("y", "copy the command", partial(self._copy, command)))
         elif local.hung_process is not None:
-            advice = f"Its process {local.hung_process.pid} still runs on this machine, but hangs: it doesn't answer."
-            answers.append(Command("enter", "end it and start it again", partial(self._start_local, local)))
+            advice = (
+                f"Its process {local.hung_process.pid} is still running on this machine, but doesn't respond."
+            )
+            answers.append(Command("enter", "kill and restart it", partial(self._start_local, local)))
         else:
             advice = "It belongs to this machine: its agent starts here again, as the same node."
             answers.append(Command("enter", "start", partial(self._start_local, local)))
@@ -247,7 +249,7 @@ class NodeStart:
                 }
             else:
                 started = await self._spawner.start(mesh, kind, tags, slot)
-                entry.stage = "started, waiting for its answer"
+                entry.stage = "started, waiting for a response"
                 if started.id:
                     entry.target = started.id
                     entry.name = clean(started.name)

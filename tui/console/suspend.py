@@ -114,7 +114,7 @@ class Suspend:
         if status is None:
             return None
         if status == SSH_FAILED:
-            return f"{row.name}: ssh ended with an error: {ctx.key_of('shell')} tries again", "error"
+            return f"{row.name}: ssh exited with an error: {ctx.key_of('shell')} tries again", "error"
         name = f"{row.name}/{container}" if container else row.name
         message = f"back from {name}"
         if status:

@@ -65,11 +65,11 @@ class UnconfirmedPoll(Poll):
         """Confirms the changes that the user's key has signed."""
         ctx = self.ctx
         if ctx.read_only:
-            ctx.show_status("read-only mode: nothing is confirmed", "error")
+            ctx.show_status("read-only mode: changes can't be confirmed", "error")
         elif ctx.session.client is None or ctx.options.find_signer is None:
             ctx.show_status("no agent connected: nothing can be confirmed now", "error")
         elif not ctx.fleet.unconfirmed:
-            ctx.show_status("nothing waits to be confirmed")
+            ctx.show_status("no changes await confirmation")
         else:
             self.stop()
             self.run(0.0, lambda: self._confirm(ctx.session.connected, self._rows))

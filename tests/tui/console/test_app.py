@@ -83,11 +83,7 @@ def test_first_paint_comes_before_any_connection() -> None:
         async with app.run_test(size=NORMAL) as pilot:
             await pilot.pause()
             text = screen_text(app)
-            assert (
-                "Fleet  Map" in text
-                and "joining…" in text
-                and "waiting for the first answer of an agent" in text
-            )
+            assert "Fleet  Map" in text and "joining…" in text and "waiting for an agent to respond" in text
 
     asyncio.run(main())
 
@@ -152,7 +148,7 @@ def test_node_page_tells_why_and_comes_back_to_the_same_place() -> None:
             await here.shows(
                 "why it is in this state",
                 "reported by alpha.console.31aa90",
-                "old: the node itself didn't answer",
+                "old: the node itself didn't respond",
             )
             assert f"{0x0AD412:016x}" in here.client.asked and "ticks" not in here.text
             await here.press("e")

@@ -44,9 +44,9 @@ def test_one_key_leads_back_from_a_bad_spec_to_the_last_other_one() -> None:
         async with console(size=(130, 45)) as here:
             taken = serve_history(here)
             await here.press("E")
-            await here.shows("Spec of mesh alpha", "b back to the one before")
+            await here.shows("Spec of mesh alpha", "b roll back to previous")
             await here.press("b")
-            await here.shows("Go back to the spec that ops1 applied", '- command = ["web", "--bad"]')
+            await here.shows("Roll back to the spec that ops1 applied", '- command = ["web", "--bad"]')
             await here.shows("daemons restart", "Esc cancel")
             assert "draft" not in here.text and taken == []
 
@@ -65,9 +65,9 @@ def test_enter_on_an_apply_shows_what_it_changed_and_escape_returns_to_the_list(
             await here.press("t")
             await here.shows('on = "kind=broker"', "t what changed")
             await here.press("h")
-            await here.shows("Specs of mesh alpha", "in force", "ops1")
+            await here.shows("Specs of mesh alpha", "  active  ", "ops1")
             await here.press("down", "enter", "enter")
-            await here.shows("by ops1", '+ name = "web"', "r back to this one")
+            await here.shows("by ops1", '+ name = "web"', "r restore this one")
             assert "b back" not in here.text, "there is none before it"
             await here.press("escape")
             await here.shows("Specs of mesh alpha")
@@ -100,7 +100,7 @@ def test_console_that_may_only_look_shows_specs_and_restores_none() -> None:
             await here.press("E")
             await here.shows("Spec of mesh alpha")
             await here.press("b")
-            await here.shows("spec: it can't be changed in read-only mode")
+            await here.shows("spec: can't be changed in read-only mode")
             assert "Spec of mesh" not in here.text
 
     asyncio.run(main())

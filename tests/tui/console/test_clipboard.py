@@ -37,7 +37,7 @@ def test_copied_text_arrives_in_the_terminal_around_tmux(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("env", "printed"),
     [
-        ({"TERM": "xterm-256color"}, "copied, if your terminal takes OSC 52"),
+        ({"TERM": "xterm-256color"}, "copied, if your terminal supports OSC 52"),
         ({"TERM": "tmux-256color"}, "copied, if your tmux has `set -g set-clipboard on` in ~/.tmux.conf"),
         (
             {"TERM": "xterm", "TMUX": "/nowhere,1,0"},

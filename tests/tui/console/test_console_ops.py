@@ -195,9 +195,9 @@ def test_refusal_is_shown_in_full_and_stays_until_looked_at(tmp_path: Path) -> N
     ("failure", "shown"),
     [
         (Unreachable("no route"), "unreachable: no route"),
-        (Unreachable("cut off", maybe_arrived=True), "unknown: no answer; the command may have arrived"),
+        (Unreachable("cut off", maybe_arrived=True), "unknown: no response; the command may have arrived"),
         (Refused("role", "observe may not kill"), "refused: observe may not kill"),
-        (RuntimeError("boom"), "unknown: no answer; the command may have arrived"),
+        (RuntimeError("boom"), "unknown: no response; the command may have arrived"),
     ],
 )
 def test_failed_op_shows_its_kind_of_failure_until_escape(failure: Exception, shown: str) -> None:
@@ -230,7 +230,7 @@ def test_stages_of_an_op_are_shown_as_they_come() -> None:
             await arrived.wait()
             await here.shows("drain alpha.broker.77b1e9  sent")
             await here.press("q")
-            await here.shows("1 command has no answer yet")
+            await here.shows("1 command has no response yet")
             await here.press("escape")
             go.set()
             await here.shows("accepted, draining, 9 ms")

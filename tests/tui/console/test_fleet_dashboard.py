@@ -105,9 +105,9 @@ def test_click_on_a_host_shows_its_failures() -> None:
 def test_first_problem_replaces_all_is_well_and_is_explained_once() -> None:
     async def main() -> None:
         async with sample_console(client=healthy_client()) as here:
-            await here.shows("All is well")
+            await here.shows("All healthy")
             here.client.put(delta([row("web-1", 1, state="degraded", reason="memory over 95 %")]))
-            await here.hides("All is well")
+            await here.hides("All healthy")
             await here.until(lambda: here.text.count("memory over 95 %") == 1, "one explanation")
 
     asyncio.run(main())
@@ -119,7 +119,7 @@ def test_failed_requests_are_unknown_and_never_healthy() -> None:
         client.lists["disks"] = client.lists["failures"] = Unreachable("timed out")
         async with sample_console(client=client) as here:
             await here.shows("Unknown: couldn't load disks", "timed out")
-            assert "All is well" not in here.text
+            assert "All healthy" not in here.text
             assert "·" not in here.row("web-1"), "the timeline doesn't claim a quiet hour"
 
     asyncio.run(main())
@@ -153,7 +153,7 @@ def test_gossiped_failure_is_fetched_before_the_next_regular_poll() -> None:
 def test_narrow_table_shows_a_stale_build_and_the_age_of_old_data() -> None:
     async def main() -> None:
         async with sample_console(NORMAL, healthy_client()) as here:
-            await here.shows("All is well")
+            await here.shows("All healthy")
             here.client.put(delta([row("web-2", 2, fresh=False, last_seen_ms=40_000)]))
             await here.until(lambda: "STALE" in here.row("web-2") and "40s ago" in here.row("web-2"))
 

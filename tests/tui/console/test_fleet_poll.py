@@ -77,7 +77,7 @@ def test_silent_nodes_are_named_and_a_failed_answer_keeps_the_rows(monkeypatch: 
             )
             here.client.daemon_rows = Unreachable("the line is cut")
             here.app._tick()
-            await here.shows("no answer")
+            await here.shows("no response")
             assert "crasher" in here.text
 
     asyncio.run(main())
@@ -98,9 +98,9 @@ def test_empty_daemons_and_failures_say_why_and_what_to_press() -> None:
         async with console() as here:
             here.client.daemon_rows, here.client.failure_rows = [], []
             await here.press("4")
-            await here.shows("No service has failed", "a shows all that run", "qd apply SPEC.toml")
+            await here.shows("No service has failed", "a shows all services", "qd apply SPEC.toml")
             await here.press("6")
-            await here.shows("no recent failures on any node that answers", "4 shows the services")
+            await here.shows("no recent failures on any reachable node", "4 shows the services")
             await here.press("9")
             await here.shows("no log selected", "9 merges their logs")
 

@@ -104,7 +104,7 @@ def test_every_panel_is_reachable_on_a_small_terminal():
 def test_details_and_agent_state_are_one_key_away():
     async def scenario(here):
         await here.press("enter")
-        await here.shows("Details", "gunicorn shop.wsgi", "changed shortly before", "more plots")
+        await here.shows("Details", "gunicorn shop.wsgi", "recent changes, possibly", "more plots")
         await here.press("escape", "[")
         await here.shows("-6h")
         await here.press("e")

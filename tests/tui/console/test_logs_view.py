@@ -78,7 +78,7 @@ def test_search_finds_the_newest_first_and_goes_on_to_older_ones() -> None:
             await here.press("N")
             await here.until(lambda: "ERROR" in table.current.text, "the one before")
             await here.press("n", "n")
-            await here.shows("search continued from the other end")
+            await here.shows("search wrapped around")
 
     asyncio.run(main())
 
@@ -92,7 +92,7 @@ def test_time_that_is_typed_is_where_the_cursor_goes() -> None:
             await here.press("T", f"={clock}", "enter")
             await here.until(lambda: "ERROR" in table.current.text, "the line of that time")
             await here.press("T", "=noon", "enter")
-            await here.shows("not a time; write 12:03")
+            await here.shows("not a time; use 12:03")
 
     asyncio.run(main())
 

@@ -81,7 +81,7 @@ def test_columns_are_chosen_ordered_and_remembered(tmp_path: Path) -> None:
             await here.press("V")
             await here.shows("Columns of fleet", "[x] name")
             await here.press("down", "left", "down", "down", "space", "enter")
-            await here.shows("columns of fleet: as chosen, from now on")
+            await here.shows("columns of fleet saved as the default")
             head = here.line("HOST")
             assert head.index("STATE") < head.index("HOST") and "MEM" in head and "CPU" not in head
         async with console(bookmarks=marks) as here:

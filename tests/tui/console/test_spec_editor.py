@@ -56,7 +56,7 @@ def test_spec_is_shown_and_its_change_forecast_before_anything_is_sent(
             await here.press("E")
             await here.shows("Spec of mesh alpha, by ops1", 'on = "kind=broker"')
             await here.press("e")
-            await here.shows("Not a spec yet", "line 1")
+            await here.shows("Invalid spec", "line 1")
             await here.press("e")
             await here.shows(
                 "Apply this spec to mesh alpha?", "2 daemons stop", "alpha.gateway.4f1a77: starts web"
@@ -142,7 +142,7 @@ def test_text_saved_by_a_failed_editor_is_kept_as_draft_until_dropped(
             assert not list(tmp_path.iterdir())
 
     status: int | None = 1
-    asyncio.run(main("the editor ended with status 1"))
+    asyncio.run(main("the editor exited with status 1"))
     status = 0
     asyncio.run(main("save the file as UTF-8"))
     asyncio.run(later())

@@ -116,7 +116,7 @@ def test_node_of_this_home_that_hangs_is_ended_and_started_again_after_two_keys(
         spawner.process_runs = SimpleNamespace(pid=4711)
         async with console(spawner=spawner) as here:
             await here.press("t")
-            await here.shows("Its process 4711 still runs", "end it and start it again")
+            await here.shows("Its process 4711 is still running", "kill and restart it")
             await here.press("enter")
             await here.shows("done, answers")
             assert spawner.restarted == [spawner.process_runs] and spawner.seats == []

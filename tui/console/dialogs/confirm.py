@@ -154,7 +154,7 @@ class Confirm(Form):
         except ValueError as error:
             raise ValueError(f"{text!r}: {error}") from error
         if deadline_ms <= 0:
-            raise ValueError("a deadline of 0 leaves no time; give a longer one")
+            raise ValueError("a deadline of 0 leaves no time; enter a longer one")
         return deadline_ms
 
     def _check_count(self, text: str) -> None:

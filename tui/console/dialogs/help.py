@@ -76,7 +76,7 @@ class Help(TextDialog):
         for title, content in sections.items():
             if content:
                 lines += [heading(title, cells - 1), *content, []]
-        return lines[:-1] or [[("nothing in this help has that text", "soft")]]
+        return lines[:-1] or [[("no matches in the help", "soft")]]
 
     def _summary(self, cells: int) -> Sections:
         """Returns the main keys in a grid that fits on the first screen at 80×24."""

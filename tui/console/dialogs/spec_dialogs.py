@@ -109,7 +109,7 @@ class AppliedSpecList(ListDialog):
             [
                 (f"{date(spec.at_ms, year=False)}  ", "soft"),
                 (pad(elide(clean(spec.by), operator_cells), operator_cells), "name"),
-                ("  in force  " if spec.in_force else "  ", "ok"),
+                ("  active  " if spec.in_force else "  ", "ok"),
                 (clean(spec.changes or UNKNOWN), "text"),
             ]
             for spec in specs
@@ -143,16 +143,16 @@ class AppliedSpec(TextDialog):
     ) -> None:
         title = f"Spec of mesh {mesh}, {date(spec.at_ms, year=False)} by {clean(spec.by)}"
         if spec.in_force:
-            title += ", in force"
+            title += ", active"
         super().__init__(title, self._lines, commands, width=SPEC_WIDTH)
         self._summary = clean(spec.changes)
-        self._diff = changed_lines(old_text, new_text) or [[("the same text as the spec before", "soft")]]
+        self._diff = changed_lines(old_text, new_text) or [[("identical to the previous spec", "soft")]]
         self._whole_text = _toml_lines(text_lines(new_text))
         self._go_back = go_back or self.close
         self._shows_diff = True
 
     def commands(self) -> Sequence[Command]:
-        toggle = Command("t", "whole text" if self._shows_diff else "what changed", self._toggle_diff)
+        toggle = Command("t", "full text" if self._shows_diff else "what changed", self._toggle_diff)
         return [*self._commands, toggle, Command("escape", "back", self._go_back)]
 
     def _toggle_diff(self) -> None:

@@ -28,7 +28,7 @@ def confirm_alert_op(flow: OpFlow) -> None:
     verb = flow.verb
     alerts = [alert for alert in selected_rows(flow.view, AlertRow) if alert.state != "over"]
     if not alerts:
-        flow.ctx.show_status("no alert selected that still fires", "error")
+        flow.ctx.show_status("no firing alert is selected", "error")
         return
 
     def make_forecast() -> Forecast:

@@ -91,7 +91,7 @@ class OpDispatcher:
     def send_to_mesh(self, verb: str, mesh: str, name: str, args: OpArgs, key: str = "") -> None:
         node_id = node_of_mesh(self.ctx, mesh)
         if node_id is None:
-            self.ctx.show_status(f"{verb} {name}: no node of mesh {mesh} is in view", "error")
+            self.ctx.show_status(f"{verb} {name}: no node of mesh {mesh} is visible", "error")
         else:
             self.send(verb, node_id, name, args, key=key)
 
@@ -99,7 +99,7 @@ class OpDispatcher:
         """Sends an operation to one node at a time, and stops at the first that is unhealthy afterwards."""
         entries = {node.id: self._add_entry(verb, node.id, node.name) for node in nodes}
         for entry in entries.values():
-            entry.stage = "waiting for the node before it"
+            entry.stage = "waiting for the previous node"
         self.spawn(self._run_rolling(verb, entries, args))
 
     def _add_entry(self, verb: str, node_id: str, name: str, key: str = "") -> OpEntry:
@@ -189,7 +189,7 @@ def _with_health(result: OpResult) -> OpResult:
     if result.get("well") is False and "wait" in result:
         return {**result, "result": "failed", "reason": result["wait"]["reason"]}
     if result.get("well"):
-        details = ("alive, its daemons run", clean(result.get("reason")))
+        details = ("alive, daemons running", clean(result.get("reason")))
         return {**result, "state": "", "reason": "; ".join(filter(None, details))}
     if "note" in result:
         return {**result, "reason": result["note"]}

@@ -123,7 +123,7 @@ class OpFlow:
         role = self._rights.role(target)
         granted = f"may only {role}" if role else "has no rights"
         self.ctx.show_status(
-            f"{name}: your key {granted} on {target.name}, and this takes {VERBS[self.verb].role}; "
-            f"an admin changes that with `qd operators grant{self.ctx.mesh_option(target.mesh)}`",
+            f"{name}: your key {granted} on {target.name}, but this requires {VERBS[self.verb].role}; "
+            f"an admin can change that with `qd operators grant{self.ctx.mesh_option(target.mesh)}`",
             "error",
         )

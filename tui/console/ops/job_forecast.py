@@ -34,12 +34,12 @@ JOBS = {
 def why_no_job(action: str, hosts: Sequence[NodeRow], receiver: NodeRow | None) -> str:
     """Returns why these nodes can't take part in a job that is sent to `receiver`; empty if they can."""
     unfit = {
-        "is no host": [row for row in hosts if not row.is_host],
-        "doesn't run": [row for row in hosts if not row.present],
+        "is not a host": [row for row in hosts if not row.is_host],
+        "is not running": [row for row in hosts if not row.present],
         "has a max_role that allows no jobs": [
             row for row in hosts if row.fields.max_role not in (None, ADMIN)
         ],
-        f"is not in mesh {hosts[0].mesh}; a job takes the hosts of one mesh": [
+        f"is not in mesh {hosts[0].mesh}; a job can't span meshes": [
             row for row in hosts if row.mesh != hosts[0].mesh
         ],
     }
@@ -47,7 +47,7 @@ def why_no_job(action: str, hosts: Sequence[NodeRow], receiver: NodeRow | None) 
         if rows:
             return f"{rows[0].name} {reason}"
     if len(hosts) > HOSTS_MAX:
-        return f"a job takes {HOSTS_MAX} hosts at most"
+        return f"a job can have at most {HOSTS_MAX} hosts"
     if action != "patch":
         return ""
     participants = {row.name: row for row in (*hosts, receiver) if row}
@@ -83,9 +83,9 @@ def forecast_job(
 
 def _host_effect(action: str, row: NodeRow) -> str:
     if action == "reboot":
-        return "is off until it has booted"
+        return "is offline while it reboots"
     if action != "patch":
-        return "runs it as the user of its agent"
+        return "runs it as the agent's user"
     if row.fields.patches is None:
         return "pending upgrades are not known yet"
     effect = f"{counted(round(row.fields.patches), 'upgrade')} pending"
@@ -119,7 +119,7 @@ def _control_effect(verb: str, job: JobRow, mesh_option: str) -> str:
         if not failed:
             return "continues"
         return f"continues without {failed}; to try again: `qd jobs resume {job.id} --retry{mesh_option}`"
-    effects = ["no further host begins"]
+    effects = ["no more hosts are started"]
     if verb == "job_cancel":
         effects += map(clean, left_by_cancel(job.fields, mesh_option))
     if job.at_work:

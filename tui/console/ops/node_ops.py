@@ -145,7 +145,7 @@ class NodeOp:
             held = held_chains(page, row)
         except Exception as error:
             log_error(logger, "reading a node's copies", error)
-            ctx.show_status(f"drop copies: {row.name}: {clean(str(error)) or 'no answer'}", "error")
+            ctx.show_status(f"drop copies: {row.name}: {clean(str(error)) or 'no response'}", "error")
             return
 
         def confirm_drop(chains: list[str]) -> None:

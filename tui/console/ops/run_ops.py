@@ -99,4 +99,4 @@ class RunOps:
 
 
 def _effect(row: NodeRow) -> str:
-    return "runs it as the user of its agent" if row.present else f"can't be reached ({row.word})"
+    return "runs it as the agent's user" if row.present else f"can't be reached ({row.word})"

@@ -131,7 +131,7 @@ class AuditView(ListView[audit.AuditRow]):
         return super().label(action)
 
     def nothing(self) -> list[Line]:
-        mesh = self._mesh() or self._only_queried_mesh() or "any mesh in view"
+        mesh = self._mesh() or self._only_queried_mesh() or "any visible mesh"
         mesh_option = self.ctx.mesh_option(self._mesh() or self.ctx.fleet.mesh)
         return [
             [(f"   no command is recorded in {mesh}", "text")],

@@ -175,9 +175,9 @@ class DaemonsView(ChartedListView[DaemonRow]):
         if self.table.unfolded:
             return [[("No services run on the hosts that responded", "text")]]
         return [
-            [("Only system services run" if self.table.items else "No service has failed", "text")],
-            [(self.ctx.key_of("everything"), "key"), (" shows all that run", "soft")],
-            [("qd apply SPEC.toml", "name"), (" runs programs of your own", "soft")],
+            [("Only system services are running" if self.table.items else "No service has failed", "text")],
+            [(self.ctx.key_of("everything"), "key"), (" shows all services", "soft")],
+            [("qd apply SPEC.toml", "name"), (" runs your own programs", "soft")],
         ]
 
     def fit_panels(self) -> None:

@@ -194,7 +194,7 @@ class EventsView(JumpingTable[EventRow]):
 
     def do_scrub_on(self) -> None:
         if not self._is_rewound:
-            self.ctx.show_status("this is the present: there is no later change")
+            self.ctx.show_status("already at the present: no later change")
             return
         position = self.table.index.get(self.table.cursor or "", -1)
         if not self._rewind_to_first_change(range(position + 1, len(self.table.order))):

@@ -224,7 +224,7 @@ class FleetView(TableBased[NodeRow]):
         is_complete = self.problem_poll.is_complete and not is_stale
         if is_complete and all(problem.is_note for problem in self._problems):
             role = "degraded" if any(problem.is_blind_spot for problem in self._problems) else "alive"
-            items.insert(0, ProblemItem(role, "", detail=all_is_well(self._problems, "All is well"), count=0))
+            items.insert(0, ProblemItem(role, "", detail=all_is_well(self._problems, "All healthy"), count=0))
         panel.show(items, is_stale=is_stale, is_loading=not is_complete, gaps=gaps)
 
     def _with_key(self, item: ProblemItem) -> ProblemItem:
@@ -332,7 +332,7 @@ class FleetView(TableBased[NodeRow]):
     def _empty_lines(self) -> list[Line]:
         ctx = self.ctx
         if ctx.fleet.received is None:
-            return [[("   waiting for the first answer of an agent", "soft")]]
+            return [[("   waiting for an agent to respond", "soft")]]
         if not self.table.items:
             return [[("   this agent has just started and knows no hosts yet", "soft")]]
         locator = self.table.locator

@@ -245,7 +245,7 @@ class ListView(TableBased[T]):
     def _data_warning(self) -> str:
         """Returns why the rows are outdated or incomplete, or an empty string."""
         if self.model.error and self.model.answered_at is not None:
-            return f"no answer: {self.model.error}"
+            return f"no response: {self.model.error}"
         return self.model.missing_text()
 
     def _warning_fits_border(self) -> bool:

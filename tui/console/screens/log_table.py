@@ -428,7 +428,7 @@ class LogTable(JumpingTable[LogLine]):
                 return False
             if needle in line.text.lower():
                 if turn and (to - at) * step <= 0:
-                    self.ctx.show_status("search continued from the other end")
+                    self.ctx.show_status("search wrapped around")
                 self.follow = False
                 table.move_to(to)
                 self.grid.show_cursor()

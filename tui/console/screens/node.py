@@ -370,7 +370,7 @@ class NodeView(ConsoleView):
         """Shows or hides the system's own units."""
         self._shows_system_units = not self._shows_system_units
         self._show_all()
-        self.ctx.show_status(f"{'with' if self._shows_system_units else 'without'} the system's own units")
+        self.ctx.show_status(f"{'with' if self._shows_system_units else 'without'} system units")
 
     def do_span_more(self) -> None:
         self._change_span(1)

@@ -79,7 +79,7 @@ class JumpingTable(FollowingTable[T]):
                 return
             at_ms = parse_time_ms(text, self.ctx.wall_ms())
             if at_ms is None:
-                raise LocatorError(0, f"not a time; write {TIME_FORMS}")
+                raise LocatorError(0, f"not a time; use {TIME_FORMS}")
             self.jump(at_ms)
 
         self.ctx.post(OpenPrompt(Prompt("time ", None, done, lambda: None, lambda text: (), self.times)))
@@ -89,7 +89,7 @@ class JumpingTable(FollowingTable[T]):
         row_id = first_row_since(self.table, at_ms)
         if row_id is None:
             self.move("last")
-            self.ctx.show_status("nothing is that new: this is the last line")
+            self.ctx.show_status("nothing after that time: this is the last line")
             return
         self.follow = False
         self.table.select(row_id)

@@ -126,7 +126,7 @@ async def _offer_suggestions(flow: SetupFlow, mesh: str) -> None:
 
     gaps = []
     if listing.missing.names:
-        gaps.append(f"no answer from {some_names(sorted(listing.missing.names))}")
+        gaps.append(f"no response from {some_names(sorted(listing.missing.names))}")
     if len(entries) < len(suggested):
         omitted = counted(len(suggested) - len(entries), "port")
         gaps.append(f"{omitted} left out: see `qd suggest{flow.ctx.mesh_option(mesh)}`")

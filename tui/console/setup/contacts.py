@@ -87,7 +87,7 @@ async def _store(flow: SetupFlow, values: Mapping[str, str]) -> None:
         fields = {"name": name, "service": service, "builtin": True, "ping_ms": None, "test": True}
         result = await store_value(client, signer, "add_contact", fields, values["url"].encode(), TEST_S)
     except (QuarterdeckError, TimeoutError) as error:
-        entry.finish({"result": "refused", "reason": str(error) or "no answer in time"}, ctx.now())
+        entry.finish({"result": "refused", "reason": str(error) or "no response in time"}, ctx.now())
     else:
         entry.finish(result, ctx.now())
     ctx.request_repaint()
@@ -115,7 +115,7 @@ async def _test(flow: SetupFlow, name: str, mesh: str) -> None:
         target = await flow.specs.find_target(mesh)
         response = await send_test(await target.client.in_mesh(mesh), name)
     except (QuarterdeckError, TimeoutError) as error:
-        outcome = {"result": "failed", "reason": str(error) or "no answer in time"}
+        outcome = {"result": "failed", "reason": str(error) or "no response in time"}
     else:
         for row in response["rows"]:
             if row["error"] is None:
