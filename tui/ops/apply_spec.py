@@ -126,7 +126,7 @@ async def find_target(client: Client, rows: Sequence[NodeInfo], mesh: str) -> Sp
         and not row.get("expired")
     ]
     if not up:
-        raise Unreachable(f"mesh {mesh}: {client.name} sees no running node of it; name one with --via")
+        raise Unreachable(f"mesh {mesh}: {client.name} sees no running node of it; specify one with --via")
     publishers = [row.get("publisher") for row in await client.meshes() if row.get("mesh") == mesh]
     publisher_ids = [publisher.get("id") for publisher in publishers if publisher]
     up.sort(
@@ -158,7 +158,7 @@ async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
             for name, nodes in (response.get("stopped") or {}).items()
         }
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise RemoteError("the agent sent an invalid answer; does it run another version?") from error
+        raise RemoteError("the agent sent an invalid response; is it running a different version?") from error
     spec: FleetSpec | None = FleetSpec()
     text, unread = None, None
     if isinstance(content := response.get("content"), bytes):
@@ -166,9 +166,9 @@ async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
         try:
             spec = read_spec(text, in_force=True)
         except LocalError as error:
-            spec, unread = None, f"this version can't read the spec in force ({error})"
+            spec, unread = None, f"this version can't read the active spec ({error})"
     elif op_id:
-        spec, unread = None, f"the spec in force can't be read through mesh {goal.client.mesh}"
+        spec, unread = None, f"the active spec can't be read through mesh {goal.client.mesh}"
     return CurrentSpec(
         op_id=op_id,
         by=None if response.get("by") is None else str(response["by"]),
@@ -244,7 +244,7 @@ async def spec_warnings(
     nodes = [node for row in goal.rows if (node := _candidate(row, now))] if spec.check else []
     routed = {name for route in spec.route for name in route.alerts or ()}
     unheard = (
-        f'alert {alert.name}: it notifies nobody; add `to = ["CONTACT"]`, or `to = []` if it is only to be shown'
+        f'alert {alert.name}: notifies no contact; add `to = ["CONTACT"]`, or `to = []` to only display it'
         for alert in spec.alert
         if alert.to is None and not alert.run and alert.enabled and alert.name not in (*BUILTIN, *routed)
     )
@@ -336,8 +336,8 @@ async def _token_warnings(goal: SpecTarget, spec: FleetSpec) -> list[str]:
     except QuarterdeckError:
         return []
     closed = (
-        f"check {some_names(tokens)}: no host that answers has the port of --metrics open to others, so only a proxy "
-        "on a host can pass on reports with `token`; open one with `qd deploy HOST --metrics 0.0.0.0:9420`"
+        f"check {some_names(tokens)}: no reachable host exposes its --metrics port, so only a proxy "
+        "on a host can forward reports with `token`; open one with `qd deploy HOST --metrics 0.0.0.0:9420`"
     )
     port_warnings = [] if port.get("open") else [closed]
     return port_warnings + [
@@ -370,7 +370,7 @@ def preview_lines(
     goal: SpecTarget, now: CurrentSpec, diff: SpecDiff | None, warnings: Sequence[str] = ()
 ) -> list[str]:
     """Returns the preview for people: the spec in force, then the differences and `warnings`."""
-    head = f"spec of mesh {goal.mesh}, in force: {describe_spec(now)}"
+    head = f"spec of mesh {goal.mesh}, active: {describe_spec(now)}"
     if diff is not None and not diff.changed:
         head += ", nothing changes"
     return [head, *(f"  {line}" for line in change_lines(now, diff, warnings))]
@@ -462,7 +462,7 @@ async def wait_until_spread(goal: SpecTarget, op_id: str, timeout_s: float) -> S
             if response["op_id"] != op_id:
                 raise Refused(
                     "superseded",
-                    "another spec was applied at the same time and is in force "
+                    "another spec was applied at the same time and is now active "
                     f"({response['op_id']} by {response.get('by')}); apply yours again if you still want it",
                 )
             reach = response.get("nodes")

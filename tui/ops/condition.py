@@ -34,7 +34,7 @@ def with_condition(fields: OpFields, condition: Condition | None) -> OpFields:
 
     def conditional(challenge: Challenge) -> Fields:
         if not supports(challenge, UNDOING):
-            raise Refused("old_build", too_old("it", to="undo a change by itself"))
+            raise Refused("old_build", too_old("it", to="roll back a change automatically"))
         return {**(fields(challenge) if callable(fields) else fields), "confirm": condition}
 
     return conditional

@@ -106,7 +106,7 @@ async def _confirm_spec(
     now = await read_current(goal, ANSWER_S)
     outcome: Outcome
     if now.text is None or now.unconfirmed is None or now.unconfirmed.get("id") != changes[0].listed.id:
-        outcome = {"result": "refused", "reason": "the spec before is in force again", "code": "too_late"}
+        outcome = {"result": "refused", "reason": "the previous spec is active again", "code": "too_late"}
     else:
         result = await send_spec(goal, now, now.text, signer, ANSWER_S)
         outcome = {"result": result["result"], "reason": result["reason"], "code": result["code"]}

@@ -36,4 +36,6 @@ async def send_test(client: Client, name: str | None) -> ContactTestResponse:
     except Refused as error:
         raise if_old(error, client.name) from None
     except msgspec.ValidationError as error:
-        raise RemoteError(f"{client.name} sent an invalid answer; does it run another version?") from error
+        raise RemoteError(
+            f"{client.name} sent an invalid response; is it running a different version?"
+        ) from error

@@ -114,9 +114,9 @@ async def _exec_once(
                 elif item:
                     await on_item(item)
         if outcome["result"] == "unreachable":
-            outcome["reason"] = outcome["reason"] or "it did not report the result"
+            outcome["reason"] = outcome["reason"] or "the host did not report the result"
     except TimeoutError:
-        outcome["reason"] = f"no answer within {ANSWER_S:g} s"
+        outcome["reason"] = f"no response within {ANSWER_S:g} s"
     except QuarterdeckError as error:
         outcome = {**outcome, **outcome_of(error, sent=False)}
     if outcome["code"] == "unknown_method":
@@ -156,7 +156,7 @@ class _Session:
                     yield item
                     if "result" in item:
                         return
-                lost = "it did not report the result"
+                lost = "the host did not report the result"
             except Unreachable as error:
                 lost = str(error)
             if self._token is None or reach is None:
@@ -209,9 +209,11 @@ async def _while_it_lives(items: AsyncIterator[ExecItem]) -> AsyncIterator[ExecI
         except StopAsyncIteration:
             return
         except TimeoutError:
-            raise Unreachable(f"no answer for {SILENT_S:g} s") from None
+            raise Unreachable(f"no response for {SILENT_S:g} s") from None
         except msgspec.ValidationError as error:
-            raise RemoteError("it sent an invalid answer; does it run another version?") from error
+            raise RemoteError(
+                "the host sent an invalid response; is it running a different version?"
+            ) from error
         yield item
 
 

@@ -22,5 +22,5 @@ def find_id(text: str, ids: Iterable[str], noun: str, command: str) -> str:
     if not found:
         raise Refused("unknown", f"{text}: no such {noun}; `{command}` lists them")
     if len(found) > 1:
-        raise Refused("ambiguous", f"{text}: {some_names(found)}; give more characters of the id")
+        raise Refused("ambiguous", f"{text}: {some_names(found)}; specify more characters of the id")
     return found[0]

@@ -45,7 +45,7 @@ async def check_hosts(client: object, verb: str, target: str) -> OwnMachine | No
     if not await any_node_responds(client, running, ANSWER_S):
         names = some_names(sorted(str(row["name"]) for row in hosts))
         raise Unreachable(
-            f"nothing was sent: {client.name} is no host, and reaches none of {names}; `qd doctor` says why"
+            f"nothing was sent: {client.name} is not a host, and can't reach {names}; `qd doctor` says why"
         )
     return OwnMachine(client.name, has_hosts=True)
 
@@ -58,7 +58,7 @@ def only_here(result: OpResult, node: OwnMachine) -> OpResult:
         return {
             **result,
             "result": "accepted",
-            "reason": f"only {node.name} has it, because no host of the mesh runs",
+            "reason": f"only {node.name} has the change, because no host of the mesh is running",
         }
-    reason = f"so far only {node.name} has it, which is no host; leave it running until it reaches one"
+    reason = f"so far only {node.name} has the change; leave it running until it reaches a host"
     return {**result, "result": "unknown", "reason": reason}

@@ -71,7 +71,7 @@ class JobFollower:
                     return
             if time.monotonic() - heard > SILENT_S:
                 raise Unreachable(
-                    f"job {self._job_id}: no agent answers; the job continues without this command"
+                    f"job {self._job_id}: no agent responds; the job continues without this command"
                 )
             await asyncio.sleep(LOOK_EVERY_S)
 

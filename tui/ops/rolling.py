@@ -88,14 +88,14 @@ class RollingOp(Generic[T]):
             return {**result, "well": False}
         self._on_stage(target, "accepted; coming back")
         sent = loop.time()
-        why: str | None = "does not answer"
+        why: str | None = "does not respond"
         while True:
             try:
                 async with asyncio.timeout(max(0.1, until - loop.time())):
                     page = await self._page(target)
                 why = health_problem(self._verb, before, page, (loop.time() - sent) * 1000)
             except (QuarterdeckError, TimeoutError):
-                why = "does not answer"
+                why = "does not respond"
             if why is None or loop.time() >= until:
                 break
             self._on_stage(target, f"accepted; {why}")

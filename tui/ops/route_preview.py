@@ -32,7 +32,7 @@ async def preview_routes(
     contacts = await _fetch_contacts(client, mesh)
     if contacts is None:
         return [
-            f"no preview of routes: can't list the contacts of mesh {mesh}; name one of its hosts with --via"
+            f"no preview of routes: can't list the contacts of mesh {mesh}; specify one of its hosts with --via"
         ]
     hosts = list(filter(Selector().matches, nodes))
     hosts_by_check = await _hosts_by_check(client, mesh, new, hosts)

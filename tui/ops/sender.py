@@ -138,7 +138,7 @@ class OpSender:
             on_stage("waiting for its update")
             await asyncio.sleep(RETRY_EVERY_S)
         if signed != fields and result["result"] in TAKEN:
-            old = "an older version, which keeps no reason and no planned end"
+            old = "an older version, which doesn't store the reason or planned end"
             result["reason"] = "; ".join(filter(None, (result["reason"], old)))
         result["took_ms"] = round((time.monotonic() - began) * 1000, 1)
         on_stage(str(result["result"]))
@@ -194,12 +194,17 @@ class OpSender:
             if own_machine is not None:
                 result = only_here(result, own_machine)
         except msgspec.ValidationError:
-            result |= {"result": "unknown", "reason": "an invalid answer; does it run another version?"}
+            result |= {
+                "result": "unknown",
+                "reason": "invalid response; is the agent running a different version?",
+            }
         except TimeoutError:
             word, fate = (
-                ("unknown", "it may have arrived") if result["op_id"] else ("unreachable", "nothing was sent")
+                ("unknown", "the command may have arrived")
+                if result["op_id"]
+                else ("unreachable", "nothing was sent")
             )
-            result |= {"result": word, "reason": f"no answer in time; {fate}", "code": TIMED_OUT}
+            result |= {"result": word, "reason": f"no response in time; {fate}", "code": TIMED_OUT}
         except QuarterdeckError as error:
             result = {**result, **outcome_of(error, sent=result["op_id"] is not None)}
         if result["code"] == "unknown_op":
@@ -290,7 +295,7 @@ class TargetResolver:
     async def resolve(self, text: str) -> Target:
         """Returns the one node that `text` names. Refused `unknown`, `ambiguous` (with candidates) or `gone`."""
         if not text.strip():
-            raise Refused("unknown", "node: empty name; use a name, an id, or the beginning of one")
+            raise Refused("unknown", "node: empty name; use a name, an id, or a prefix of one")
         client = await self.first()
         client.check_name(text)
         for known in self._clients:

@@ -56,5 +56,7 @@ async def read_history(client: Client, mesh: str) -> SpecHistory:
     found = await client.fetch(SPECS, Query(mesh=mesh))
     specs, wall_ms = tuple(SPECS.parse(found.rows)), found.more.get("wall_ms")
     if len(specs) < len(found.rows) or not isinstance(wall_ms, int):
-        raise RemoteError(f"specs: {client.name} sent an invalid answer; does it run another version?")
+        raise RemoteError(
+            f"specs: {client.name} sent an invalid response; is it running a different version?"
+        )
     return SpecHistory(client, mesh, specs, wall_ms)

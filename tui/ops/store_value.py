@@ -36,7 +36,7 @@ async def holders(client: Client) -> list[Target]:
     if rows := sorted(filter(may, await client.nodes(client.mesh)), key=rank):
         return [target_of(row, client) for row in rows]
     why = "no running host may hold contacts and secrets"
-    raise Refused("max_role", f'mesh {client.mesh}: {why}; that takes one with max_role = "admin"')
+    raise Refused("max_role", f'mesh {client.mesh}: {why}; this requires one with max_role = "admin"')
 
 
 async def store_value(
@@ -72,5 +72,5 @@ async def _key_of(target: Target, *, has_report: bool) -> bytes:
     except ValueError:
         key = b""
     if len(key) != 32 or id_text(node_id(key)) != target.id:
-        raise RemoteError(f"{target.client.name} named a key that isn't that of {target.name}")
+        raise RemoteError(f"{target.client.name} returned a key that doesn't belong to {target.name}")
     return key

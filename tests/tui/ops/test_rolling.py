@@ -29,9 +29,13 @@ def node_page(name: str = "web1", state: str = "alive", life: int = 1, **more: A
         (node_page(), node_page(state="updating"), "is not back yet"),
         (node_page(), node_page(life=2, state="draining"), "is draining"),
         (node_page(state="draining"), node_page(life=2, state="draining"), None),
-        (node_page(cache="running"), node_page(life=2, cache="starting"), "does not run cache (starting)"),
+        (node_page(cache="running"), node_page(life=2, cache="starting"), "is not running cache (starting)"),
         (node_page(cache="crash_looping"), node_page(life=2, cache="crash_looping"), None),
-        (node_page(cache="running"), node_page(life=2, since_ms=100), "does not run cache (not started yet)"),
+        (
+            node_page(cache="running"),
+            node_page(life=2, since_ms=100),
+            "is not running cache (not started yet)",
+        ),
         (node_page(cache="running"), node_page(life=2), None),
         (
             node_page(),
@@ -43,7 +47,7 @@ def node_page(name: str = "web1", state: str = "alive", life: int = 1, **more: A
             node_page(life=2, state="degraded", reason="disk 99 % full"),
             None,
         ),
-        (node_page(), node_page("another", life=2), "is alive, and does not answer"),
+        (node_page(), node_page("another", life=2), "is alive, and does not respond"),
     ],
 )
 def test_updated_node_is_healthy_once_its_state_is_as_before(
@@ -56,7 +60,7 @@ def test_restarted_daemon_counts_once_it_is_another_process_or_began_since() -> 
     before = health_before("web1", node_page(cache="running"))
     same = node_page(cache="running")
     same["daemons"][0]["age_ms"] = 9_000
-    assert health_problem("restart_daemons", before, same, 100) == "does not run cache (not restarted yet)"
+    assert health_problem("restart_daemons", before, same, 100) == "is not running cache (not restarted yet)"
     assert health_problem("restart_daemons", before, same, 9_001) is None
     assert health_problem("restart_daemons", before, node_page(life=2, cache="running"), 0) is None
 
@@ -100,7 +104,7 @@ def test_nodes_after_the_first_that_does_not_come_back_are_not_tried() -> None:
     nodes = FakeNodes("b")
     first, second, third = nodes.take()
     assert first["well"] and not second["well"] and nodes.acted == ["a", "b"]
-    assert second["wait"]["reason"] == "b does not answer"
+    assert second["wait"]["reason"] == "b does not respond"
     assert (third["result"], third["reason"]) == ("refused", "not_tried")
 
 

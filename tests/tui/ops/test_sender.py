@@ -267,7 +267,7 @@ def test_wait_for_alive_ends_with_a_degraded_node_of_the_new_process_too() -> No
 @pytest.mark.parametrize(
     ("version", "signed", "note"),
     [
-        ({}, None, "an older version, which keeps no reason and no planned end"),
+        ({}, None, "an older version, which doesn't store the reason or planned end"),
         ({"features": ["copy_keep", "confirm"]}, "new disk", None),
     ],
     ids=["0.2.0", "0.3.0"],
