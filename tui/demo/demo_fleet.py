@@ -104,15 +104,15 @@ def parse_plan(text: str) -> Plan:
     for part in text.split():
         mesh, equals, kinds = part.partition("=")
         if not equals or not kinds:
-            raise LocalError(f"fleet {part!r}: not a mesh of a fleet; write it as alpha=gateway:1,broker:2")
+            raise LocalError(f"fleet {part!r}: invalid mesh; use the form alpha=gateway:1,broker:2")
         check_mesh(mesh)
         if mesh in (name for name, _ in plan):
-            raise LocalError(f"fleet: mesh {mesh} is there twice; write it once")
+            raise LocalError(f"fleet: mesh {mesh} is listed twice; remove one")
         counted = []
         for item in kinds.split(","):
             found = re.fullmatch(r"([^:]+):([0-9]{1,3})", item, re.ASCII)
             if found is None or not int(found[2]):
-                raise LocalError(f"fleet {item!r}: not a kind and its count; write it as broker:2")
+                raise LocalError(f"fleet {item!r}: not a kind and count; use the form broker:2")
             counted.append((check_kind(found[1]), int(found[2])))
         plan.append((mesh, counted))
     total = sum(count for _, kinds in plan for _, count in kinds)
@@ -247,9 +247,9 @@ class Fleet:
             async with asyncio.timeout(BOOT_LIMIT_S):
                 while node.entry is None:
                     if not node.running():
-                        why = last_log_line(node.seat.log_file(self.home)) or "no word of it"
+                        why = last_log_line(node.seat.log_file(self.home)) or "nothing was logged"
                         raise QuarterdeckError(
-                            f"demo: {node.name} ended while booting: {why}; {self._logs()}"
+                            f"demo: {node.name} exited while booting: {why}; {self._logs()}"
                         )
                     node.entry = next((e for e in self.home.running() if e.pid == node.pid), None)
                     await asyncio.sleep(LOOK_EVERY_S)
@@ -257,7 +257,7 @@ class Fleet:
                     if other.mesh == mesh and other.running():
                         await self._shows(other, node)
         except TimeoutError:
-            raise QuarterdeckError(f"demo: {node.name} is not seen after {BOOT_LIMIT_S:g} s") from None
+            raise QuarterdeckError(f"demo: {node.name} has not appeared after {BOOT_LIMIT_S:g} s") from None
         node.fresh = node.build == self.build
         return node
 
@@ -420,7 +420,7 @@ class Fleet:
                         code = node.process.returncode if node.process else None
                         why = last_log_line(node.seat.log_file(self.home)) or f"exit {code}"
                         raise QuarterdeckError(
-                            f"demo: {node.name} ended while booting: {why}; {self._logs()}"
+                            f"demo: {node.name} exited while booting: {why}; {self._logs()}"
                         )
                 up = len(self.nodes) - len(waiting)
                 if up != reported:
@@ -467,7 +467,7 @@ class Fleet:
 
     def _logs(self) -> str:
         """Returns where the logs are; nothing for a temporary home, which is removed."""
-        return "give it a --home to keep the logs" if self.made_home else f"see {self.home.state}"
+        return "use --home to keep the logs" if self.made_home else f"see {self.home.state}"
 
     async def _reap(self) -> None:
         """Reaps and reports nodes that end. A node isn't restarted, and the others go on."""
@@ -476,7 +476,7 @@ class Fleet:
                 if not node.ended and not node.running():
                     node.ended = True
                     code = node.process.returncode if node.process else None
-                    self.tell(f"{node.name} ended ({_ending(code)})")
+                    self.tell(f"{node.name} exited ({_ending(code)})")
             await asyncio.sleep(REAP_EVERY_S)
 
     def _strangers(self) -> list[psutil.Process]:
@@ -541,6 +541,6 @@ def free_ports(count: int) -> Iterator[int]:
             taken.add(port)
     if len(taken) < count:
         raise LocalError(
-            f"demo: no {count} free ports between {PORTS.start} and {PORTS.stop}; end what holds them"
+            f"demo: no {count} free ports between {PORTS.start} and {PORTS.stop}; stop the programs that use them"
         )
     return iter(sorted(taken))

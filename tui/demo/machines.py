@@ -192,11 +192,11 @@ def refuse_host_access(event: str, args: tuple[Any, ...]) -> None:
     """Audit hook that stops agent code which bypasses the `Machine`: no other program than Python starts, and no
     socket file, such as that of D-Bus or Docker, is opened."""
     if event == "subprocess.Popen" and args[0] != sys.executable:
-        raise PermissionError(errno.EPERM, "a demo agent starts no program of this machine")
+        raise PermissionError(errno.EPERM, "a demo agent can't start programs on this machine")
     if event == "socket.connect" and isinstance(args[1], str | bytes):
         is_abstract = os.fsencode(args[1]).startswith(b"\0")  # as the sockets of daemons are
         if not is_abstract:
-            raise PermissionError(errno.EPERM, "a demo agent contacts no service of this machine")
+            raise PermissionError(errno.EPERM, "a demo agent can't contact services on this machine")
 
 
 def _state_of(settings: Settings, home: Home) -> HostState:

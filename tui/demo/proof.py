@@ -102,8 +102,8 @@ class Proof:
         self._fleet = fleet
         if sum(max(0, len(self._here(mesh)) - ENOUGH + 1) for mesh, _ in fleet.plan) < LOST:
             raise LocalError(
-                "demo --check: too few nodes to lose some and see it; "
-                "give it a mesh of 3 with --fleet, or two meshes of 2"
+                "demo --check: too few nodes to test failures; "
+                "specify a mesh of 3 with --fleet, or two meshes of 2"
             )
 
     # --- the promises
@@ -149,7 +149,7 @@ class Proof:
             publishers = [await self._publisher(viewer, mesh) for viewer in viewers]
             return all(publisher["id"] not in (None, holder) for publisher in publishers)
 
-        await wait_until(another, LEASE_TIMEOUT_S, f"another node than {target.name} to publish {mesh}")
+        await wait_until(another, LEASE_TIMEOUT_S, f"a node other than {target.name} to publish {mesh}")
         took_s = time.monotonic() - began
         name = (await self._publisher(viewers[0], mesh))["name"]
         await self._until_all(target, self._dead_as("exited"), SOON_S, "dead as exited")
@@ -164,7 +164,7 @@ class Proof:
         seen = functools.partial(self._in_view, caller, target)
         await wait_until(seen, ACROSS_TIMEOUT_S, f"{caller.name} to see {target.name}")
         answer = await self._op("kill", target, caller)
-        await wait_until(lambda: _true(not target.running()), SOON_S, f"the process of {target.name} to end")
+        await wait_until(lambda: _true(not target.running()), SOON_S, f"the process of {target.name} to exit")
         began = time.monotonic()
         for witness in (caller, *self._witnesses(target)):
             left = functools.partial(self._left, witness, target)
@@ -187,7 +187,7 @@ class Proof:
             raise Broken(f"qd kill {target.name} exits {done.status} ({done.stderr}), not {NOT_AUTHORISED}")
         await self._all_see(target, SETTLED, SOON_S)
         if not target.running():
-            raise Broken(f"{target.name} has ended all the same")
+            raise Broken(f"{target.name} exited anyway")
         return f"exit {done.status}: {done.stderr.removeprefix('qd: ').partition(';')[0]}"
 
     async def cycle(self) -> str:
@@ -209,7 +209,7 @@ class Proof:
             raise Broken(f"{target.name} moved from {addr} to {row.get('addr')}")
         words = await self._trail(target)
         if not _holds(words, ["draining", "updating", "joining", "draining"]) or words[-1] not in SETTLED:
-            raise Broken(f"its trail reads {' → '.join(words)}")
+            raise Broken(f"its state history is {' → '.join(words)}")
         return " → ".join(words)
 
     async def daemon(self) -> str:
@@ -259,7 +259,7 @@ class Proof:
                 raise Broken(f"qd audit: exit {done.status}: {done.stderr}")
             signed = sorted(Path(place).glob("*.json.sig"))
             if not signed:
-                raise Broken("no op in the audit")
+                raise Broken("no command in the audit log")
             for signature in signed:
                 process = await asyncio.create_subprocess_exec(
                     *("ssh-keygen", "-Y", "verify", "-I", "operator", "-n", "quarterdeck-op"),
@@ -271,7 +271,7 @@ class Proof:
                 output, _ = await process.communicate(signature.with_suffix("").read_bytes())
                 if process.returncode:
                     raise Broken(f"{signature.stem}: {output.decode(errors='replace').strip()}")
-        return f"{len(signed)} ops as {viewer.name} has them"
+        return f"{len(signed)} commands recorded on {viewer.name}"
 
     async def kill(self) -> str:
         """Kills a node by an op, signed by the fleet's operator and sent through another node."""
@@ -280,10 +280,10 @@ class Proof:
         if answer["result"] not in ("done", "accepted"):
             raise Broken(f"kill of {target.name}: {answer['result']}: {answer['reason']}")
         seen = await self._until_all(target, self._left, SOON_S, "gone as left")
-        await wait_until(lambda: _true(not target.running()), SOON_S, f"the process of {target.name} to end")
+        await wait_until(lambda: _true(not target.running()), SOON_S, f"the process of {target.name} to exit")
         code = target.process.returncode if target.process else None
         if code != 0:
-            raise Broken(f"{target.name} ended with {code}, not 0")
+            raise Broken(f"{target.name} exited with {code}, not 0")
         return f"{target.name}: {answer['state']} in {answer['took_ms']} ms, left in {seen} views"
 
     async def crash(self) -> str:
@@ -315,7 +315,7 @@ class Proof:
         mesh = max((m for m, _ in self._fleet.plan), key=lambda m: len(self._here(m)))
         here = self._here(mesh)
         if len(here) < ENOUGH:
-            raise Broken(f"only {len(here)} nodes are left in {mesh}; {ENOUGH} are needed to see it")
+            raise Broken(f"only {len(here)} nodes are left in {mesh}; {ENOUGH} are needed for this check")
         return here[-1]
 
     def _elsewhere(self, mesh: str) -> list[FleetNode]:
@@ -385,7 +385,7 @@ class Proof:
                 return False
             seen_as = row["evidence"]["kind"] if row["evidence"] else None
             if seen_as != kind:
-                raise Broken(f"{witness.name} holds {target.name} dead as {seen_as}, not {kind}")
+                raise Broken(f"{witness.name} reports {target.name} dead as {seen_as}, not {kind}")
             return True
 
         return seen

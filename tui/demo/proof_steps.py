@@ -51,5 +51,5 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float,
         except QuarterdeckError as error:
             cause = f": {error}"
         if time.monotonic() > deadline:
-            raise Broken(f"waited {timeout_s:g} s in vain for {what}{cause}")
+            raise Broken(f"timed out after {timeout_s:g} s waiting for {what}{cause}")
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -75,7 +75,7 @@ async def _restart(fleet: Fleet) -> None:
         return bool(fleet.home.running())
 
     fleet.lose(node)
-    await wait_until(has_ended, TIMEOUT_S, f"{node.name} to end")
+    await wait_until(has_ended, TIMEOUT_S, f"{node.name} to exit")
     fleet.bring_back(node)
     await wait_until(is_back, TIMEOUT_S, f"{node.name} to start again")
 

@@ -35,7 +35,7 @@ def run_in_venv(script: str) -> None:
         why = set_up(root)
         importlib.invalidate_caches()
         if why or (here and missing()) or not python.exists():
-            sys.stderr.write(f"qd: demo: {why or f'{venv} is not whole'}; run `make setup` in {root}\n")
+            sys.stderr.write(f"qd: demo: {why or f'{venv} is incomplete'}; run `make setup` in {root}\n")
             sys.exit(FAILED)
         if here:
             return
