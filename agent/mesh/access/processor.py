@@ -282,7 +282,9 @@ class OpProcessor:
             return (await asyncio.shield(applying[1]))[0]
         if entry.result is not None:
             return cast(OpAnswer, entry.result)
-        reason = "the node accepted it, but stopped before the result was known; check the node's state"
+        reason = (
+            "the node accepted the command, but stopped before the result was known; check the node's state"
+        )
         return self._result(authorized.op.op_id, authorized.op.verb, UNKNOWN, reason, "interrupted")
 
     async def _start_apply(
@@ -350,7 +352,7 @@ class OpProcessor:
         recorded: str | None = None
         try:
             if op.verb == "kill" and self._applier.state is State.LEAVING:
-                applied = ApplyResult(DONE, State.LEAVING.word, "it was already leaving")
+                applied = ApplyResult(DONE, State.LEAVING.word, "the node was already leaving")
             else:
                 self._applier.check(op)
                 await self._applier.look(op, content)
@@ -362,7 +364,7 @@ class OpProcessor:
             applied, code = ApplyResult(REFUSED, self._applier.state.word, error.sentence), error.code
         except asyncio.CancelledError:
             applied = ApplyResult(
-                UNKNOWN, self._applier.state.word, "the node stopped while it ran this command"
+                UNKNOWN, self._applier.state.word, "the node stopped while running this command"
             )
             code = "interrupted"
         except Exception as error:

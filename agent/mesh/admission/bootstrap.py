@@ -155,7 +155,7 @@ def load_genesis(home: Home, mesh: str) -> str:
     except OSError as error:
         raise LocalError(f"{path}: {error.strerror}; make it a file that you can read") from error
     except (UnicodeDecodeError, LocalError) as error:
-        raise LocalError(f"{path}: {error}; take the file from another host of the mesh") from error
+        raise LocalError(f"{path}: {error}; copy the file from another host of the mesh") from error
     lines = []
     with contextlib.suppress(OSError):
         text = decode_text(home.operators_file.read_bytes(), "replace")
@@ -247,7 +247,7 @@ def has_same_mesh(home: Home, glance: MeshPreview) -> bool:
     if others and None not in (backbone, glance.backbone) and backbone != glance.backbone:
         raise Refused(
             "other_backbone",
-            f"mesh {mesh}: it uses another backbone than {', '.join(others)} of this configuration "
+            f"mesh {mesh}: uses a different backbone than {', '.join(others)} of this configuration "
             f"folder, which can use only one; join with another folder, --home DIR",
         )
     if not key.exists():
@@ -256,7 +256,7 @@ def has_same_mesh(home: Home, glance: MeshPreview) -> bool:
     if mine != glance.ring and mine[0] >= glance.ring[0]:
         raise Refused(
             "other_key",
-            f"mesh {mesh}: this configuration folder has another key for it, generation {mine[0]}, "
+            f"mesh {mesh}: this configuration folder has a different key for it, generation {mine[0]}, "
             f"the inviting node has {glance.ring[0]}; if that node has the right key, move {key} "
             f"away and join again",
         )

@@ -282,7 +282,9 @@ class Invitations:
 
     def _check_request(self, ttl_ms: int) -> None:
         if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
-            raise Refused("bad_ttl", "invite: an invitation is valid for 1 s to 24 h; give another --ttl")
+            raise Refused(
+                "bad_ttl", "invite: an invitation is valid for 1 s to 24 h; use a --ttl in that range"
+            )
         self._forget_spent()
         if self.open_count >= OPEN_MAX:
             raise Refused(
@@ -339,7 +341,7 @@ class Invitations:
     def _refusal_text(self, given: Invitation | None, state: str) -> str:
         again = "ask for a new one with `qd invite`"
         if given is None:
-            return f"invitation: this node doesn't know it; {again}"
+            return f"invitation: unknown to this node; {again}"
         if state == "expired":
             ago = self._monotonic() - self._expires_at[given.pub]
             return f"invitation: expired {span_text(ago * 1000)} ago by that host's clock; {again}"
@@ -372,5 +374,5 @@ class Invitations:
 
 def _join_key(link: Link) -> bytes:
     if link.login.kind != "join" or link.login.pub is None:
-        raise Refused("login", "not a newcomer")
+        raise Refused("login", "not logged in with an invitation")
     return link.login.pub

@@ -176,7 +176,7 @@ class KeyRotation:
         self._drives_until = float("inf")
         self._emit_stage("spreading", by=by, op_id=op_id)
         count = len(self._present())
-        return f"generation {ring.generation}: the new key goes to {counted(count, 'other member')}"
+        return f"generation {ring.generation}: sending the new key to {counted(count, 'other member')}"
 
     async def run(self) -> None:
         """Drives rotations, retires keys and checks the file, until it is cancelled."""
@@ -327,7 +327,7 @@ class KeyRotation:
             response = await self._call(member, KEYRING, request, CALL_TIMEOUT_S)
             order = _parse_order(response.get("note"))
             if order is None:
-                raise RemoteError("its answer about the mesh keys is invalid")
+                raise RemoteError("invalid response to the mesh key exchange")
             if isinstance(ring := response.get("ring"), bytes):
                 self._receive(ring)
         except QuarterdeckError as error:

@@ -254,7 +254,7 @@ class KeyFile:
             folder = os.open(self.path.parent, os.O_RDONLY)
         except OSError as error:
             raise LocalError(
-                f"{self.path.parent}: {error.strerror}; make the mesh with `qd init` or `qd join`"
+                f"{self.path.parent}: {error.strerror}; create the mesh with `qd init` or `qd join`"
             ) from error
         try:
             fcntl.flock(folder, fcntl.LOCK_EX)

@@ -39,7 +39,7 @@ def rekey(home: Home, mesh: str, node: str) -> Rekeyed:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             raise Refused(
-                "runs", f"{node}: it is running; stop its service, or `qd kill {node}`, and try again"
+                "runs", f"{node}: still running; stop its service, or `qd kill {node}`, and try again"
             ) from error
         before, new = None, Identity.generate()
         with contextlib.suppress(LocalError):

@@ -354,7 +354,7 @@ class DirectoryClient:
             update.entries += entries
             update.gone |= dict(frame.get("gone", ()))
             if len(update.entries) > ROWS_MAX:
-                raise RemoteError("a directory without end")
+                raise RemoteError("the directory has too many entries")
             if not frame.get("more"):
                 meshes.feed(frame_mesh, update.entries, update.gone, now, full=update.full)
                 update.full, update.entries, update.gone = False, [], {}

@@ -141,7 +141,7 @@ class NameConflicts:
         sender_text = f"{name} at {addr_text(addr)}"
         if notice.mesh_pub == self._mesh_pub:
             return (
-                f"{sender_text} belongs to this mesh, but has another mesh key: one of the two was "
+                f"{sender_text} belongs to this mesh, but has a different mesh key: one of the two was "
                 f"away while the key changed; run `qd invite` on the host with the new key, then "
                 f"`qd join TOKEN` on the other"
             )

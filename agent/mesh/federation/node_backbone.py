@@ -382,7 +382,7 @@ class NodeBackbone:
             return None
         what = f"NATS credentials {path}"
         if not path.exists():
-            raise LocalError(f"{what}: missing; name another file with --nats-credentials")
+            raise LocalError(f"{what}: missing; specify another file with --nats-credentials")
         text = read_private(path, "NATS credentials").decode("ascii", "replace")
         try:
             return parse_login(text)

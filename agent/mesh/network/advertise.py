@@ -84,7 +84,7 @@ class AdvertisedAddrs:
         self.awaited = what
         lacks = f"doesn't have {what} yet" if is_numeric((what, 0)) else f"has no address in {what} now"
         reason = (
-            f"this host {lacks}; daemons run, but nobody can reach this node. If `bind` is wrong, correct it"
+            f"this host {lacks}; daemons run, but this node is unreachable. If `bind` is wrong, correct it"
         )
         self._context.events.emit("address.awaited", reason=reason)
 
@@ -148,5 +148,5 @@ class AdvertisedAddrs:
         lost = [addr for addr in before if addr not in found]
         new, old = (", ".join(map(addr_text, addrs)) for addrs in (found, lost))
         self._context.events.emit(
-            "node.moved", reason=f"now reached at {new}{old and f', no longer at {old}'}"
+            "node.moved", reason=f"now reachable at {new}{old and f', no longer at {old}'}"
         )

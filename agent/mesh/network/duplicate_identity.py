@@ -48,8 +48,8 @@ async def refuse_duplicate(me: NodeContext, addrs: Sequence[Addr], own_calls: Ca
     identity, journal, name = me.identity, me.journal, me.name
     marker = me.place.path / REFUSED_COPY
     cure = (
-        f"it stays out of the mesh until it has a new key by `qd rekey {name}`, or, if the other one is gone for good, "
-        "until `qd deploy` of this host finds no other with its key"
+        f"it can't join the mesh until `qd rekey {name}` gives it a new key or, if the original no longer exists, "
+        "until `qd deploy` of this host finds no other node with its key"
     )
     with contextlib.suppress(OSError):
         if me.place.fresh:

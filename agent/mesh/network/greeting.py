@@ -50,6 +50,6 @@ def lockout_text(closed: Iterable[WayIn], source: str) -> str:
     """Returns why a change is not confirmed."""
     ways = ways_text(closed)
     return (
-        f"{source} could connect to {ways} before the change, and can't now; wait until it is undone, or keep it with "
+        f"{source} could connect to {ways} before the change, and can't now; wait for the rollback, or keep the change with "
         "`qd confirm --force`"
     )

@@ -76,7 +76,7 @@ class PathChecks:
     async def check(self, others: Sequence[Member]) -> DoctorCheck:
         """Returns the check `others` of `qd doctor`."""
         if (awaited := self._advertised.awaited) is not None:
-            text = f"none can reach this node: it waits for the address of its setting bind, {awaited}"
+            text = f"this node is unreachable: waiting for its bind address, {awaited}"
             return {"what": "others", "ok": False, "text": text}
         sample = random.sample(others, min(SAMPLE_SIZE, len(others)))
         paths = await asyncio.gather(*map(self._try, sample))
@@ -166,27 +166,29 @@ def verdict(me: str, paths: Sequence[Path], udp_lost: Sequence[str], others: int
         for way, failed, tried in (("TCP", no_tcp, len(paths)), ("UDP", udp_lost, others))
         if failed
     ]
-    problems = [f"{'; '.join(closed)}: open their ports for both in every firewall between"] if closed else []
+    problems = (
+        [f"{'; '.join(closed)}: open their TCP and UDP ports in every firewall on the path"] if closed else []
+    )
     if refused := [path.name for path in paths if not path.tcp_back]:
         problems.append(
-            f"{_names(refused)} can't connect to {me} by TCP: open its port in every firewall between"
+            f"{_names(refused)} can't connect to {me} by TCP: open its port in every firewall on the path"
         )
     if small := [path.name for path in paths if path.drops_large]:
         problems.append(
-            f"large packets get lost between {me} and {_names(small)}, so copies and long answers hang: lower the MTU "
+            f"large packets get lost between {me} and {_names(small)}, so copies and large responses hang: lower the MTU "
             "there, or let ICMP through"
         )
     if cut := [path.name for path in behind if not path.tcp]:
         problems.append(f"no node has a link to {_names(cut)}, behind NAT")
     reached = [path.name for path in behind if path.tcp]
-    notes = [f"{_names(reached)} behind NAT, reached over links from there"] if reached else []
+    notes = [f"{_names(reached)} behind NAT, reached over reverse connections"] if reached else []
     if problems:
         is_wrong = bool(small) or len(no_tcp) == len(paths) or len(udp_lost) == others
         return {"what": "others", "ok": False if is_wrong else None, "text": "; ".join(problems + notes)}
     if direct:
         count = f"{len(direct)} of {others}" if others > len(paths) else str(len(direct))
         notes.insert(0, f"{count} reached by UDP and TCP")
-    return {"what": "others", "ok": True, "text": "; ".join(notes) or "none in view"}
+    return {"what": "others", "ok": True, "text": "; ".join(notes) or "no other nodes visible"}
 
 
 def _names(names: Sequence[str], tried: int = 0) -> str:

@@ -147,9 +147,11 @@ class Relay:
         if member is None and not is_foreign_caller:
             member = await self._other_meshes.find_publisher(node)
         if member is None or not member.present:
-            raise self._refusal("unknown", f"{target_id}: no current member of a mesh that {self._name} sees")
+            raise self._refusal(
+                "unknown", f"{target_id}: not a current member of a mesh that {self._name} sees"
+            )
         if is_foreign_caller and member.record.mesh != self._mesh:
-            raise self._refusal("unknown", f"{member.record.name}: no member of {self._mesh}")
+            raise self._refusal("unknown", f"{member.record.name}: not a member of {self._mesh}")
         return member
 
     def _choose_ways(self, login: Login, target: Member, *, only_held: bool) -> list[Way]:
@@ -201,7 +203,7 @@ class Relay:
         except AllFailed as error:
             raise error.errors[-1] from error
         except TimeoutError as error:
-            raise Unreachable(f"no gateway answered within {FORWARD_TIMEOUT_S:g} s") from error
+            raise Unreachable(f"no gateway responded within {FORWARD_TIMEOUT_S:g} s") from error
 
     async def _over_held_link(self, target: Member) -> Tunnel:
         if target.record.mesh == self._mesh:
@@ -229,7 +231,7 @@ class Relay:
         except AllFailed as error:
             raise error.errors[-1] from error
         except TimeoutError as error:
-            raise Unreachable(f"no answer within {CONNECT_TIMEOUT_S:g} s") from error
+            raise Unreachable(f"no response within {CONNECT_TIMEOUT_S:g} s") from error
 
     # --- calls from relays
 
@@ -249,7 +251,7 @@ class Relay:
             code = self._accept_socket(theirs, link.addr)
             if code is not None:
                 ours.close()
-                raise self._refusal("full", f"{self._name} accepts no connection now ({code})")
+                raise self._refusal("full", f"{self._name} is not accepting connections ({code})")
             tunnel.accept()
             await self._copy(tunnel, SocketStream(ours))
 

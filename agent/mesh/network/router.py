@@ -293,7 +293,7 @@ class Router:
             if time.monotonic() - started_at > SLOW_FAILURE_S:
                 self._direct_retry_at[target.id] = time.monotonic() + DIRECT_RETRY_S
             if isinstance(error, TimeoutError):
-                raise Unreachable(f"{target.record.name}: no answer within {timeout_s:.0f} s") from error
+                raise Unreachable(f"{target.record.name}: no response within {timeout_s:.0f} s") from error
             raise
 
     async def _dial_other_mesh(self, target: Member) -> Link:
@@ -410,7 +410,7 @@ class Router:
         except QuarterdeckError as error:
             errors.append(error)
         except TimeoutError:
-            tried.append(f"given up after {CONNECT_TIMEOUT_S:g} s")
+            tried.append(f"timed out after {CONNECT_TIMEOUT_S:g} s")
         if further_relays != "never" and not self._direct_allowed(target):
             self._relays_retry_at[incarnation] = time.monotonic() + RELAYS_RETRY_S
         refusal = describe_failure(errors) if errors else None
@@ -523,7 +523,8 @@ class Router:
             if is_refusal(error):
                 raise _TargetRefused(error) from error
             raise _WrongNode(
-                "host_key", f"relay {relay.record.name} connected this node to a wrong host: {error.sentence}"
+                "host_key",
+                f"relay {relay.record.name} connected this node to the wrong host: {error.sentence}",
             ) from error
 
     async def _wait_relay_slot(self) -> None:

@@ -65,7 +65,7 @@ class Seeds:
             self._context.topics.alone.publish("no other node is known")
         else:
             asyncio.get_running_loop().call_later(
-                ALONE_S, self._context.topics.alone.publish, f"no node answered for {ALONE_S:g} s"
+                ALONE_S, self._context.topics.alone.publish, f"no node responded for {ALONE_S:g} s"
             )
 
     def greet_new(self, *, again: bool) -> None:

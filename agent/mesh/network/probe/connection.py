@@ -134,4 +134,4 @@ async def at_any(
     except AllFailed:
         raise min(map(failures.__getitem__, tried), key=lambda why: why.result == "unreachable") from None
     passed = tried[: tried.index(address)]
-    return result, address, [f"{each}: {failures.get(each, 'no answer')}" for each in passed]
+    return result, address, [f"{each}: {failures.get(each, 'no response')}" for each in passed]

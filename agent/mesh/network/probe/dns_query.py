@@ -20,7 +20,11 @@ ADDRESS_BYTES = {A: 4, AAAA: 16}
 HEADER_BYTES = 12
 ANSWER, TRUNCATED, RECURSIVE = 0x8000, 0x0200, 0x0100
 REPEAT_S = 1.0
-ERRORS = {2: "the server failed (SERVFAIL)", 3: "no such name (NXDOMAIN)", 5: "the server refuses (REFUSED)"}
+ERRORS = {
+    2: "the server failed (SERVFAIL)",
+    3: "no such name (NXDOMAIN)",
+    5: "the server refused the query (REFUSED)",
+}
 
 
 async def ask_server(server: str, port: int, name: str, kind: int) -> tuple[str, ...]:
@@ -41,7 +45,7 @@ async def ask_server(server: str, port: int, name: str, kind: int) -> tuple[str,
 def addresses_in(answer: bytes, kind: int) -> tuple[str, ...]:
     """Returns the addresses of an answer; those behind a CNAME stand in it too. Raises ProbeFailed."""
     if code := _flags(answer) & 0xF:
-        raise ProbeFailed("no_name", ERRORS.get(code, f"the server answers with error {code}"))
+        raise ProbeFailed("no_name", ERRORS.get(code, f"the server returned error {code}"))
     found: list[str] = []
     try:
         questions, records = struct.unpack_from("!HH", answer, 4)
@@ -56,7 +60,7 @@ def addresses_in(answer: bytes, kind: int) -> tuple[str, ...]:
                 found.append(str(ipaddress.ip_address(data)))
             at += length
     except (struct.error, IndexError) as error:
-        raise ProbeFailed("no_name", "the server's answer is damaged") from error
+        raise ProbeFailed("no_name", "the server's response is malformed") from error
     return tuple(dict.fromkeys(found))
 
 

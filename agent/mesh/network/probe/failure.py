@@ -33,7 +33,7 @@ def socket_failure(why: OSError) -> ProbeFailed:
     if isinstance(why, ConnectionRefusedError):
         return ProbeFailed("refused", "connection refused")
     if isinstance(why, TimeoutError):
-        return ProbeFailed("timeout", "no answer")
+        return ProbeFailed("timeout", "no response")
     if why.errno in EXHAUSTED:
         return ProbeFailed("unable", f"this host can't open a socket: {words}")
     return ProbeFailed("unreachable" if why.errno in NO_ROUTE + FORBIDDEN else "refused", words)

@@ -20,7 +20,7 @@ HEAD_MAX = 100 * 1024
 """Bytes before the body, those of answers with a status of 1xx included. curl allows as much for one header."""
 META_MAX = 4096
 """Bytes of a body within which it may name its character set."""
-NO_HTTP = "answers, but not in HTTP"
+NO_HTTP = "the response is not HTTP"
 _HEAD_END = re.compile(rb"\n\r?\n")
 _NEEDED_HEADER = re.compile(
     rb"(?im)^(?:location:|content-length:|transfer-encoding:(?=[ \t]*chunked\s*$))[^\n]*\n"
@@ -88,7 +88,7 @@ class Exchange:
             return ""
         if size >= BODY_MAX or self._received >= BODY_MAX + HEAD_MAX:
             return "without the expected text in its first MiB; no more is read"
-        hint = "; the page may write its letters in another way, so try a text in ASCII"
+        hint = "; the page may use a different encoding, so try ASCII text"
         return "without the expected text" + hint * (not contains.isascii())
 
     async def _next_data(self, left: int) -> bytes:
@@ -102,7 +102,7 @@ class Exchange:
                         return bytes(data[:left])
                     continue
             except (h11.RemoteProtocolError, zlib.error) as error:
-                raise ProbeFailed("http", "the answer is cut off or damaged") from error
+                raise ProbeFailed("http", "the response is truncated or malformed") from error
             if event is not h11.NEED_DATA or self._received >= BODY_MAX + HEAD_MAX:
                 break
             unread, self._unread = self._unread, b""
@@ -137,12 +137,12 @@ class Exchange:
             if not b"HTTP/".startswith(self._unread[:5]):
                 raise ProbeFailed("http", NO_HTTP)
             if self._received > HEAD_MAX:
-                raise ProbeFailed("http", f"the headers of the answer are longer than {HEAD_MAX // 1024} KiB")
+                raise ProbeFailed("http", f"the response headers are longer than {HEAD_MAX // 1024} KiB")
             searched = max(0, len(self._unread) - 2)
             more = await self._receive()
             if not more and not self._unread.endswith(b"\n"):
                 raise ProbeFailed(
-                    "http", NO_HTTP if self._unread else "closed the connection without an answer"
+                    "http", NO_HTTP if self._unread else "closed the connection without a response"
                 )
             self._unread += more or b"\r\n"  # small scripts leave out the empty line, and curl accepts that
         head, self._unread = self._unread[: end.end()], self._unread[end.end() :]

@@ -17,7 +17,7 @@ ECHO = {socket.AF_INET: (8, 0), socket.AF_INET6: (128, 129)}
 """Type of a request and of its reply."""
 REPORT_ERRORS = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
 """IP_RECVERR and IPV6_RECVERR, with which a router's "no route to host" ends the wait."""
-NO_RIGHT = "this agent may not ping; install the program ping, or set net.ipv4.ping_group_range"
+NO_RIGHT = "this agent isn't permitted to ping; install ping, or set net.ipv4.ping_group_range"
 
 
 async def ping(address: str, timeout_s: float) -> None:
@@ -71,4 +71,4 @@ async def _with_program(address: str, timeout_s: float) -> None:
         raise ProbeFailed("unable", NO_RIGHT) from error
     if status != 0:
         denied = "permi" in output.lower()  # "Operation not permitted", or BusyBox's "permission denied"
-        raise ProbeFailed("unable", NO_RIGHT) if denied else ProbeFailed("unreachable", "no answer")
+        raise ProbeFailed("unable", NO_RIGHT) if denied else ProbeFailed("unreachable", "no response")

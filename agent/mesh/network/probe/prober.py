@@ -39,7 +39,7 @@ class _Probe:
         self._endpoint = endpoint
         self._timeout_s = timeout_s
         self._expected = expected
-        self._if_late: tuple[Result, str] = ("timeout", "no answer")
+        self._if_late: tuple[Result, str] = ("timeout", "no response")
         self._addresses: tuple[str, ...] = ()
         self._address: str | None = None
         self._passed_over: list[str] = []
@@ -82,9 +82,9 @@ class _Probe:
 
     async def _look_up(self, host: str) -> tuple[str, ...]:
         """Returns the addresses of a name. That of a redirect comes from a header, so no detail has it."""
-        self._if_late = "no_name", f"no answer to the query for {'its name' if self._redirects else host}"
+        self._if_late = "no_name", f"no response to the query for {'its name' if self._redirects else host}"
         addresses = await look_up(host)
-        self._if_late = "timeout", "no answer"
+        self._if_late = "timeout", "no response"
         if not self._redirects:
             self._addresses, self._address = addresses, addresses[0]
         return addresses
@@ -103,7 +103,7 @@ class _Probe:
                 if endpoint.uses_tls:
                     from agent.mesh.network.probe.tls import shake_hands
 
-                    self._if_late = "tls", "no answer to the TLS handshake"
+                    self._if_late = "tls", "no response to the TLS handshake"
                     await shake_hands(
                         connection,
                         self._tls_name(endpoint),
@@ -128,7 +128,7 @@ class _Probe:
         from agent.mesh.network.probe.http_exchange import Exchange, status_text
 
         expected, exchange = self._expected, Exchange(connection)
-        self._if_late = "timeout", "connected, but no answer to the HTTP request"
+        self._if_late = "timeout", "connected, but no response to the HTTP request"
         status, location = await exchange.ask(endpoint, self._visit.request(endpoint))
         self._status, text = status, status_text(status)
         if expected.redirects and location and status in REDIRECTS and status not in expected.statuses:
@@ -143,8 +143,8 @@ class _Probe:
                 " or ".join(map(str, expected.statuses)) if len(expected.statuses) < 4 else "one of `status`"
             )
             raise ProbeFailed("http", f"{text}, not {wanted}" if status in GOOD_STATUSES else text)
-        awaited = "rest of the answer" if expected.absent else "expected text"
-        self._if_late = "timeout", f"{text}, but the {awaited} didn't come in time"
+        awaited = "rest of the response" if expected.absent else "expected text"
+        self._if_late = "timeout", f"{text}, but the {awaited} didn't arrive in time"
         if fault := await exchange.fault_in_body(expected.contains, expected.absent):
             raise ProbeFailed("content", f"{text}, but {fault}")
         return text
@@ -158,7 +158,7 @@ class _Probe:
             raise ProbeFailed("no_name", "the name has no address")
         shown = ", ".join(found[:3]) + ", …" * (len(found) > 3)
         if wanted and wanted not in found:
-            raise ProbeFailed("content", f"the name has another address: {shown}")
+            raise ProbeFailed("content", f"the name resolves to a different address: {shown}")
         return shown
 
     async def _ask_server(self, ipv6_first: bool) -> tuple[str, ...]:

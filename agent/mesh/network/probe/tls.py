@@ -174,7 +174,7 @@ def _time_ms(text: str) -> int:
 def _handshake_text(why: Exception) -> str:
     reason = getattr(why, "reason", None)
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
-        return "answers, but not in TLS"
+        return "the response is not TLS"
     if reason and not isinstance(why, ssl.SSLEOFError):
         return str(reason).replace("_", " ").lower()
     return "the connection was closed during the TLS handshake"

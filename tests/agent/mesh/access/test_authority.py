@@ -152,5 +152,5 @@ def test_first_roster_that_makes_no_sense_is_named(tmp_path: Path, content: byte
     home = Home.open(tmp_path)
     create_mesh(home, "alpha")
     home.mesh_genesis_file("alpha").write_bytes(content)
-    with pytest.raises(LocalError, match=r"genesis_operators: .*; take the file from another host"):
+    with pytest.raises(LocalError, match=r"genesis_operators: .*; copy the file from another host"):
         load_genesis(home, "alpha")

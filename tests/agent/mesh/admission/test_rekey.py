@@ -23,7 +23,7 @@ def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_pa
     place = NodeFolder(settings, home)
     place.journal.set(STANDING, {"cordoned": True}, durable=True)
     before = id_text(place.identity.id)
-    with pytest.raises(Refused, match="it is running"):
+    with pytest.raises(Refused, match="still running"):
         rekey(home, "lab", "web1")
     place.journal.close()
     place._lock.close()

@@ -81,7 +81,7 @@ def test_host_without_new_key_is_advised_to_join_again(tmp_path: Path) -> None:
         two.namesakes._mesh_pub = one.namesakes._mesh_pub
         two.greeted.append(one.addr)
         await async_wait_until(lambda: bool(one.reported and two.reported), step_s=0.001)
-        assert all("has another mesh key" in site.namesakes.checks()[0]["text"] for site in (one, two))
+        assert all("has a different mesh key" in site.namesakes.checks()[0]["text"] for site in (one, two))
         one.close()
         two.close()
 

@@ -54,7 +54,7 @@ def test_new_address_is_announced_once(monkeypatch: pytest.MonkeyPatch) -> None:
     host.has = NEW
     assert host.where.external_addrs() == host.where.refresh() == NEW
     assert host.reported == host.moved == [NEW]
-    assert host.events == ["now reached at 10.0.0.111:7420, no longer at 10.0.0.1:7420"]
+    assert host.events == ["now reachable at 10.0.0.111:7420, no longer at 10.0.0.1:7420"]
     assert host.where.changed.is_set()
 
 
@@ -63,8 +63,8 @@ def test_address_that_stays_is_not_called_lost(monkeypatch: pytest.MonkeyPatch) 
     for host.has in ([*OLD, *NEW], OLD):
         host.where.refresh()
     assert host.events == [
-        "now reached at 10.0.0.1:7420, 10.0.0.111:7420",
-        "now reached at 10.0.0.1:7420, no longer at 10.0.0.111:7420",
+        "now reachable at 10.0.0.1:7420, 10.0.0.111:7420",
+        "now reachable at 10.0.0.1:7420, no longer at 10.0.0.111:7420",
     ]
 
 

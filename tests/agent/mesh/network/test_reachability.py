@@ -16,9 +16,9 @@ CLOSED = [Path(f"web{number}", tcp=False) for number in (1, 2, 3)]
 @pytest.mark.parametrize(
     ("paths", "lost", "ok", "printed"),
     [
-        ([], [], True, "none in view"),
+        ([], [], True, "no other nodes visible"),
         ([*WELL, Path("web3")], [], True, "3 reached by UDP and TCP"),
-        ([*WELL, CLOSED[2]], [], None, "TCP can't reach web3: open their ports"),
+        ([*WELL, CLOSED[2]], [], None, "TCP can't reach web3: open their TCP and UDP ports"),
         (CLOSED, [], False, "TCP can't reach any of 3 others"),
         (WELL, ["web1", "web2"], False, "UDP can't reach any of 2 others"),
         (WELL, ["web2"], None, "UDP can't reach web2"),

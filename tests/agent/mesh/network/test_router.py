@@ -160,7 +160,7 @@ def test_overloaded_node_waits_for_its_logins_at_both_ends(monkeypatch: pytest.M
             with pytest.raises(Unreachable, match="closed the connection"):
                 await answer_of(caller, target)
             caller.gossip.slowness, target.gossip.slowness = 1, 1000
-            with pytest.raises(Unreachable, match="no answer"):
+            with pytest.raises(Unreachable, match="no response"):
                 await caller.contacts.link_to(target.member)
             caller.gossip.slowness = 1000
             assert (await answer_of(caller, target))[1] == "direct"
@@ -208,7 +208,7 @@ def test_gateway_connecting_to_wrong_node_is_refused_by_key() -> None:
             w.part(("alpha-node", "alpha-far"))
             w.wrong["alpha-gateway", "alpha-far"] = [liar.addr]
             w.part(("alpha-liar", "alpha-far"))
-            with pytest.raises(Refused, match="alpha-gateway connected this node to a wrong host") as why:
+            with pytest.raises(Refused, match="alpha-gateway connected this node to the wrong host") as why:
                 await answer_of(caller, target)
             assert why.value.code == "host_key"
             assert len(caller.reach.relayed_links) == 0

@@ -66,7 +66,7 @@ def asked(answer: Callable[[bytes], bytes], contains: str = "") -> ProbeResult:
     ("addresses", "flags", "contains", "result", "detail"),
     [
         (["10.0.0.1", "10.0.0.2"], 0, "10.0.0.2", "open", "10.0.0.1, 10.0.0.2"),
-        (["10.0.0.11"], 0, "10.0.0.1", "content", "the name has another address: 10.0.0.11"),
+        (["10.0.0.11"], 0, "10.0.0.1", "content", "the name resolves to a different address: 10.0.0.11"),
         (["10.0.0.1", "fd00::1"], 0, "FD00:0::1", "open", "fd00::1"),
         (["fd00::1"], 0, "", "open", "fd00::1"),
         ([], 0, "", "no_name", "the name has no address"),

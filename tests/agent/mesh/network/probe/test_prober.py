@@ -23,7 +23,7 @@ from tests.agent.mesh.network.probe.servers import OK, probed, served
 from tests.needs import needs
 
 HTTP = "http://127.0.0.1:{}/"
-NO_HTTP = "answers, but not in HTTP"
+NO_HTTP = "the response is not HTTP"
 HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
 OPEN_END = b"HTTP/1.1 200 OK\r\n\r\n"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -45,7 +45,7 @@ def moved(location: str, status: int = 302) -> bytes:
         (b"HTTP/1.1 503 secret\r\n\r\nsecret", "http", "503 Service Unavailable"),
         (HINTS + b"HTTP/1.1 503 x\r\n\r\n", "http", "503 Service Unavailable"),
         (b"HTTP/1.1 100 Continue\r\n\r\n" + HINTS + OK, "open", "200 OK"),
-        (HINTS, "http", "closed the connection without an answer"),
+        (HINTS, "http", "closed the connection without a response"),
         (b"HTTP/1.1 101 Switching Protocols\r\n\r\n", "http", NO_HTTP),
         (b"HTTP/1.1 5\r\n\r\n", "http", NO_HTTP),
         (b"HTTP/1.1 099 x\r\n\r\n", "http", NO_HTTP),
@@ -53,16 +53,16 @@ def moved(location: str, status: int = 302) -> bytes:
         (b"HTTP/1.1 200 O", "http", NO_HTTP),
         (b"\r\n\r\n", "http", NO_HTTP),
         (lambda _: [b"SSH-2.0-x\r\n", None], "http", NO_HTTP),
-        (b"", "http", "closed the connection without an answer"),
+        (b"", "http", "closed the connection without a response"),
         (
             lambda _: itertools.repeat(HINTS * 100),
             "http",
-            "the headers of the answer are longer than 100 KiB",
+            "the response headers are longer than 100 KiB",
         ),
         (
             b"HTTP/1.1 200 OK\r\n" + b"a: b\r\n" * 30_000,
             "http",
-            "the headers of the answer are longer than 100 KiB",
+            "the response headers are longer than 100 KiB",
         ),
         (lambda _: [OPEN_END, None], "open", "200 OK"),
     ],
@@ -241,7 +241,7 @@ def test_cookies_and_host_header_stay_with_their_site() -> None:
             "with the text that must be absent",
         ),
         (ZIPPED.replace(b"gzip", b"br") + b"well", "compressed with br, which a check can't read"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwell", "cut off or damaged"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nwell", "truncated or malformed"),
         (OPEN_END, "without the expected text"),
         (OPEN_END + b"x" * MIB + b"well", "without the expected text in its first MiB; no more is read"),
     ],
@@ -267,15 +267,15 @@ def test_page_that_stalls_does_not_prove_that_a_text_is_absent() -> None:
 def test_character_set_may_be_named_in_the_page(named: str) -> None:
     page = OPEN_END + f"<title>Grüße</title>{named}".encode("latin-1")
     assert probed(HTTP, page, contains="Grüße").ok and not probed(HTTP, page, absent="Grüße").ok
-    assert "try a text in ASCII" in str(probed(HTTP, OPEN_END + b"Gr&uuml;&szlig;e", contains="Grüße").detail)
+    assert "try ASCII text" in str(probed(HTTP, OPEN_END + b"Gr&uuml;&szlig;e", contains="Grüße").detail)
 
 
 @pytest.mark.parametrize(
     ("answer", "detail"),
     [
-        (None, "connected, but no answer to the HTTP request"),
-        (lambda _: [b"HTTP/1.1 200 OK\r\nX: ", None], "connected, but no answer to the HTTP request"),
-        (lambda _: [OPEN_END, None], "200 OK, but the expected text didn't come in time"),
+        (None, "connected, but no response to the HTTP request"),
+        (lambda _: [b"HTTP/1.1 200 OK\r\nX: ", None], "connected, but no response to the HTTP request"),
+        (lambda _: [OPEN_END, None], "200 OK, but the expected text didn't arrive in time"),
     ],
 )
 def test_answer_that_stalls_ends_at_the_time_limit(answer: Any, detail: str) -> None:
@@ -296,7 +296,7 @@ def test_closed_port_refuses_and_full_queue_times_out() -> None:
                 client.setblocking(False)
                 client.connect_ex(bound.getsockname())
             found = asyncio.run(probe(endpoint, 0.1))
-    assert (found.result, found.address, found.detail) == ("timeout", "127.0.0.1", "no answer")
+    assert (found.result, found.address, found.detail) == ("timeout", "127.0.0.1", "no response")
 
 
 def test_name_is_looked_up_on_this_host(monkeypatch: pytest.MonkeyPatch) -> None:

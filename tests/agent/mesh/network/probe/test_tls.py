@@ -232,10 +232,10 @@ def test_old_tls_is_accepted_only_without_verify(version: ssl.TLSVersion, truste
 
 
 def test_server_without_tls_is_named_so(trusted: Path) -> None:
-    assert probed("tls://127.0.0.1:{}", b"no TLS here, go away\n").detail == "answers, but not in TLS"
+    assert probed("tls://127.0.0.1:{}", b"no TLS here, go away\n").detail == "the response is not TLS"
     assert probed("tls://127.0.0.1:{}", b"").detail == "the connection was closed during the TLS handshake"
     details = (probed("tls://127.0.0.1:{}", None, timeout_s=timeout_s).detail for timeout_s in (0.05, 0.5, 5))
-    assert "no answer to the TLS handshake" in details
+    assert "no response to the TLS handshake" in details
 
 
 @pytest.mark.parametrize(
