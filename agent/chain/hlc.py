@@ -70,7 +70,7 @@ def parse_stamp(value: Any) -> Stamp:
     match value:
         case [int(wall_ms), int(counter)] if 0 <= wall_ms < NUMBER_MAX and 0 <= counter < NUMBER_MAX:
             return Stamp(wall_ms, counter)
-    raise RemoteError("no stamp of the hybrid clock")
+    raise RemoteError("not a hybrid clock timestamp")
 
 
 def order_stamp(body: Mapping[str, Any]) -> Stamp:

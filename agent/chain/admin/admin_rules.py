@@ -200,7 +200,7 @@ class Rules:
             )
         elif isinstance(args, OrderRef):
             if (orders := with_end(state.orders, args.order, "withdrawn", f"by {by}")) is None:
-                raise VoidRecord("ended", f"no order {args.order} waits")
+                raise VoidRecord("ended", f"order {args.order} is not pending")
             state.orders = orders
         elif isinstance(args, SetSecret | AddContact | SecretRef):
             _change_secrets(state, event, op, by)

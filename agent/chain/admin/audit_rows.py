@@ -358,7 +358,7 @@ def export(found: Iterable[AuditRecord], place: Path) -> int:
             (place / name).write_bytes(content)
     except OSError as error:
         raise LocalError(
-            f"export {place}: {error.strerror}; name a directory that you can write to"
+            f"export {place}: {error.strerror}; specify a directory that you can write to"
         ) from error
     return sum(1 for name in files if name.endswith(".sig"))
 

@@ -23,7 +23,7 @@ def check_room(verb: str, size: int, limit: int) -> None:
         what = "specs" if is_spec else "commands"
         raise Refused(
             "chain_full",
-            f"the admin chain may have {size_text(limit)}, and has no room for more {what}; {CURE}",
+            f"the admin chain is limited to {size_text(limit)} and has no room for more {what}; {CURE}",
         )
 
 
@@ -32,6 +32,6 @@ def size_warning(size: int, limit: int) -> str | None:
     if size < limit * WARNING_SHARE:
         return None
     return (
-        f"the admin chain has {size_text(size)} of {size_text(limit)}, and takes no spec beyond "
+        f"the admin chain uses {size_text(size)} of {size_text(limit)}, and rejects new specs above "
         f"{SPECS_SHARE * 100:.0f} %; {CURE}"
     )

@@ -309,7 +309,7 @@ class JournalLog:
         try:
             blob = encode(record)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            raise LocalError(f"record {kind!r} can't be kept: {error}") from error
+            raise LocalError(f"record {kind!r} can't be stored: {error}") from error
         digest = record_hash(blob)
         self._pending.append((number, blob, sign(digest, self._identity.sign)))
         self._head = Link(number, digest)

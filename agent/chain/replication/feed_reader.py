@@ -112,7 +112,7 @@ class FeedReader:
         """Returns the message for people about a forked feed."""
         cure = "give the node a new key with `qd rekey`"
         if feed.is_journal:
-            cure = "that node ends this by itself within a minute, once it runs version 0.5.0 or later"
+            cure = "that node recovers automatically within a minute, once it runs version 0.5.0 or later"
         return (
             f"chain {feed.chain}, records of {id_text(feed.node)}: two records {feed.fork}; later "
             f"ones are ignored: two hosts use the same key, or a disk was restored from an old "

@@ -374,7 +374,7 @@ class FeedStore(FeedReader):
             try:
                 blob = encode(record)
             except (TypeError, ValueError, OverflowError, RecursionError) as error:
-                raise LocalError(f"record {draft.kind!r} can't be kept: {error}") from error
+                raise LocalError(f"record {draft.kind!r} can't be stored: {error}") from error
             digest = record_hash(blob)
             rows.append((record.id, blob, sign(digest, self._identity.sign), record.emitted_at_ms))
             head = Link(record.id, digest)

@@ -146,7 +146,7 @@ def test_full_chain_refuses_specs_then_commands_but_takes_revocations_and_record
                 await apply(one, 2, 20_000)
             assert one.store.head_of(ADMIN, one.identity.pub).id == 1
             await apply(roomy, 3, 20_000)
-            assert "the admin chain has 89K of 97K" in str(one.admin.size_warning())
+            assert "the admin chain uses 89K of 97K" in str(one.admin.size_warning())
             await one.commit(node_op("cordon", 4, one.identity))
             await apply(roomy, 5, 20_000)
             with pytest.raises(Refused, match="no room for more commands"):

@@ -280,7 +280,7 @@ def test_export_leaves_unknown_keys_out_and_keeps_refusals_in_the_list(tmp_path:
     }
     assert keygen(place, f"{ulid(1)}.json") and keygen(place, f"{ulid(1)}-2.json")
     assert [row["reason"] for row in json.loads((place / "audit.json").read_text())][-1] == "role: no"
-    with pytest.raises(LocalError, match="name a directory"):
+    with pytest.raises(LocalError, match="specify a directory"):
         export(found, place / "README")
 
 
