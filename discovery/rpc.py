@@ -66,7 +66,7 @@ class Declaration(Generic[Request, Response]):
             response: Response = msgspec.convert(value, self.response, builtin_types=(bytes,))
         except msgspec.ValidationError as error:
             raise RemoteError(
-                f"the agent sent an invalid answer to {self.name} ({error}); does it run another version?"
+                f"the agent sent an invalid response to {self.name} ({error}); is it running a different version?"
             ) from error
         return response
 

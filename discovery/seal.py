@@ -273,7 +273,7 @@ class Opener:
         sender = self._senders.get(sender_id)
         state = sender.salts.get(salt) if sender else None
         if state is not None and not state.is_new(counter):
-            raise Replayed("a packet opened before")
+            raise Replayed("a replayed packet")
 
         header, nonce, sealed = packet[: _HEADER.size], counter.to_bytes(12, "big"), packet[_HEADER.size :]
         for key in candidates:
@@ -296,7 +296,7 @@ class Opener:
             elif self._other_keys:
                 self._other_keys.pop(addr, None)
             return sender_id, body
-        raise Forged("a packet whose tag does not fit")
+        raise Forged("a packet with an invalid authentication tag")
 
     def _on_other_key(self, sender: int, raw: bytes, addr: Hashable) -> None:
         if addr is not None:

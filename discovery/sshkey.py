@@ -61,7 +61,7 @@ class Reader:
 
     def take(self, size: int) -> bytes:
         if size > len(self._data) - self._at:
-            raise RemoteError("SSH data ends early")
+            raise RemoteError("SSH data is truncated")
         self._at += size
         return self._data[self._at - size : self._at]
 
@@ -86,7 +86,7 @@ class Reader:
 
     def end(self) -> None:
         if self.more():
-            raise RemoteError("SSH data continues after its end")
+            raise RemoteError("SSH data has trailing bytes")
 
 
 def strings(*parts: bytes) -> bytes:
@@ -152,7 +152,7 @@ class PublicKey(msgspec.Struct, frozen=True):
             if self.type == "ssh-rsa":
                 e, n = (int.from_bytes(part, "big") for part in self.parts)
                 if n.bit_length() < RSA_MIN_BITS:
-                    raise RemoteError(f"an RSA key of {n.bit_length()} bits; {RSA_MIN_BITS} are the minimum")
+                    raise RemoteError(f"an RSA key of {n.bit_length()} bits; the minimum is {RSA_MIN_BITS}")
                 return rsa.RSAPublicNumbers(e, n).public_key()
             name = self.parts[0].decode()
             if f"ecdsa-sha2-{name}" != self.type.removeprefix("sk-").removesuffix("@openssh.com"):
@@ -179,7 +179,7 @@ class PublicKey(msgspec.Struct, frozen=True):
                     raise RemoteError(f"signed with {ascii(algorithm)[:32]}, which is not accepted")
                 key.verify(raw, data, padding.PKCS1v15(), _RSA_HASHES[algorithm])
             elif algorithm != self.type:
-                raise RemoteError("signed with an algorithm that doesn't fit the key")
+                raise RemoteError("signed with an algorithm that doesn't match the key")
             elif isinstance(key, Ed25519PublicKey):
                 key.verify(raw, data)
             else:
@@ -188,7 +188,7 @@ class PublicKey(msgspec.Struct, frozen=True):
                 pair.end()
                 key.verify(encode_dss_signature(r, s), data, ec.ECDSA(_CURVES[self.parts[0].decode()][1]))
         except (InvalidSignature, ValueError) as error:
-            raise RemoteError("the signature doesn't fit") from error
+            raise RemoteError("the signature doesn't match") from error
         return flags
 
 
@@ -275,5 +275,5 @@ def blob_of(line: str) -> bytes:
     except (binascii.Error, ValueError) as error:
         raise RemoteError("a key that is not base64") from error
     if Reader(blob).text() != words[0]:
-        raise RemoteError("a key of another type than its line says")
+        raise RemoteError("the key doesn't match its declared type")
     return blob

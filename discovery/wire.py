@@ -317,7 +317,7 @@ def decode_answer(body: bytes) -> SyncAnswer:
         _refuse_long(body)
         return _answer.decode(body)
     except _BAD as error:
-        raise RemoteError(f"push/pull answer can't be decoded: {error}") from None
+        raise RemoteError(f"push/pull response can't be decoded: {error}") from None
 
 
 def _refuse_long(body: bytes) -> None:

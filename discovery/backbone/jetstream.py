@@ -359,9 +359,9 @@ class Connection:
             raise BucketGone(f"{self.server}: {error.description}")
         if error.err_code in _JETSTREAM_OFF:
             raise NatsUnavailable(
-                f"{self.server}: JetStream is off for this account; give the account JetStream"
+                f"{self.server}: JetStream is off for this account; enable it for the account"
             )
-        raise NatsUnavailable(f"{self.server}: JetStream says: {error.description or error.code}")
+        raise NatsUnavailable(f"{self.server}: JetStream error: {error.description or error.code}")
 
     async def _request(
         self, subject: str, payload: bytes, within_s: float, headers: dict[str, str] | None
@@ -424,17 +424,17 @@ def _config(bucket: Bucket, copies: int) -> dict[str, object]:
 def _error_text(why: BaseException) -> str:
     """Returns the error as text for people, in our own words where the library's are unclear."""
     if isinstance(why, ssl.SSLCertVerificationError):
-        return f"its certificate is not trusted ({why.verify_message}); name its CA in SSL_CERT_FILE"
+        return f"its certificate is not trusted ({why.verify_message}); set SSL_CERT_FILE to its CA"
     if isinstance(why, SecureConnWantedError):
-        return "it offers no TLS; use nats://, or give the server a certificate"
+        return "the server doesn't offer TLS; use nats://, or give the server a certificate"
     if isinstance(why, TimeoutError):
-        return "no answer in time"
+        return "no response in time"
     if isinstance(why, ConnectionRefusedError) or "Connect call failed" in str(why):
         return "connection refused; is nats-server running there?"
     if isinstance(why, OSError):
         return (why.strerror or str(why)).lower()
     if isinstance(why, msgspec.MsgspecError):
-        return f"an invalid answer ({why})"
+        return f"an invalid response ({why})"
     text = str(why).removeprefix("nats: ").strip().strip("'")
     if "authorization" in text.lower():
         return _LOGIN

@@ -137,7 +137,7 @@ class NatsBackbone:
         read_login: Callable[[], NatsLogin | None] = lambda: None,
     ) -> None:
         if not urls:
-            raise LocalError("backbone: no nats:// address; give one")
+            raise LocalError("backbone: no nats:// address; specify one")
         given = [server for url in urls for server in parse_servers(url)]
         try:
             self._jetstream: Any = importlib.import_module("discovery.backbone.jetstream")

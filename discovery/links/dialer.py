@@ -158,7 +158,7 @@ async def dial(
     where = addr_text(addr)
     keys: list[Key] = [to_asyncssh_key(identity)] if isinstance(identity, Identity) else list(identity)
     if not keys:
-        raise LocalError("no key to log in with; make one with `qd init` or add one to the ssh-agent")
+        raise LocalError("no key to log in with; create one with `qd init` or add one to the ssh-agent")
     logger.debug("connecting to %s", where)
     try:
         async with asyncio.timeout(timeout_s) as limit:
@@ -175,7 +175,7 @@ async def dial(
                 raise
     except TimeoutError as error:
         logger.debug("connection to %s timed out", where)
-        raise Unreachable(f"{where}: no answer within {timeout_s:g} s") from error
+        raise Unreachable(f"{where}: no response within {timeout_s:g} s") from error
     except asyncssh.ChannelOpenError as error:
         logger.debug("%s refused the channel", where)
         raise _dial_error(pin.lost or error, where, pin) from error
@@ -254,7 +254,7 @@ async def connect_tcp(loop: asyncio.AbstractEventLoop, addr: Addr) -> socket.soc
     else:
         infos = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         targets = [(info[0], info[4]) for info in infos]
-    failure: OSError = OSError(f"{host}: a name without an address")
+    failure: OSError = OSError(f"{host}: the name has no address")
     for family, target in targets:
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
@@ -316,14 +316,14 @@ def _dial_error(why: Exception, where: str, pin: _HostKeyClient) -> QuarterdeckE
         case asyncssh.HostKeyNotVerifiable() if pin.shown_key:
             return Refused(
                 "host_key",
-                f"{where} has another host key ({fingerprint(pin.shown_key)}) than the expected node",
+                f"{where} has a different host key ({fingerprint(pin.shown_key)}) than the expected node",
             )
         case asyncssh.PermissionDenied() if pin.refusal is not None:
             return Refused(pin.refusal.code, f"{where}: {pin.refusal.sentence} ({pin.refusal.code})")
         case asyncssh.PermissionDenied():
             return Refused("login", f"{where} does not accept the key used for this login")
         case asyncssh.DisconnectError(code=asyncssh.DISC_TOO_MANY_CONNECTIONS):
-            return Refused("busy", f"{where} accepts no more connections now")
+            return Refused("busy", f"{where} is not accepting more connections")
         case asyncssh.ConnectionLost() | ConnectionResetError() | BrokenPipeError():
             return Unreachable(f"{where}: closed the connection during the login")
         case ConnectionRefusedError():
@@ -331,7 +331,7 @@ def _dial_error(why: Exception, where: str, pin: _HostKeyClient) -> QuarterdeckE
         case asyncssh.ChannelOpenError():
             return Refused("login", f"{where} accepts the login, but opens no link: {one_line(why.reason)}")
         case asyncssh.Error():
-            return RemoteError(f"{where} did not answer as a Quarterdeck node: {one_line(reason_of(why))}")
+            return RemoteError(f"{where} did not respond as a Quarterdeck node: {one_line(reason_of(why))}")
         case _:
             return Unreachable(
                 f"{where}: {why.strerror if isinstance(why, OSError) and why.strerror else why}"

@@ -33,14 +33,14 @@ async def host_key_at(addr: Addr, timeout_s: float) -> str:
         async with asyncio.timeout(timeout_s):
             key = await asyncssh.get_server_host_key(addr[0], addr[1], **about)
     except TimeoutError as error:
-        raise Unreachable(f"{addr_text(addr)}: no answer within {timeout_s:g} s") from error
+        raise Unreachable(f"{addr_text(addr)}: no response within {timeout_s:g} s") from error
     except (
         asyncssh.KeyExchangeFailed,
         asyncssh.ConnectionLost,
     ) as error:  # the latter if the server hangs up first
         if (found := await _scanned(addr, timeout_s)) is None:
             lost = isinstance(error, asyncssh.ConnectionLost)
-            reason = "no SSH server" if lost else "its SSH server accepts no algorithm that is known here"
+            reason = "no SSH server" if lost else "its SSH server offers no supported algorithm"
             raise Unreachable(f"{addr_text(addr)}: {reason}") from error
         return found
     except (OSError, asyncssh.Error) as error:

@@ -169,7 +169,8 @@ class Link:
                     return await answer
         except TimeoutError as error:
             raise Unreachable(
-                f"{self._peer_text()} did not answer {method!r} within {timeout_s:g} s", maybe_arrived=sent
+                f"{self._peer_text()} did not respond to {method!r} within {timeout_s:g} s",
+                maybe_arrived=sent,
             ) from error
         finally:
             self._pending_calls.pop(call, None)
@@ -236,7 +237,7 @@ class Link:
                     return tunnel
         except TimeoutError as error:
             raise Unreachable(
-                f"{self._peer_text()} did not answer {name!r} within {timeout_s:g} s"
+                f"{self._peer_text()} did not respond to {name!r} within {timeout_s:g} s"
             ) from error
         finally:
             self._pending_calls.pop(call, None)
@@ -392,7 +393,7 @@ class Link:
                 frame, Refused("busy", f"{self._limits.max_calls} calls are already open on this link")
             )
         if isinstance(handler, TunnelHandler) != (frame.kind == Kind.TUNNEL):
-            kind = "a tunnel" if isinstance(handler, TunnelHandler) else "no tunnel"
+            kind = "a tunnel" if isinstance(handler, TunnelHandler) else "not a tunnel"
             return self._refuse(frame, Refused("wrong_kind", f"{frame.method!r} is {kind}"))
         self._serving.add(frame.id)
         if isinstance(handler, TunnelHandler):
@@ -512,7 +513,7 @@ class Link:
             return
         self._wire.write(frame)
         if self._wire.unsent() > self._limits.max_unsent_bytes:
-            self._cut_off("overrun", "the other side does not read what it asked for")
+            self._cut_off("overrun", "the other side is not reading its responses")
 
     async def _wait_writable(self) -> None:
         while not self._writable.is_set():

@@ -311,7 +311,9 @@ class Swim:
             changes.get("state") in (State.DEAD, State.LEAVING)
             or {"pub", "mesh", "incarnation"} & changes.keys()
         ):
-            raise LocalError(f"not for a node to say of itself this way: {', '.join(changes)}")
+            raise LocalError(
+                f"a node can't set these fields of its own record directly: {', '.join(changes)}"
+            )
         view = self.view
         record = view.update_local(**changes)
         for node in view.random_members(_DIRECT_RECIPIENTS):

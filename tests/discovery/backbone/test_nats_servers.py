@@ -209,7 +209,7 @@ def test_password_is_not_told_to_a_server_without_tls_when_tls_is_asked_for() ->
         node = Node(f"tls://qd:password@127.0.0.1:{port}", "alpha")
         await node.backbone.start()
         await async_wait_until(lambda: bool(node.statuses))
-        assert node.statuses[0][0] is False and "offers no TLS" in node.statuses[0][1]
+        assert node.statuses[0][0] is False and "doesn't offer TLS" in node.statuses[0][1]
         await node.backbone.close()
         impostor.close()
         assert b"password" not in printed

@@ -85,7 +85,7 @@ def test_dial_of_one_who_says_nothing_gives_up_in_time() -> None:
         silent = bound()
         silent.listen()
         began = time.monotonic()
-        with pytest.raises(Unreachable, match="no answer within"):
+        with pytest.raises(Unreachable, match="no response within"):
             await dial_as_client(silent.getsockname(), timeout_s=0.2)
         assert time.monotonic() - began > 0.15
         silent.close()
