@@ -140,7 +140,7 @@ class OpenRoute:
         link.on_close(self.release)
         if link.login.pub is None or id_text(node_id(link.login.pub)) != host.id:
             link.abort()
-            raise Refused("host_key", f"{self.route.text}: another node answers there")
+            raise Refused("host_key", f"{self.route.text}: another node responds there")
         return link
 
 
@@ -215,7 +215,7 @@ async def attach_any(
             return client
         logger.debug("host %s: skipped, because it belongs to mesh %s", route.host.name, client.mesh)
         await client.close()
-        failures[route] = Unreachable(f"{route.text}: a node of mesh {client.mesh} answers there")
+        failures[route] = Unreachable(f"{route.text}: a node of mesh {client.mesh} responds there")
     raise _connection_error(hosts, routes, failures, advice)
 
 
@@ -332,7 +332,9 @@ async def _connect_and_await_greeting(addr: Addr) -> socket.socket:
                 return sock
     except (OSError, UnicodeError) as error:
         refused = isinstance(error, ConnectionRefusedError)
-        raise Unreachable(f"{addr_text(addr)}: {'connection refused' if refused else 'no answer'}") from error
+        raise Unreachable(
+            f"{addr_text(addr)}: {'connection refused' if refused else 'no response'}"
+        ) from error
 
 
 async def _hello(link: Link, route: Route) -> HostClient:
@@ -373,7 +375,9 @@ def _connection_error(
         if _is_refusal(error):
             return error
     names = sorted({host.name for host in hosts})
-    summary = f"none of {some_names(names)} answers" if len(names) > 1 else f"{''.join(names)} doesn't answer"
+    summary = (
+        f"none of {some_names(names)} responds" if len(names) > 1 else f"{''.join(names)} doesn't respond"
+    )
     failed_routes = [route for route in routes if route in failures]
     if not failed_routes:
         return NoHostAnswers(summary)
@@ -384,9 +388,9 @@ def _connection_error(
     error = failures[route]
     if isinstance(error, Refused):
         destination = route.host.login.to if route.host.login else "HOST"
-        fix = f"if the host was set up again, run `qd deploy {destination}`"
+        fix = f"if the host was reinstalled, run `qd deploy {destination}`"
     elif advice:
         return NoHostAnswers(f"{summary}: {advice}")
     else:
-        fix = "check that a host is on, and that this machine has a network"
+        fix = "check that a host is on, and that this machine is online"
     return NoHostAnswers(with_advice(f"{summary}: {error}", fix))

@@ -27,7 +27,7 @@ from tui.keys.known_hosts import KnownHosts
 
 logger = logging.getLogger(__name__)
 
-BEHIND_NAT = "it is behind NAT; outside its network leave out --via, and another host passes the command on"
+BEHIND_NAT = "it is behind NAT; from outside its network, omit --via so that another host relays the command"
 HEX_ID = re.compile(r"[0-9a-f]{1,16}")
 given_client: Callable[[], Awaitable[Client]] | None = None
 """If set, `attach` uses this function instead of selecting an agent. `tui.cli.ssh_session` sets it, because a session
@@ -62,7 +62,7 @@ async def attach(
     logger.debug("using agent %s of mesh %s", client.name, client.mesh)
     if not quiet:
         for name, error in client.mesh_errors().items():
-            print_line(f"mesh {name} is left out: {error}")
+            print_line(f"skipping mesh {name}: {error}")
     return client
 
 
@@ -105,7 +105,7 @@ async def _attach_via(home: Home, via: str, operator_key: Path | None, print_lin
     if chosen is not None:
         logger.debug("--via matches %d local agents", len(chosen))
         return await first_local_agent(
-            home, chosen, operator_key, print_line, lambda: f"{via}: no answer within {LOCAL_TIMEOUT_S:g} s"
+            home, chosen, operator_key, print_line, lambda: f"{via}: no response within {LOCAL_TIMEOUT_S:g} s"
         )
     if looks_like_address(via):
         return await attach_outside(home, parse_address(home, via), operator_key, print_line)
@@ -158,7 +158,7 @@ async def _switch_if_possible(client: MultiMeshClient, mesh: str, config: MeshCo
         is_unknown = isinstance(error, Refused) and error.code == "unknown_mesh"
         if is_unknown and mesh in config.joined and client.entry is None:
             advice = f"add one with `qd deploy HOST --mesh {mesh}`"
-            raise Unreachable(f"mesh {mesh}: no running host of it is known; {advice}") from error
+            raise Unreachable(f"mesh {mesh}: no running host is known; {advice}") from error
 
 
 async def _via_known(home: Home, via: str, operator_key: Path | None, print_line: PrintLine) -> Client | None:
@@ -246,10 +246,10 @@ async def _via_elsewhere(home: Home, via: str, operator_key: Path | None, print_
     host_key = client.link.login.pub
     if host_key is None or id_text(node_id(host_key)) != row["id"]:
         await client.close()
-        raise Unreachable(f"{via}: another node answers at its address {row['addr']}")
+        raise Unreachable(f"{via}: another node responds at its address {row['addr']}")
     return client
 
 
 def _ambiguous(via: str, entries: Sequence[RunEntry]) -> Refused:
     names = ", ".join(entry.name for entry in entries)
-    return Refused("ambiguous", f"{via}: could be {names}; write more of the name")
+    return Refused("ambiguous", f"{via}: could be {names}; use the full name")

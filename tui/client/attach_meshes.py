@@ -31,7 +31,7 @@ class NoMeshAnswers(Unreachable):
 
     def __init__(self, errors: Mapping[str, QuarterdeckError]) -> None:
         mesh, error = next(iter(errors.items()))
-        super().__init__(f"no mesh answers: mesh {mesh}: {error}")
+        super().__init__(f"no mesh responds: mesh {mesh}: {error}")
         self.errors = dict(errors)
 
 
@@ -94,7 +94,7 @@ async def _wait_for_mesh(client: MultiMeshClient, mesh: str) -> None:
         await asyncio.wait([attempt], timeout=await _extra_timeout_s(client, mesh))
     if not attempt.done():
         attempt.cancel()
-        connections.fail(mesh, Unreachable("no host answers in time"))
+        connections.fail(mesh, Unreachable("no host responded in time"))
 
 
 async def _extra_timeout_s(client: MultiMeshClient, mesh: str) -> float:

@@ -308,7 +308,9 @@ class Client:
                 break
             # An offset that doesn't advance would make this loop endless.
             if not isinstance(next_offset, int) or next_offset <= offset:
-                raise RemoteError(f"audit: {self.name} sent an invalid answer; does it run another version?")
+                raise RemoteError(
+                    f"audit: {self.name} sent an invalid response; is it running a different version?"
+                )
             offset = next_offset
         notes = _rows(page.get("notes", []))
         return {"rows": rows, **Unanswered.read(page).fields(), "notes": notes, "answered_by": self.name}
@@ -321,7 +323,9 @@ class Client:
         response = await self.ask(SPEC_TEXT, SpecTextRequest(id=op_id))
         content = response.get("content")
         if not isinstance(content, bytes):
-            raise RemoteError(f"spec_text: {self.name} sent an invalid answer; does it run another version?")
+            raise RemoteError(
+                f"spec_text: {self.name} sent an invalid response; is it running a different version?"
+            )
         return content.decode("utf-8", "replace")
 
     async def daemon_log(
@@ -451,7 +455,9 @@ class Client:
             # Unlike other responses, this one is validated, because its values get signed.
             return msgspec.convert(response, Challenge)
         except msgspec.ValidationError as error:
-            raise RemoteError(f"{self.name} sent an invalid answer; does it run another version?") from error
+            raise RemoteError(
+                f"{self.name} sent an invalid response; is it running a different version?"
+            ) from error
 
     async def op(
         self,
@@ -484,7 +490,7 @@ class Client:
     def _check_mesh(self, mesh: str | None) -> None:
         if mesh not in (None, self.mesh):
             problem = f"{self.name} is a node of mesh {self.mesh} and can't answer for {mesh}"
-            raise Refused("unknown_mesh", f"{problem}; name a node of {mesh} with --via")
+            raise Refused("unknown_mesh", f"{problem}; specify a node of {mesh} with --via")
 
     async def parts(
         self, method: StreamMethod[Request, Response], request: Request, timeout_s: float | None = None
@@ -498,10 +504,10 @@ class Client:
                 async for part in self.stream(method, request):
                     parts.append(part)
         except TimeoutError as error:
-            raise Unreachable(f"no complete answer to {method.name} within {timeout_s:g} s") from error
+            raise Unreachable(f"no complete response to {method.name} within {timeout_s:g} s") from error
         if not parts:
             raise RemoteError(
-                f"the agent sent an empty answer to {method.name}; does it run another version?"
+                f"the agent sent an empty response to {method.name}; is it running a different version?"
             )
         return parts
 
@@ -553,5 +559,5 @@ def _join_parts(parts: list[ListResponse]) -> Listing:
 def _rows(value: list[T] | None) -> list[T]:
     """Returns the rows of a response. Raises RemoteError unless they are a list of maps."""
     if not isinstance(value, list) or not all(isinstance(row, dict) for row in value):
-        raise RemoteError("the agent sent an invalid answer; does it run another version?")
+        raise RemoteError("the agent sent an invalid response; is it running a different version?")
     return value

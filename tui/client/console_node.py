@@ -88,8 +88,8 @@ class ConsoleNode:
         if self._has_responded:
             logger.debug("mesh %s: killing the hung console node, process %d", self.mesh, process.pid)
             process.kill()
-            raise Unreachable("console node: its process hangs, and was ended; the next try starts it again")
-        raise Unreachable(f"console node: no answer within {timeout_s:g} s ({last_error}); see {self.log}")
+            raise Unreachable("console node: its process hung and was killed; the next attempt restarts it")
+        raise Unreachable(f"console node: no response within {timeout_s:g} s ({last_error}); see {self.log}")
 
     async def stop(self) -> None:
         """Stops the node gracefully, or kills it after STOP_TIMEOUT_S. Deletes the node's log after a clean exit."""

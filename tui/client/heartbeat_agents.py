@@ -148,7 +148,7 @@ def _deliver(report: Report, agent: Agent) -> Fail | Literal["accepted", "spoole
         return "spooled"
     if isinstance(spool_error, PermissionError):
         return _not_authorised(report.name)
-    reason = f"no agent answers, and the report can't wait in {agent.folder}: {spool_error.strerror}"
+    reason = f"no agent responds, and the report can't be queued in {agent.folder}: {spool_error.strerror}"
     return Fail(FAILED, f"heartbeat {report.name}: {reason}; see `qd doctor`")
 
 

@@ -268,7 +268,7 @@ async def _sshd_key(client: Client, node: str) -> tuple[str, int]:
     key = response.get("key")
     port = response.get("port")
     if not isinstance(key, str) or len(key.split()) != 2 or not isinstance(port, int):
-        raise RemoteError(f"{client.name}: reports no host key of an sshd")
+        raise RemoteError(f"{client.name}: reports no sshd host key")
     return key, port
 
 

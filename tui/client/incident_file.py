@@ -82,7 +82,7 @@ def _unpack(path: Path) -> tuple[Head, bytes]:
             packed += file.read(max_bytes)
     except OSError as error:
         raise LocalError(
-            f"{path}: {error.strerror or error}; name a file that `qd incident` wrote"
+            f"{path}: {error.strerror or error}; specify a file that `qd incident` wrote"
         ) from error
     if len(packed) > max_bytes:
         raise LocalError(f"{path}: larger than {max_bytes >> 20} MiB, the limit for an incident file")
@@ -95,7 +95,7 @@ def _unpack(path: Path) -> tuple[Head, bytes]:
     try:
         head = msgspec.json.decode(line[:HEAD_MAX_BYTES], type=Head)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise LocalError(f"{path}: not an incident file; name a file that `qd incident` wrote") from error
+        raise LocalError(f"{path}: not an incident file; specify a file that `qd incident` wrote") from error
     if head.format != FORMAT:
         raise LocalError(f"{path}: written by a newer version; open it with that version of Quarterdeck")
     return head, b"".join(rest).strip()
@@ -106,13 +106,13 @@ def _gunzip(path: Path, packed: bytes) -> bytes:
     try:
         data = unpacker.decompress(packed, CONTENT_MAX_BYTES + HEAD_MAX_BYTES)
     except zlib.error as error:
-        raise LocalError(f"{path}: it is damaged; ask for the file again") from error
+        raise LocalError(f"{path}: the file is damaged; ask for the file again") from error
     if unpacker.unconsumed_tail:
         raise LocalError(
             f"{path}: more than {CONTENT_MAX_BYTES >> 20} MiB when unpacked, the limit for an incident file"
         )
     if not unpacker.eof:
-        raise LocalError(f"{path}: its end is missing; copy the file again")
+        raise LocalError(f"{path}: the file is truncated; copy the file again")
     return data
 
 

@@ -38,7 +38,7 @@ def read_kuma_database(path: Path) -> Database | None:
             uri = _uri(path.resolve(), header, stack)
             return _read(stack.enter_context(closing(sqlite3.connect(uri, uri=True))))
     except OSError as error:
-        raise LocalError(f"{error.strerror or error}; name a file that you can read") from error
+        raise LocalError(f"{error.strerror or error}; specify a file that you can read") from error
     except (sqlite3.Error, UnicodeError) as error:
         fix = "make a copy with `sqlite3 kuma.db '.backup copy.db'`, and import that"
         raise LocalError(f"the database can't be read ({error}); {fix}") from error

@@ -247,7 +247,7 @@ def _preferred(entries: Sequence[RunEntry], mesh: str | None) -> list[RunEntry]:
 
 def _no_response_text(home: Home, entries: Sequence[RunEntry], mesh: str | None) -> str:
     if entries:
-        return f"{len(entries)} agents run on this machine, but none answers within {LOCAL_TIMEOUT_S:g} s; see `qd doctor`"
+        return f"{len(entries)} agents run on this machine, but none responded within {LOCAL_TIMEOUT_S:g} s; see `qd doctor`"
     known = mesh or next(iter(home.meshes()), None)
     start = f"start one with `{start_command(known)}`"
     return no_agent_text(home, f"add a host with `qd deploy HOST`, or {start}")
@@ -269,7 +269,7 @@ def no_agent_text(home: Home, start: str) -> str:
         return f"the agent on this machine (process {pid}) is still starting; try again in a moment"
     if home == deployed_home():
         return (
-            f"the agent of this host doesn't run; `{service_command('journalctl', '-u')}` says why, and "
+            f"this host's agent is not running; `{service_command('journalctl', '-u')}` shows why, and "
             f"`{service_command('systemctl', 'start')}` starts it. `qd deploy` from your own machine repairs its files"
         )
     others = other_agents(home)
@@ -278,6 +278,6 @@ def no_agent_text(home: Home, start: str) -> str:
     other = others[0]
     if SOCKETS.is_dir() and not os.access(SOCKETS, os.X_OK):
         user = getpass.getuser()
-        return f"{other}, and this user may not look at it; run `usermod -aG {GROUP} {user}` as root, then log in again"
+        return f"{other}, and this user has no access to it; run `usermod -aG {GROUP} {user}` as root, then log in again"
     advice = f"reach it with {other.options}" if other.options else f"run this as {other.user}"
     return f"no agent runs for this configuration folder, but {other}; {advice}, or {start}"

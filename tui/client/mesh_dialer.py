@@ -54,7 +54,7 @@ class MeshDialer:
         client = await attach_agent(self._home, mesh, self._operator_key, self._print_line, open_clients)
         if client.mesh != mesh:
             await client.close()
-            raise Unreachable(f"mesh {mesh}: none of its agents on this machine answers")
+            raise Unreachable(f"mesh {mesh}: none of its agents on this machine responds")
         return client
 
     async def connect_to_one_of(self, mesh: str, rows: Sequence[NodeInfo]) -> Client:
@@ -62,7 +62,7 @@ class MeshDialer:
         ids = {row.get("id") for row in rows}
         entries = [entry for entry in self._home.running() if entry.id in ids]
         if entries:
-            error = f"mesh {mesh}: none of its agents on this machine answers"
+            error = f"mesh {mesh}: none of its agents on this machine responds"
             return await first_local_agent(
                 self._home, entries, self._operator_key, self._print_line, lambda: error
             )
@@ -90,16 +90,16 @@ class MeshDialer:
             )
         if names and mesh not in names:
             raise Refused(
-                "unknown_mesh", f"mesh {mesh}: not known here; there are {', '.join(sorted(names))}"
+                "unknown_mesh", f"mesh {mesh}: not known here; known meshes: {', '.join(sorted(names))}"
             )
-        raise Unreachable(f"mesh {mesh}: no running node of it is known")
+        raise Unreachable(f"mesh {mesh}: no running node is known")
 
     async def _connect_to_hosts(self, mesh: str, hosts: Sequence[KnownHost], relays: OpenClients) -> Client:
         from tui.client.any_host import attach_any
         from tui.client.mesh_relay import MeshRelay
 
         if not hosts:
-            raise Unreachable(f"mesh {mesh}: no running node of it is known")
+            raise Unreachable(f"mesh {mesh}: no running node is known")
         relay = MeshRelay(self._home, self._operator_key, mesh, relays)
         # The hosts aren't stored: looking at a mesh must not change which meshes later commands cover.
         return await attach_any(

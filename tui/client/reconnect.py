@@ -63,7 +63,7 @@ async def reconnecting(
                 async with contextlib.aclosing(items(client)) as stream:  # type: ignore[type-var]
                     async for item in stream:
                         yield item
-            last_error: QuarterdeckError = Unreachable("the agent has stopped, and no other one answers")
+            last_error: QuarterdeckError = Unreachable("the agent has stopped, and no other agent responds")
         except QuarterdeckError as error:
             code = error.code if isinstance(error, Refused) else None
             if not has_connected or code in PERMANENT_REFUSALS:

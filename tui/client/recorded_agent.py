@@ -52,7 +52,7 @@ ROWS_PER_CHUNK = 1_000
 SAMPLE_MS = 60_000
 STEPS_MAX = 2_000
 HITS_MAX = 1_000
-READ_ONLY = "this is a file: it shows what was, and nothing can be changed"
+READ_ONLY = "this is a recorded incident, so nothing can be changed"
 
 
 class RecordedLink:
@@ -106,7 +106,7 @@ class RecordedLink:
             return self._list(LISTS[method])
         if method in (OP.name, CHALLENGE.name):
             raise Refused("read_only", READ_ONLY)
-        raise Refused("not_held", f"the file has no answer to {method}")
+        raise Refused("not_held", f"the file has no response to {method}")
 
     async def _stream(self, method: str, params: object) -> AsyncIterator[object]:
         """Yields the recorded response to a streaming RPC call. Raises Refused for data that wasn't recorded."""
@@ -138,7 +138,7 @@ class RecordedLink:
             case _ if method in LISTS:
                 yield self._list(LISTS[method])
             case _:
-                raise Refused("not_held", f"the file has no answer to {method}")
+                raise Refused("not_held", f"the file has no response to {method}")
 
     def _select_events(self, request: EventsRequest) -> list[Event]:
         node = request.get("node")
@@ -173,13 +173,13 @@ class RecordedLink:
     def _node_details(self, node: str) -> NodePage:
         page = self._incident.pages.get(node)
         if page is None:
-            raise Refused("not_held", "the file has no page of this node")
+            raise Refused("not_held", "the file has no details for this node")
         return page
 
     def _resolve(self, text: str) -> ResolvedNode:
         rows = [row for row in self._incident.nodes if text in (row.get("name"), row.get("id"))]
         if not rows:
-            raise Refused("unknown", f"{text}: no node of this file")
+            raise Refused("unknown", f"{text}: no such node in this file")
         row = rows[0]
         return ResolvedNode(
             id=row.get("id", ""),
@@ -205,7 +205,7 @@ class RecordedLink:
         row = next((row for row in incident.loads if row.get("node_id") == request.node), None)
         samples = [] if row is None else samples_of(row)
         if row is None or not samples:
-            raise Refused("not_held", "the file has no loads of this node")
+            raise Refused("not_held", "the file has no load history for this node")
         spread = LoadSpread(incident.from_ms, incident.to_ms, steps)
         for sample in samples:
             spread.add(Part(sample[0] - SAMPLE_MS, sample[0], values_of(sample)))

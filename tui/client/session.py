@@ -180,7 +180,7 @@ class Session:
         if isinstance(error, StopAsyncIteration):
             return f"{self.agent} closed the connection"
         if isinstance(error, TimeoutError):
-            return f"no answer from {self.agent} for {GIVE_UP_AFTER_S:.0f} s"
+            return f"no response from {self.agent} for {GIVE_UP_AFTER_S:.0f} s"
         if isinstance(error, Unreachable | ConnectionError):
             return clean(str(error)) or "connection lost"
         if isinstance(error, Refused) and error.code == "login":

@@ -181,7 +181,9 @@ async def wait_until_ready(started: StartedNode, timeout_s: float = READY_TIMEOU
     if process.poll() is not None:
         reason = last_log_line(log) or f"exit {process.returncode}"
         raise SpawnFailed(process.returncode, f"the node stopped: {reason}; see {log}")
-    raise Unreachable(f"process {process.pid} runs but does not answer within {timeout_s:g} s; see {log}")
+    raise Unreachable(
+        f"process {process.pid} is running but did not respond within {timeout_s:g} s; see {log}"
+    )
 
 
 def _register_ready(started: StartedNode, entry: RunEntry, hello: Hello) -> ReadyNode:
@@ -216,7 +218,7 @@ async def restart_hanging(home: Home, entry: RunEntry, timeout_s: float = RESTAR
 
     slot = slot_in_home(home, entry.mesh, entry.kind, entry.id)
     if slot is None:
-        raise LocalError(f"{entry.name}: its folder is gone; end its process with `kill -9 {entry.pid}`")
+        raise LocalError(f"{entry.name}: its folder is gone; kill its process with `kill -9 {entry.pid}`")
     log = slot.log_file(home)
     registry = SpawnRegistry(home)
     registered = next((node for node in registry.entries() if node.id == entry.id), None)
@@ -228,7 +230,7 @@ async def restart_hanging(home: Home, entry: RunEntry, timeout_s: float = RESTAR
         if process is not None and process.poll() is not None:
             reason = last_log_line(log) or f"exit {process.returncode}"
             raise SpawnFailed(
-                process.returncode, f"{entry.name}: ended, but not started again: {reason}; see {log}"
+                process.returncode, f"{entry.name}: killed, but failed to restart: {reason}; see {log}"
             )
         for new in home.running():
             if new.id == entry.id and new.pid != entry.pid:
@@ -248,14 +250,14 @@ async def restart_hanging(home: Home, entry: RunEntry, timeout_s: float = RESTAR
                         log=str(log),
                     )
         await asyncio.sleep(POLL_INTERVAL_S)
-    raise Unreachable(f"{entry.name}: ended, but doesn't answer again within {timeout_s:g} s; see {log}")
+    raise Unreachable(f"{entry.name}: killed, but did not come back within {timeout_s:g} s; see {log}")
 
 
 def mesh_choices(known: list[str]) -> str:
     """Returns a sentence that names the meshes in which a node can be started."""
     if not known:
         return "there is none on this machine; create one with `qd init --mesh NAME`"
-    return f"name one with --mesh; this machine has {', '.join(known)}"
+    return f"specify one with --mesh; this machine has {', '.join(known)}"
 
 
 class Spawner:
@@ -286,7 +288,9 @@ class Spawner:
         from agent.process.home.hanging import hangs
 
         if not await asyncio.to_thread(hangs, entry):
-            raise LocalError(f"{entry.name}: process {entry.pid} answers; try again when it has ended")
+            raise LocalError(
+                f"{entry.name}: process {entry.pid} still responds; try again when it has exited"
+            )
         return await restart_hanging(self.home, entry)
 
     def slot(self, row: NodeRow) -> NodeSlot | None:

@@ -123,8 +123,8 @@ class SshCarrier:
                     return
                 elif line == NO_AGENT:
                     raise Unreachable(
-                        f"ssh {self._login.to}: the host is up, but its agent doesn't answer; "
-                        "`qd doctor` there says why, and `qd deploy` repairs it"
+                        f"ssh {self._login.to}: the host is up, but its agent doesn't respond; "
+                        "`qd doctor` there shows why, and `qd deploy` repairs it"
                     )
                 else:
                     line = b""

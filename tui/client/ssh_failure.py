@@ -13,8 +13,8 @@ Cause = Literal["denied", "host_key", "dropped", "unreachable"]
 busy (MaxStartups)."""
 
 ERROR_TEXT_MAX = 300
-LOST = "the connection was lost; run the command again, it continues or starts over safely"
-BUSY = "its sshd may be busy (MaxStartups), or block this machine after failed logins"
+LOST = "the connection was lost; it is safe to run the command again"
+BUSY = "its sshd may be busy (MaxStartups), or blocking this machine after failed logins"
 IS_OFF = "check that the host is on, and that your own `ssh` reaches it"
 THROUGH_PROXY = "UNKNOWN port 65535"
 """The placeholder address that ssh prints for a host behind a ProxyCommand or a jump host."""
@@ -22,14 +22,14 @@ KNOWN_ERRORS: tuple[tuple[str, Cause, str, str], ...] = (
     (
         "Too many authentication failures",
         "denied",
-        "name the right key with --ssh-option IdentityFile=… --ssh-option IdentitiesOnly=yes",
-        "name the right key for it in ~/.ssh/config, with IdentityFile and IdentitiesOnly",
+        "specify the right key with --ssh-option IdentityFile=… --ssh-option IdentitiesOnly=yes",
+        "specify the right key for it in ~/.ssh/config, with IdentityFile and IdentitiesOnly",
     ),
     (
         "Permission denied",
         "denied",
-        "add your key to an ssh-agent, or name it with --ssh-option IdentityFile=…",
-        "add your key to an ssh-agent, or name it for that host in ~/.ssh/config",
+        "add your key to an ssh-agent, or specify it with --ssh-option IdentityFile=…",
+        "add your key to an ssh-agent, or specify it for that host in ~/.ssh/config",
     ),
     (
         "Host key verification failed",
@@ -42,7 +42,7 @@ KNOWN_ERRORS: tuple[tuple[str, Cause, str, str], ...] = (
         "open failed",
         "unreachable",
         "",
-        "check that the host behind it is on, and that its name is known there",
+        "check that the host behind it is on, and that its name resolves there",
     ),
     ("_exchange_identification: .*(closed|reset)", "dropped", BUSY, BUSY),
     ("connect to host|Connection (to|timed out|closed|reset)", "unreachable", IS_OFF, IS_OFF),
@@ -51,7 +51,7 @@ KNOWN_ERRORS: tuple[tuple[str, Cause, str, str], ...] = (
 """Rows of (regex for ssh's stderr, cause, fix for the target host, fix for a jump host). The first match wins. The
 fixes differ because --ssh-option doesn't apply to jump hosts."""
 CHANGED = "REMOTE HOST IDENTIFICATION HAS CHANGED"
-WHY_CHANGED = "the host was reinstalled, or another one answers in its place; if the new key is right"
+WHY_CHANGED = "the host was reinstalled, or another host has its address; if the new key is right"
 OFFENDING = re.compile(r"^Offending \S+ key in (.+):(\d+)\s*$", re.MULTILINE)
 CHANGED_NAME = re.compile(r"ost key for (\S+) has changed|ssh-keygen -f .* -R ['\"](\S+)['\"]")
 NEW_KEY = re.compile(r"sent by the remote host is\s+(\S+?)\.?\s")
@@ -80,7 +80,7 @@ def ssh_failure(stderr: str, proxy_stderr: str = "", jump: str = "") -> SshFailu
         return SshFailure(jump_failure.cause, f"jump host {jump}: {jump_failure.text}")
     if target_failure.cause == "dropped":
         return target_failure
-    return SshFailure("unreachable", f"no answer through jump host {jump}; check that both hosts are on")
+    return SshFailure("unreachable", f"no response through jump host {jump}; check that both hosts are on")
 
 
 def _proxy_command_failure(proxy_stderr: str) -> SshFailure:
@@ -98,7 +98,7 @@ def _match_known_error(stderr: str, at_jump: bool = False) -> SshFailure | None:
         fix = jump_fix if at_jump else target_fix
         matching_lines = "\n".join(line for line in stderr.splitlines() if re.search(pattern, line))
         if matching_lines and fix:
-            problem = "it closes new connections" if cause == "dropped" else last_line(matching_lines)
+            problem = "the host closes new connections" if cause == "dropped" else last_line(matching_lines)
             return SshFailure(cause, f"{problem}; {fix}")
     return None
 
@@ -119,7 +119,7 @@ def changed_host_key(stderr: str) -> str:
     fix = "remove the old one with `ssh-keygen -R HOST`"
     if location:
         fix = f"delete line {location[2]} of {location[1]}"
-    return plain(f"an ssh host key on the way has changed: {WHY_CHANGED}, {fix}")
+    return plain(f"an ssh host key along the route has changed: {WHY_CHANGED}, {fix}")
 
 
 def changed_key_text(host: str, file: str, fingerprint: str) -> str:

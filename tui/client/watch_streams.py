@@ -170,7 +170,7 @@ class WatchStreams:
                         frame.get("unheard_ms") is not None and agent.mesh in self._client.config.deployed
                     )
                     if is_cut_off and time.monotonic() - started_at > CUT_OFF_RETRY_S:
-                        raise Unreachable(f"{agent.name} reaches no host")
+                        raise Unreachable(f"{agent.name} can't reach any host")
         except QuarterdeckError as error:
             logger.debug("mesh %s: lost %s: %s", agent.mesh, agent.name, error)
             agent.link.abort()
@@ -193,6 +193,6 @@ async def _next_frame(
         async with asyncio.timeout(timeout_s):
             return await anext(frames)
     except TimeoutError:
-        raise Unreachable(f"no answer from {agent.name} for {timeout_s:g} s") from None
+        raise Unreachable(f"no response from {agent.name} for {timeout_s:g} s") from None
     except StopAsyncIteration:
         raise LinkClosed(f"{agent.name} closed the connection") from None

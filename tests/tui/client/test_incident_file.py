@@ -135,7 +135,7 @@ def test_changed_file_has_no_signer(home: Home, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("data", "printed"),
     [
-        (b"", "its end is missing"),
+        (b"", "the file is truncated"),
         (b"hello", "not an incident file"),
         (gzip.compress(b"hello"), "not an incident file"),
         (gzip.compress(b'{"format":"quarterdeck-incident-1","signature":""}\n[]'), "damaged"),

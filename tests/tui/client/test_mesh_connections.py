@@ -63,7 +63,7 @@ def test_node_from_the_directory_is_accepted_only_with_the_key_of_its_id(home):
         right = row("far", agent.id, addr=agent.addr)
         async with await dialer.connect_to_one_of("alpha", [right]) as client:
             assert client.id == agent.id
-        with pytest.raises(Unreachable, match="another node answers"):
+        with pytest.raises(Unreachable, match="another node responds"):
             await dialer.connect_to_one_of("alpha", [{**right, "id": "d" * 16}])
 
     with CannedAgent(home, "far", listed=False) as agent:
@@ -71,5 +71,5 @@ def test_node_from_the_directory_is_accepted_only_with_the_key_of_its_id(home):
 
 
 def test_mesh_of_which_no_node_is_up_is_unreachable(home):
-    with pytest.raises(Unreachable, match="no running node of it is known"):
+    with pytest.raises(Unreachable, match="no running node is known"):
         asyncio.run(MeshConnections(MeshDialer(home, None)).connect("gamma"))

@@ -109,7 +109,7 @@ def test_started_node_stands_in_the_fleet_as_spawned_until_its_mesh_tells_of_it(
             False,
         ),
         (
-            Unreachable("process 9 runs but does not answer within 10 s; see /l"),
+            Unreachable("process 9 is running but did not respond within 10 s; see /l"),
             "process 9 runs but",
             True,
         ),
