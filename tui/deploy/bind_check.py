@@ -27,7 +27,7 @@ def bind_problem(bind: str) -> str:
     available = [f"{name} ({address})" for name, address in stable_addresses() if not address.is_loopback]
     return (
         f"--bind {bind}: the host has no address there, only {some_names(available, ADDRESSES_SHOWN) or 'loopback'}; "
-        "bring the VPN up first, or name one of these"
+        "bring the VPN up first, or use one of these"
     )
 
 

@@ -69,7 +69,7 @@ class ConsoleKeys:
             for key in self._keys.values():
                 say(f"{to_open} your ssh key: {self._command(key)}")
             if not self._keys:
-                say(f"{to_open} your ssh key (for FILE.pub, name its public file): {self._command(None)}")
+                say(f"{to_open} your ssh key (FILE.pub is its public key file): {self._command(None)}")
 
     async def _grant(self, key: LoginKey, place: str) -> None:
         reason = await self._membership.grant(key.commented, ROLE)

@@ -153,8 +153,8 @@ def other_owner(found: object, host: Owner) -> str:
 def shared_home_error(owner: str, code: object) -> str:
     """Returns the error for a home folder that has the agent of another host."""
     return (
-        f"this home belongs to {owner}, whose agent is in {code}; log in as root for a system service. "
-        f"If that is this host's former name, or a host that is gone for good, delete {OWNER} in that folder"
+        f"this home folder belongs to {owner}, whose agent is in {code}; log in as root for a system service. "
+        f"If that is this host's former name, or a host that no longer exists, delete {OWNER} in that folder"
     )
 
 

@@ -160,7 +160,7 @@ class InspectedHost(ConnectedHost):
             )
         if self.request.user_service and not self.place.user:
             reason = "the login is root" if self.facts["root"] else "it was deployed as one"
-            found.append(f"the agent is a system service in spite of --user-service, as {reason}")
+            found.append(f"the agent is a system service despite --user-service, because {reason}")
         if self.place.user and not self.units:
             found.append(
                 f"{user} has no systemd user manager there, so the agent doesn't start again when the host is "

@@ -180,7 +180,7 @@ class Installation:
             # Checked before and after, because a local agent may stop or start in between.
             if not _is_open_here(lock) and _is_locked(lock) and not _is_open_here(lock):
                 raise InstallError(
-                    f"this home belongs to another host, where node {lock.parent.name} runs from {self.code}; "
+                    f"this home folder belongs to another host, where node {lock.parent.name} runs from {self.code}; "
                     "log in as root for a system service"
                 )
 

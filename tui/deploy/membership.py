@@ -132,7 +132,7 @@ class MeshMembership:
         """Returns a client for an agent of the mesh. Raises the connection error if no agent responds."""
         client = await self.find()
         if client is None:
-            raise self.failure or Unreachable(f"no node of {self.mesh} answers")
+            raise self.failure or Unreachable(f"no node of {self.mesh} responds")
         return client
 
     async def prepare(self, has_members: bool) -> None:
@@ -171,7 +171,7 @@ class MeshMembership:
             if self.failure is not None:
                 self.is_apart = True
                 say(
-                    f"no host of {self.mesh} answers; new hosts get the keys on this machine, and find the others later"
+                    f"no host of {self.mesh} responds; new hosts get the keys on this machine, and find the others later"
                 )
             logger.debug("mesh %s: no agent responds, so new hosts get the locally stored keys", self.mesh)
             bundle = bundle_of_home(home, self.mesh)
@@ -373,7 +373,7 @@ class MeshMembership:
                 client = await self.find()
                 if client is None:
                     hosts_remain = bool(self._hosts()) and not self._is_ending
-                    return f"no node of {self.mesh} answers" if hosts_remain else ""
+                    return f"no node of {self.mesh} responds" if hosts_remain else ""
                 found = await resolve_missing(client, node)
                 fields = {"node": node, "name": found["name"], "incarnation": found["incarnation"]}
                 result = await self._act(client, "forget", client.id, fields)

@@ -143,12 +143,12 @@ def _eligible_hosts(inspected: Sequence[InspectedHost], mesh: str, name: str | N
     for host in inspected:
         first = places.setdefault((host.facts["id"], host.place.code), host)
         if first is not host:
-            host.task.fail(f"is the same host as {first.task.to}; name only one of them")
+            host.task.fail(f"is the same host as {first.task.to}; specify only one of them")
         elif reason := obstacle(host, mesh):
             host.task.fail(reason)
         elif name and host.record and host.record["name"] != name:
             host.task.fail(
-                f"is node {host.record['name']} already, and a node can't be renamed; remove it first with "
+                f"is already node {host.record['name']}, and a node can't be renamed; remove it first with "
                 f"`qd undeploy {host.task.to}`"
             )
         elif host.ends_with_login and host.is_new:
@@ -160,11 +160,11 @@ def _eligible_hosts(inspected: Sequence[InspectedHost], mesh: str, name: str | N
 
 def _linger_error(host: InspectedHost) -> str:
     user = host.facts["user"]
-    ends = f"an agent of user {user} would end with the login"
+    ends = f"an agent of user {user} would stop at logout"
     linger = f"`loginctl enable-linger {user}` there as root"
     if host.sudo_obstacle:
         return f"{ends}, and {host.sudo_obstacle}. To keep a user's agent, run {linger}"
-    return f"{ends}; run {linger}, or leave out --user-service"
+    return f"{ends}; run {linger}, or omit --user-service"
 
 
 def _named(
@@ -194,7 +194,7 @@ def obstacle(host: InspectedHost, mesh: str) -> str:
         return "its quarterdeck.service was not written by qd deploy; remove it there first"
     others = [other for other in host.installed["meshes"] if other != mesh]
     if others:
-        return f"is in mesh {', '.join(others)} already; remove it first with `qd undeploy {host.task.to}`"
+        return f"is already in mesh {', '.join(others)}; remove it first with `qd undeploy {host.task.to}`"
     return ""
 
 
@@ -207,11 +207,11 @@ async def forget_former(named: NamedHost, membership: MeshMembership, node: str)
         if former.is_remembered:
             # No request is needed: peers drop a node when they see a newer node with its name and hostname.
             task.report(
-                f"has taken the place of the former {former.name}, with the kind and tags that this machine last saw"
+                f"replaced the former {former.name}, with the kind and tags that this machine last saw"
             )
         elif reason := await membership.forget(former.id):
             task.report(
                 f"the former {former.name} is still listed as away: {reason}; run `qd forget {former.id}` later"
             )
         else:
-            task.report(f"has taken the place of the former {former.name}, which is forgotten")
+            task.report(f"replaced the former {former.name}, which is forgotten")

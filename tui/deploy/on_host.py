@@ -80,7 +80,7 @@ def main() -> None:
 def os_error_text(error: OSError, code: str) -> str:
     """Returns an error with its path, and with the fix for a full or read-only disk. `code`: the agent's folder."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return f"{code}: {error.strerror}; make room there"
+        return f"{code}: {error.strerror}; free up space there"
     if error.errno == errno.EROFS:
         return f"{error.filename or code}: {error.strerror}; unless `dmesg` shows disk errors, remount it read-write"
     return f"{error.filename}: {error.strerror}" if error.filename else str(error)
@@ -255,7 +255,7 @@ class Orders:
         """Stops the service and removes unit, code, state and keys."""
         install = self.install
         if install.has_foreign_unit():
-            raise InstallError(f"{install.service.unit}: not written by qd deploy; delete it by hand")
+            raise InstallError(f"{install.service.unit}: not written by qd deploy; delete it manually")
         if not install.code.is_dir() and not install.service.unit.exists():
             return {"there": False}
         with DeployLock(install):
@@ -353,7 +353,7 @@ class DeployLock:
                 time.sleep(0.2)
         self._install.check_home_owner()
         if self._recover and self._install.trial_file.exists():
-            respond(step="going back to the version before, as the last upgrade was interrupted")
+            respond(step="rolling back to the previous version, because the last upgrade was interrupted")
             VersionTrial(self._install).roll_back()
 
     def __exit__(self, *_: object) -> None:

@@ -173,7 +173,7 @@ def collect_packages(machine: Platform, cache: Path, wheels: Path | None) -> dic
         wanted = [f"{name}=={versions[name]}" if name in versions else text for name, text in missing.items()]
         if wheels is not None:
             raise LocalError(
-                f"{wheels}: no wheel for {machine} of {', '.join(wanted)}; put them there, or leave out --wheels"
+                f"{wheels}: no wheel for {machine} of {', '.join(wanted)}; put them there, or omit --wheels"
             )
         still_missing = downloaded.intersection(wanted)
         if still_missing:
@@ -358,7 +358,7 @@ def _download_command(wanted: Sequence[str], machine: Platform, cache: Path) -> 
         command = [uv, "pip", "install", "--quiet", *options, "--python-platform", _uv_platform(machine)]
     else:
         raise LocalError(
-            f"packages for {machine}: neither pip nor uv is installed here to download them; name a "
+            f"packages for {machine}: neither pip nor uv is installed here to download them; specify a "
             "folder with --wheels that has "
             f"{', '.join(wanted)}"
         )
@@ -379,7 +379,7 @@ def _fetch(wanted: Sequence[str], machine: Platform, cache: Path) -> None:
     if error_lines is not None:
         last = error_lines[-1].strip() if error_lines else "failed"
         raise LocalError(
-            f"packages for {machine}: {last}; download them elsewhere, and name their folder with --wheels"
+            f"packages for {machine}: {last}; download them elsewhere, and specify their folder with --wheels"
         )
 
 

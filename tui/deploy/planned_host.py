@@ -80,9 +80,9 @@ class PlannedHost(NamedHost):
         kind = "" if settings.kind == "compute" else f", of kind {settings.kind}"
         plan = f"{system}: will become node {settings.name} of {settings.mesh}{kind}, as {service}"
         if self.former and host.installed["blank"]:
-            plan += f". It takes the place of the former {settings.name}, with its kind and tags"
+            plan += f". It replaces the former {settings.name}, with its kind and tags"
         others = ", and ".join(host.other_nodes())
-        return f"{plan}. It will be one more node beside {others}" if others else plan
+        return f"{plan}. It will be an additional node alongside {others}" if others else plan
 
     def copy_text(self) -> str:
         """Describes the archives to upload and their total size. Returns an empty string if no upload is needed."""

@@ -70,7 +70,7 @@ def code_folder_problem(facts: Facts, code: str, needed_bytes: int, *, as_user: 
     if free_bytes is not None and free_bytes < needed_bytes:
         return (
             f"{code}: needs at least {math.ceil(needed_bytes / MB)} MB, and the file system {file_system.mount} has "
-            f"{free_bytes // MB} MB free; make room there"
+            f"{free_bytes // MB} MB free; free up space there"
         )
     return ""
 

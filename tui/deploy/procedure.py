@@ -61,14 +61,14 @@ def target_mesh(scope: Scope, inspected: Sequence[InspectedHost]) -> str:
     for known in (requested, sorted(recorded), scope.home.meshes()):
         if len(known) == 1:
             return str(known[0])
-    raise Fail(USAGE, "deploy: no mesh given; name it with --mesh, and it is created if it doesn't exist")
+    raise Fail(USAGE, "deploy: no mesh given; specify one with --mesh, and it is created if it doesn't exist")
 
 
 def preview(plan: PlannedHost) -> None:
     """Prints a host's plan and stores it in the result row, for `--dry-run`."""
     text = plan.plan_text()
     if row := plan.unchanged_row():
-        text = "nothing to do" if plan.tags.applied(row["tags"]) == row["tags"] else "will get other tags"
+        text = "nothing to do" if plan.tags.applied(row["tags"]) == row["tags"] else "tags will be updated"
     plan.host.task.row |= {"dry_run": True, "plan": text, "next_version": plan.bundle.number}
     plan.host.task.report(text)
 
@@ -115,7 +115,7 @@ async def _prepare(plan: PlannedHost, membership: MeshMembership) -> Prepared:
     task = plan.host.task
     bundle = plan.bundle
     if row := plan.unchanged_row():
-        task.report(f"has version {bundle.number} already")
+        task.report(f"already has version {bundle.number}")
         repaired = await _repair_keys(plan, membership)
         running = await _wait_until_in_mesh(plan, membership, row)
         task.step = "self-test"
@@ -152,7 +152,7 @@ async def _repair_keys(plan: PlannedHost, membership: MeshMembership) -> bool:
     problem = f"{', '.join(damaged)}: missing or damaged"
     if not await membership.has_host(plan.settings.name):  # this may be another mesh of the same name
         raise HostError(
-            f"{problem}, and no node of {mesh} that answers knows this host; run `qd undeploy {task.to}`, which deletes "
+            f"{problem}, and no reachable node of {mesh} knows this host; run `qd undeploy {task.to}`, which deletes "
             "its state, and deploy it again"
         )
     task.report(f"{problem}; joining {mesh} again")
@@ -265,7 +265,7 @@ async def _change_tags(scope: Scope, running: RunningHost, membership: MeshMembe
         running.task.step = "tag"
         await tag_node(scope, await membership.client(), row["id"], change.add, change.remove)
         running.task.end("done")
-        running.task.report("has other tags now")
+        running.task.report("tags updated")
     return running
 
 
@@ -298,5 +298,5 @@ async def mark_own_node(home: Home, mesh: str) -> None:
         await asyncio.to_thread(process.wait, STOP_TIMEOUT_S)
         found = await wait_until_ready(start(home, mesh, "gateway", slot=slot, workstation=True))
         say(
-            f"{found['name']}: is marked as your own machine now; filters and specs leave it out unless they name it"
+            f"{found['name']}: is now marked as your own machine; filters and specs exclude it unless they name it"
         )

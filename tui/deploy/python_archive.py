@@ -76,7 +76,7 @@ def bundled_python(build: Build, home: Home, say: Callable[[str], None]) -> Pyth
     if cached:
         logger.debug("Python %s for %s is cached", build.number, build.arch)
         return cached
-    say(f"fetching Python {build.number} for {build.arch}, once")
+    say(f"fetching Python {build.number} for {build.arch} (first time only)")
     cache = uv_setting("python_cache_dir")
     archive = download(build, Path(cache).expanduser() if cache else store)
     try:

@@ -181,7 +181,7 @@ def _with_retries(attempt: Callable[[], T]) -> T:
                 count = f" ({attempts} attempts)" if attempts > 1 else ""
                 raise LocalError(
                     f"{error}{count}; check this machine's connection, proxy and mirror, "
-                    "or download Python elsewhere and name the archive with --python"
+                    "or download Python elsewhere and specify the archive with --python"
                 ) from None
         time.sleep(RETRY_PAUSES_S[attempts - 1])
 
@@ -211,7 +211,7 @@ def _read_chunks(url: str) -> Iterator[bytes]:
                 received += len(chunk)
                 yield chunk
         except (OSError, HTTPException) as error:
-            raise DownloadError(url, f"the download broke off ({_reason(error)})") from error
+            raise DownloadError(url, f"the download was interrupted ({_reason(error)})") from error
         # http.client counts down the Content-Length, but `read(size)` raises nothing at an early end.
         remaining = getattr(response, "length", None)
     if remaining:

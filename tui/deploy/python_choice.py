@@ -97,7 +97,7 @@ class Planner:
         keeps_system = self._requested is None and system is not None and host.runs_on_system_python
         if self._requested == SYSTEM or keeps_system:
             if system is None:
-                raise HostError("its system has no Python 3.11 or newer; leave out `--python system`")
+                raise HostError("its system has no Python 3.11 or newer; omit `--python system`")
             return system
         return await self._upload_or_fallback(host, system)
 
@@ -109,7 +109,7 @@ class Planner:
             fallback = host.installed_bundled_python() or system
             if self._path is not None or fallback is None:
                 raise
-            label = "the Python that it has" if fallback.bundled else "its system's Python"
+            label = "its current Python" if fallback.bundled else "its system's Python"
             self._say(
                 f"{host.name}: uses {label}, {fallback.number}, because no other could be fetched: {error}"
             )
@@ -130,7 +130,7 @@ class Planner:
         if (archive.arch, archive.libc) != (arch, libc):
             raise HostError(
                 f"{self._path}: has Python for {archive.arch} with {archive.libc}, and the host is {arch} with {libc}; "
-                "name a matching one, or leave out --python"
+                "specify a matching one, or omit --python"
             )
         return archive
 
@@ -147,9 +147,9 @@ class Planner:
         fallback = choose_build(builds, arch, libc, sys.version_info[1])
         if preferred is None or fallback is None:
             raise LocalError(
-                f"there is no build of Python for {arch} with {libc}; name one with --python PATH"
+                f"there is no build of Python for {arch} with {libc}; specify one with --python PATH"
             )
-        reason = "the list of builds lacks it"
+        reason = "not in the list of builds"
         if preferred.version[:2] == AGENT_PYTHON:
             if preferred == fallback:
                 return await self._fetch(preferred)
@@ -160,7 +160,7 @@ class Planner:
                 reason = str(error)
         archive = await self._fetch(fallback)
         self._say(
-            f"{host.name}: uses Python {archive.number}, because 3.{AGENT_PYTHON[1]} can't be had: {reason}"
+            f"{host.name}: uses Python {archive.number}, because 3.{AGENT_PYTHON[1]} is unavailable: {reason}"
         )
         return archive
 

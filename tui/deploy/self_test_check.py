@@ -12,7 +12,7 @@ Verdict = tuple[bool | None, str]
 """The result of a `qd doctor` check: passed, failed or unknown (None), and the message."""
 
 OLDER: Verdict = None, too_old(to="test itself")
-NOT_RUN: Verdict = None, "has none yet; run `qd deploy` for its host, or `qd doctor --self-test` there"
+NOT_RUN: Verdict = None, "not run yet; run `qd deploy` for its host, or `qd doctor --self-test` there"
 
 
 def self_test_verdict(reported: object, build: str | None) -> Verdict:
@@ -22,7 +22,7 @@ def self_test_verdict(reported: object, build: str | None) -> Verdict:
     try:
         result = msgspec.convert(reported, SelfTestResult)
     except msgspec.ValidationError:
-        return None, "unknown, as the node's answer can't be read"
+        return None, "unknown, because the node's response can't be read"
     when = date(result.at_ms)
     if build not in (None, result.build):
         outcome = "passed" if result.ok else f"failed ({result.reason})"
@@ -34,5 +34,5 @@ def self_test_verdict(reported: object, build: str | None) -> Verdict:
         return True, f"started a program at {when}"
     return False, (
         f"failed at {when}, so `qd run` won't work there: {result.reason}; "
-        "when that is mended, run `qd doctor --self-test` on its host"
+        "after fixing that, run `qd doctor --self-test` on its host"
     )

@@ -62,7 +62,7 @@ CLOSE_TIMEOUT_S = 5.0
 SSH_FAILED = 255
 """Exit status with which ssh reports its own failure, as opposed to the remote command's."""
 NETWORK_CAUSES = ("dropped", "unreachable")
-CUT_SHORT = "its program ended without an answer; run the command again, it continues or starts over safely"
+CUT_SHORT = "the remote command exited without a result; it is safe to run the command again"
 RECONNECT_TIMEOUT_S = 90.0
 """Timeout for reconnecting through agents that proxy ssh. Covers the two restarts of a failed upgrade."""
 RECONNECT_INTERVAL_S = 1.0
@@ -101,8 +101,8 @@ GREETING = "begin"
 """Key of the line that a remote command prints when it starts. No input is sent before that line, because a shell
 startup file or a forced command could consume the input."""
 OTHER_PROGRAM = (
-    "the login runs another program than the given one; check for a forced command in authorized_keys or sshd_config, "
-    "and for a start file of the shell, such as ~/.bashrc, that reads input or starts a program"
+    "the login runs a different program than requested; check for a forced command in authorized_keys or sshd_config, "
+    "and for a shell startup file, such as ~/.bashrc, that reads input or starts a program"
 )
 NO_DD = "dd is missing there; install coreutils"
 SUDO_FAILED = "sudo ran nothing there; log in as root, or as a user who may run all commands with sudo"
@@ -193,7 +193,7 @@ class Ssh:
 
     async def reopen(self) -> None:
         """Reconnects as soon as the host is reachable again. Raises ConnectionLost after RECONNECT_TIMEOUT_S."""
-        self._say("the connection ended, as it does when an agent on its way restarts; logging in again")
+        self._say("the connection closed, as expected when a relaying agent restarts; logging in again")
         deadline = time.monotonic() + RECONNECT_TIMEOUT_S
         while True:
             await self.close()

@@ -188,8 +188,8 @@ class VersionTrial:
         if not target:
             return log_hint
         if wait and not is_alive:
-            target += ", which didn't answer either"
-        return f"went back to {target}; {log_hint}"
+            target += ", which didn't respond either"
+        return f"rolled back to {target}; {log_hint}"
 
     def _rollback_target(self, previous: Trial) -> str:
         """Describes what a rollback would restore. Returns an empty string if the deployment changes nothing."""
@@ -197,12 +197,12 @@ class VersionTrial:
         if number != version_number(self.order["version"]):
             return f"version {number}"
         if previous["version"] != self.order["version"]:
-            return "the build before"
+            return "the previous build"
         if (
             previous["record"]["unit"] != self.order["unit"]
             or previous["config"] != self.install.config.read()
         ):
-            return "the settings before"
+            return "the previous settings"
         return ""
 
     def wanted(self) -> Record:

@@ -234,7 +234,7 @@ def test_upgrade_without_room_leaves_neither_its_part_nor_its_python(tmp_path: P
         (here.code / "current").symlink_to("versions/1-a")
         (here.code / host_facts.RECORD).write_text(json.dumps({**RECORD, "row": {"id": "1"}}))
         data = archive_of({"large": bytes(2 << 20)})
-        assert "make room" in here.order("put", data, version="2-b", programs={})["failed"]
+        assert "free up space" in here.order("put", data, version="2-b", programs={})["failed"]
         assert sorted(path.name for path in here.code.glob("[pv]*/*")) == ["1-a", "old"]
 
 
@@ -391,7 +391,9 @@ def test_plan_names_the_nodes_that_the_host_has_already(
 ) -> None:
     plan = planned(inspected("ops1@web", facts, others=others)).plan_text()
     assert (
-        plan.removesuffix("; gets Quarterdeck 1 (0 MB)").partition(". It will be one more node beside ")[2]
+        plan.removesuffix("; gets Quarterdeck 1 (0 MB)").partition(
+            ". It will be an additional node alongside "
+        )[2]
         == beside
     )
 
@@ -509,7 +511,7 @@ def test_home_with_the_agent_of_another_host_is_left_alone(tmp_path: Path) -> No
     lock.parent.mkdir(parents=True)
     (here.code / host_facts.OWNER).write_text(json.dumps({**own, "hostname": "another"}))
     for order in ("stand", "put", "remove"):
-        assert here.order(order)["failed"].startswith("this home belongs to another, whose agent")
+        assert here.order(order)["failed"].startswith("this home folder belongs to another, whose agent")
     for same in ({**own, "machine_id": "reinstalled"}, own):
         (here.code / host_facts.OWNER).write_text(json.dumps(same))
         assert "done" in here.order("stand")

@@ -395,7 +395,7 @@ def test_mesh_ends_only_with_its_last_host(lab: Lab, rows: list[Any], stays: boo
     assert lab.agent.act.call_args == (None if stays else call("drain", "2", {}))
     lab.agent.closed = True
     lab.attach.side_effect = SILENT
-    assert lab.run(lab.mesh.forget("2")) == ("no node of lab answers" if stays else "")
+    assert lab.run(lab.mesh.forget("2")) == ("no node of lab responds" if stays else "")
 
 
 def test_watch_is_ended_by_a_live_host_that_supports_it(lab: Lab) -> None:

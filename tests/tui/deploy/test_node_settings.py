@@ -164,7 +164,7 @@ def test_system_and_user_service_of_one_machine_are_different_nodes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("user_service", "advice"), [(True, "leave out --user-service"), (False, "can't use sudo")]
+    ("user_service", "advice"), [(True, "omit --user-service"), (False, "can't use sudo")]
 )
 def test_user_without_lingering_gets_advice_that_fits_the_command(user_service: bool, advice: str) -> None:
     new = inspected("pi", {"id": "1", "linger": False})

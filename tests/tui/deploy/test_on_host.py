@@ -136,7 +136,7 @@ def test_disk_error_removes_the_new_version_and_its_python(host: FakeHost, numbe
     with pytest.raises(OrderFailed) as error:
         host.put(NEW)
     assert str(error.value) == (
-        "/file: broken" if number == errno.EIO else f"{host.code}: broken; make room there"
+        "/file: broken" if number == errno.EIO else f"{host.code}: broken; free up space there"
     )
     assert host.versions == [OLD] and not host.python.exists()
 
@@ -219,7 +219,7 @@ def test_user_service_stays_in_the_home_and_on_its_host(tmp_path: Path) -> None:
     assert drop_in.read_text() == "[Unit]\nConditionHost=|abc\nConditionHost=|web-1\n"
 
     host.name = "web-2"
-    with pytest.raises(OrderFailed, match="this home belongs to web-1"):
+    with pytest.raises(OrderFailed, match="this home folder belongs to web-1"):
         host.order("remove")
     assert host.commands == []
 

@@ -63,7 +63,7 @@ def test_plan_of_a_new_node_names_its_kind_and_predecessor(former: Any, blank: b
     plan = planned(inspected("web", {}, blank=blank))
     text = replace(plan, former=former, settings=replace(plan.settings, kind="gateway")).plan_text()
     assert "of kind gateway, as a service of user ops1" in text
-    assert ("takes the place of the former web" in text) == replaces
+    assert ("replaces the former web" in text) == replaces
 
 
 def test_only_a_system_python_adds_a_warning() -> None:

@@ -178,8 +178,8 @@ def test_blocked_port_names_the_command_of_the_active_firewall_or_both(firewall:
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (OSError(errno.ENOSPC, "Full", "/file"), "/code: Full; make room there"),
-        (OSError(errno.EDQUOT, "Quota"), "/code: Quota; make room there"),
+        (OSError(errno.ENOSPC, "Full", "/file"), "/code: Full; free up space there"),
+        (OSError(errno.EDQUOT, "Quota"), "/code: Quota; free up space there"),
         (
             OSError(errno.EROFS, "Read-only", "/file"),
             "/file: Read-only; unless `dmesg` shows disk errors, remount it read-write",

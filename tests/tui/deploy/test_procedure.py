@@ -99,7 +99,7 @@ def test_bind_without_an_address_fails_before_the_host_gets_keys(fleet: FakeFlee
     ("file", "reason"),
     [
         ("etc/systemd/system/quarterdeck.service", "not written by qd deploy"),
-        ("var/lib/quarterdeck/config/meshes/other/mesh.key", "is in mesh other already"),
+        ("var/lib/quarterdeck/config/meshes/other/mesh.key", "is already in mesh other"),
     ],
 )
 def test_host_with_another_installation_is_refused(fleet: FakeFleet, file: str, reason: str) -> None:
@@ -185,8 +185,8 @@ def test_reinstalled_host_replaces_its_former_node(fleet: FakeFleet) -> None:
     ("facts", "reason"),
     [
         ({"systemd": None}, "has no systemd"),
-        ({"uid": "1000", "linger": None}, "would end with the login"),
-        ({"uid": "1000", "owner": '{"hostname": "web-9"}'}, "this home belongs to web-9"),
+        ({"uid": "1000", "linger": None}, "would stop at logout"),
+        ({"uid": "1000", "owner": '{"hostname": "web-9"}'}, "this home folder belongs to web-9"),
         (
             {"uid": "1000", "sudo": "asks", "groups": "sudo", "installed_system": "yes"},
             "sudo asks for a password",
@@ -274,7 +274,7 @@ def test_rollout_rolls_the_failed_host_back_stops_and_resumes_later(fleet: FakeF
     rows = fleet.deploy(ALL)
 
     assert results(rows) == ["done", "failed", "failed"]
-    assert "went back to version 0.5.0;" in rows[1]["reason"] and rows[1]["version"] == "0.5.0"
+    assert "rolled back to version 0.5.0;" in rows[1]["reason"] and rows[1]["version"] == "0.5.0"
     assert fleet.events_of("run") == ["web-1 run", "web-2 run"]
     assert fleet.running_versions() == [NEW, OLD, OLD]
 
@@ -348,7 +348,7 @@ def test_dry_run_shows_the_plan_and_changes_nothing(fleet: FakeFleet) -> None:
     assert fleet.home.meshes() == []
     fleet.start("web-1")
     assert plan("web-1 --max-role admin --bind :: --metrics off") == "nothing to do"
-    assert plan("web-1 --tag a=b") == "will get other tags"
+    assert plan("web-1 --tag a=b") == "tags will be updated"
     fleet.facts = {"ssh": "192.0.2.99 50000 192.0.2.1 2222"}
     assert plan("web-1").endswith("will be upgraded")
     fleet.hosts["web-1"].stop_agent()
@@ -396,7 +396,7 @@ def test_unknown_host_with_damaged_keys_gets_no_keys_of_a_new_mesh(fleet: FakeFl
     host = fleet.hosts["web-1"].deploy()
     host.stop_agent()
     write(host.home / "config/meshes/lab/mesh.key")
-    assert "no node of lab that answers knows this host" in fleet.deploy("web-1")[0]["reason"]
+    assert "no reachable node of lab knows this host" in fleet.deploy("web-1")[0]["reason"]
     assert fleet.events_of("join", "run") == [] and fleet.home.meshes() == []
 
 

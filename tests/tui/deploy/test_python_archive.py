@@ -85,7 +85,7 @@ def test_build_is_fetched_once_from_a_mirror_with_a_login(
         found = bundled_python(list_builds()[0], home, printed.append)
         assert bundled_python(list_builds()[0], home, printed.append) == found
     assert (found.number, found.version, found.arch, found.libc) == ("3.11.9", (3, 11), "x86_64", "glibc")
-    assert printed == ["fetching Python 3.11.9 for x86_64, once"]
+    assert printed == ["fetching Python 3.11.9 for x86_64 (first time only)"]
     name = "cpython-3.11.9%2B20260101-x86_64-unknown-linux-gnu-install_only.tar.gz"
     assert mirror.asked == [f"/builds/20260101/{name}"]
     (kept,) = (tmp_path / "cache").iterdir()
@@ -240,7 +240,7 @@ def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
         ("", ""),
         ("wheel", "no wheel for Python 3.13"),
         ("download", "No such file"),
-        ("build", "the list of builds lacks it"),
+        ("build", "not in the list of builds"),
     ],
 )
 def test_host_gets_python_3_13_or_else_that_of_this_machine_with_the_reason(

@@ -36,7 +36,7 @@ TRANSIENT = {
     ),
     "incomplete, with 50 bytes": response(ARCHIVE[:50]),
     "incomplete, with 0 bytes": response(),
-    "broke off": response(b"ff\r\nabc", header="Transfer-Encoding: chunked"),
+    "was interrupted": response(b"ff\r\nabc", header="Transfer-Encoding: chunked"),
     "hash is wrong": response(archive_of({"other": b""})),
     "so it was deleted": response(b"<html>"),
     "closed connection": b"",

@@ -23,7 +23,7 @@ from tui.deploy.ssh_login import HostError
         (13, "wheel", "3.13.1", ""),
         (12, "wheel", "3.12.1", "no wheel"),
         (12, "3.13.1", "3.12.1", "no download"),
-        (12, "build", "3.12.1", "the list of builds lacks it"),
+        (12, "build", "3.12.1", "not in the list of builds"),
     ],
 )
 def test_local_version_is_the_fallback(

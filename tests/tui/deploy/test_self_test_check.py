@@ -17,7 +17,7 @@ FAILED = {**PASSED, "ok": False, "reason": "sh: exit 3"}
         (FAILED, "aaa", False, "`qd run` won't work there: sh: exit 3"),
         (PASSED, "bbb", None, "with build aaa, but build bbb runs now"),
         (FAILED, "bbb", None, "failed (sh: exit 3)"),
-        (None, "aaa", None, "has none yet"),
+        (None, "aaa", None, "not run yet"),
         (PASSED, None, True, "started a program"),
         (PASSED, "bbb", None, "passed at"),
         ({"ok": "yes"}, "aaa", None, "can't be read"),

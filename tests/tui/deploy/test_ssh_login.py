@@ -236,7 +236,9 @@ def test_busy_jump_host_is_tried_again_and_then_named(
         options = (f"IdentityFile={target.key}", "ProxyJump=busy")
         with socket.create_connection(("127.0.0.1", busy.port)) as other:
             other.recv(100)
-            with pytest.raises(HostError, match=r"^jump host busy: it closes new connections; .*MaxStartups"):
+            with pytest.raises(
+                HostError, match=r"^jump host busy: the host closes new connections; .*MaxStartups"
+            ):
                 logged_in(*options)
             monkeypatch.setattr("tui.deploy.ssh_login.RETRY_PAUSES_S", (0.1,) * 300)
             failed = Mock(wraps=ssh_failure)
@@ -270,7 +272,9 @@ def test_login_that_offers_too_many_keys_says_how_to_choose_one(
     wrong = (jump.key, jump.key.with_name("host"), target.key.with_name("host"), target.key)
     with Sshd(tmp_path / "strict", settings="MaxAuthTries 2") as strict, pytest.raises(HostError) as caught:
         logged_in(f"Port={strict.port}", *(f"IdentityFile={key}" for key in wrong))
-    assert "Too many authentication failures; name the right key" in str(caught.value) and caught.value.login
+    assert (
+        "Too many authentication failures; specify the right key" in str(caught.value) and caught.value.login
+    )
 
 
 @pytest.mark.parametrize(
@@ -318,7 +322,7 @@ def test_login_that_runs_another_program_gets_neither_code_nor_order(
 
 
 def test_login_whose_program_exits_quotes_its_last_line(tmp_path: Path) -> None:
-    with pytest.raises(HostError, match=r"^Files only; the login runs another program"):
+    with pytest.raises(HostError, match=r"^Files only; the login runs a different program"):
         look(tmp_path / "ends", "echo Files only. >&2; exit 1")
     with pytest.raises(HostError, match="not available; this user has no login shell"):
         look(tmp_path / "closed", "echo This account is currently not available.; exit 1")

@@ -215,7 +215,7 @@ def test_script_gets_the_whole_payload_over_the_shared_login(fake: FakeSsh, unzi
     [
         ("exit 255", "connection was lost"),
         (GREET + "exit 255", "connection was lost"),
-        (GREET + "exit 0", "ended without an answer"),
+        (GREET + "exit 0", "exited without a result"),
         (GREET + "echo first >&2; echo last >&2; exit 1", "^last$"),
         ("echo Session open refused by peer >&2; exit 255", "raise MaxSessions"),
         (
@@ -225,7 +225,7 @@ def test_script_gets_the_whole_payload_over_the_shared_login(fake: FakeSsh, unzi
         ("echo banner; echo Password change required >&2; exit 1", "required; log in there once"),
         ("echo This service allows sftp connections only; exit 1", "another user"),
         ("echo \"denied '/bin/sh -c x'\" >&2; exit 1", "^denied '…'; "),
-        ("exit 0", "^the login runs another program"),
+        ("exit 0", "^the login runs a different program"),
         ('ln -s /bin/sh "$here/sh"; PATH=$here', "^dd is missing there; install coreutils$"),
     ],
 )

@@ -96,7 +96,7 @@ def test_refused_drain_blocks_the_removal_unless_the_host_runs_nothing(fleet: Fa
 @pytest.mark.parametrize(
     ("errors", "attempts", "warns"),
     [
-        ([Refused("alive", "still alive"), Unreachable("no answer")], 3, False),
+        ([Refused("alive", "still alive"), Unreachable("no response")], 3, False),
         ([Refused("unknown", "no such node")], 1, False),
         ([Refused("unknown_method", "too old")], 1, True),
     ],
@@ -124,7 +124,7 @@ def test_stopped_host_of_a_silent_mesh_is_removed_without_a_drain(fleet: FakeFle
         host.stop_agent()
     assert results(fleet.undeploy("web-1")) == ["done"]
     assert fleet.steps_of("web-1") == "connect look stand remove"
-    assert "were not moved" in fleet.stderr and "no node of lab answers" in fleet.stderr
+    assert "were not moved" in fleet.stderr and "no node of lab responds" in fleet.stderr
 
 
 def test_last_copy_of_data_is_removed_only_with_yes(fleet: FakeFleet) -> None:

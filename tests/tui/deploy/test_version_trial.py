@@ -28,7 +28,7 @@ from tests.tui.deploy.fake_host import (
 UPDATE = f"{OLD}: qd update web-1 --yes --timeout 25s"
 ROLLBACK = [KILL, ENABLE, RESTART]
 SEE_LOG = "`journalctl -u quarterdeck` there shows more"
-ROLLED_BACK = f"went back to version 0.5.0; {SEE_LOG}"
+ROLLED_BACK = f"rolled back to version 0.5.0; {SEE_LOG}"
 
 
 def self_check(version: str) -> str:
@@ -287,7 +287,7 @@ def test_version_that_loses_its_peers_rolls_back(host: FakeHost, build: str) -> 
 def test_bind_that_isolates_the_host_is_undone_in_the_running_agent(host: FakeHost) -> None:
     host.has_peers = lambda agent: "bind" not in agent.config
     assert failure_of(host, OLD, bind="wg0") == (
-        f"with --bind wg0 the agent saw no other node within 30 s; went back to the settings before; {SEE_LOG}"
+        f"with --bind wg0 the agent saw no other node within 30 s; rolled back to the previous settings; {SEE_LOG}"
     )
     assert host.agent.config == {}
 
@@ -295,7 +295,7 @@ def test_bind_that_isolates_the_host_is_undone_in_the_running_agent(host: FakeHo
 def test_old_process_does_not_pass_for_the_restarted_one(host: FakeHost) -> None:
     host.failures[RESTART] = "failed"
     host.on_sleep = host.failures.clear
-    assert "went back to the settings before;" in failure_of(host, OLD, kind="gateway")
+    assert "rolled back to the previous settings;" in failure_of(host, OLD, kind="gateway")
     assert_settled_on(host, OLD)
 
 
@@ -350,7 +350,7 @@ def test_rollback_to_a_version_that_does_not_start_says_so(host: FakeHost, was_r
     host.crashing = {OLD, NEW}
     if not was_running:
         host.stop_agent()
-    assert "went back to version 0.5.0, which didn't answer either;" in failure_of(host, NEW)
+    assert "rolled back to version 0.5.0, which didn't respond either;" in failure_of(host, NEW)
     assert host.current == OLD and 60 <= host.now_s < 65
 
 
@@ -364,7 +364,7 @@ def test_failed_repair_claims_no_rollback_and_waits_once(host: FakeHost) -> None
 def test_rollback_within_a_version_names_the_build(host: FakeHost) -> None:
     host.put("0.5.0-c")
     host.crashing = {"0.5.0-c"}
-    assert "went back to the build before;" in failure_of(host, "0.5.0-c")
+    assert "rolled back to the previous build;" in failure_of(host, "0.5.0-c")
 
 
 @pytest.mark.parametrize(("free_bytes", "versions"), [(2**20 - 1, [OLD]), (2**20, [OLD, NEW])])
@@ -419,7 +419,7 @@ def test_next_deploy_rolls_an_interrupted_upgrade_back(
 
     host.put(NEW)
     assert host.commands == commands
-    assert host.steps == ["going back to the version before, as the last upgrade was interrupted"]
+    assert host.steps == ["rolling back to the previous version, because the last upgrade was interrupted"]
     assert_settled_on(host, OLD)
 
 
@@ -497,13 +497,13 @@ def test_rollback_of_settings_waits_only_for_an_agent_that_was_running(
     host.crashing = {OLD}
     if not was_running:
         host.stop_agent()
-    assert ("didn't answer either" in failure_of(host, OLD, kind="gateway")) == was_running
+    assert ("didn't respond either" in failure_of(host, OLD, kind="gateway")) == was_running
 
 
 def test_rollback_after_a_failed_self_test_verifies_the_old_version(host: FakeHost) -> None:
     host.failing_self_test = {NEW}
     host.crashing = {OLD}
-    assert "didn't answer either" in failure_of(host, NEW)
+    assert "didn't respond either" in failure_of(host, NEW)
 
 
 def test_unhealthy_agent_with_the_old_build_is_restarted_in_the_rollback(host: FakeHost) -> None:
