@@ -128,7 +128,7 @@ def _read(path: Path) -> bytes:
     try:
         info = path.stat()
         if not stat.S_ISREG(info.st_mode):
-            raise LocalError(f"operator key {path}: not a file; name a private key")
+            raise LocalError(f"operator key {path}: not a file; specify a private key")
         if stat.S_IMODE(info.st_mode) & 0o077:
             mode = f"{stat.S_IMODE(info.st_mode):04o}"
             raise Fail(
@@ -138,7 +138,7 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except OSError as error:
         raise LocalError(
-            f"operator key {path}: {error.strerror}; name an existing file that you can read"
+            f"operator key {path}: {error.strerror}; specify an existing file that you can read"
         ) from error
 
 

@@ -144,7 +144,7 @@ class KeySigner:
             signature = await wait_for_touch(signing, self.label, self.on_person)
         except (OSError, ValueError, asyncssh.Error) as error:
             raise Refused(
-                "signing", f"{self.label}: does not sign: {str(error) or 'it was not touched'}"
+                "signing", f"{self.label}: signing failed: {str(error) or 'it was not touched'}"
             ) from error
         return sshsig.armor(pair.public_data, namespace, signature)
 
@@ -232,7 +232,7 @@ async def find_signer(home: Home, operator_key: Path | None) -> Signer:
     if not found:
         raise Refused(
             "no_key",
-            "operator key: none found; create one with `ssh-keygen -t ed25519`, or name one with --operator-key",
+            "operator key: none found; create one with `ssh-keygen -t ed25519`, or specify one with --operator-key",
         )
     found[0].others = tuple(found[1:])
     return found[0]
@@ -244,7 +244,7 @@ async def login_keys(home: Home, operator_key: Path | None) -> list[Any]:
     if not found:
         raise Refused(
             "no_key",
-            "operator key: none found; create one with `ssh-keygen -t ed25519`, or name one with --operator-key",
+            "operator key: none found; create one with `ssh-keygen -t ed25519`, or specify one with --operator-key",
         )
     if len(found) == 1:
         _check_token(*found[0])
