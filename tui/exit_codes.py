@@ -11,11 +11,11 @@ OK, FAILED, USAGE, UNREACHABLE, NOT_AUTHORISED, TIMED_OUT, STALE = range(7)
 MEANINGS = {
     OK: "all done or accepted",
     FAILED: "refused or failed",
-    USAGE: "wrong usage, or an unknown or ambiguous name",
+    USAGE: "usage error, or an unknown or ambiguous name",
     UNREACHABLE: "not reachable, or the outcome is unknown",
     NOT_AUTHORISED: "not authorised",
-    TIMED_OUT: "not finished in time",
-    STALE: "another version is installed than the one that runs",
+    TIMED_OUT: "timed out",
+    STALE: "the installed version differs from the running one",
 }
 
 LOGIN_CODES = frozenset({"login", "no_key"})
@@ -26,19 +26,19 @@ CURES = {
     FAILED: "see `qd doctor`",
     USAGE: "see `qd --help`",
     UNREACHABLE: "see `qd nodes` and `qd doctor`",
-    NOT_AUTHORISED: "ask an admin of the mesh to give your key the role that this needs "
-    "(`qd operators grant KEY.pub --role ROLE`), or name another key with --operator-key",
+    NOT_AUTHORISED: "ask an admin of the mesh to grant your key the required role "
+    "(`qd operators grant KEY.pub --role ROLE`), or select another key with --operator-key",
     TIMED_OUT: "check with `qd nodes`, or allow more time with --timeout",
     STALE: "`qd update` restarts the agent with the installed version",
 }
 
 KEY_HINTS = {
     "revoked": "a revoked key can't be granted again: ask an admin to grant another one",
-    "key_expired": "ask an admin to grant it again with a later expiry-time, or name another key with --operator-key",
-    "from_address": "use it from an address that its from= allows, or name another key with --operator-key",
+    "key_expired": "ask an admin to grant it again with a later expiry-time, or select another key with --operator-key",
+    "from_address": "use it from an address that its from= allows, or select another key with --operator-key",
     "principal": "get a certificate that is issued for one of these names",
     "certificate": "get a new certificate",
-    "role": "ask an admin to grant your key that role, or name another key with --operator-key",
+    "role": "ask an admin to grant your key that role, or select another key with --operator-key",
     "not_touched": "touch the key when it blinks",
     "not_verified": "use a key that asks for its PIN or a fingerprint",
 }

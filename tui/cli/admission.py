@@ -65,7 +65,7 @@ async def _invite(scope: Scope) -> None:
 
     ttl_ms = int(scope.more["ttl"])
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
-        raise Fail(USAGE, "invite: a token can be valid for 1 s to 24 h; change --ttl")
+        raise Fail(USAGE, "invite: a token's lifetime must be from 1 s to 24 h; change --ttl")
     async with await scope.attach() as client:
         _of_mesh(client, scope.mesh, "invite")
         given = await ask_token(scope, client, ttl_ms)
@@ -74,14 +74,14 @@ async def _invite(scope: Scope) -> None:
         return
     out(str(given["token"]))
     say(
-        f"valid once, for {span_text(ttl_ms)}. On the new host, which has to reach {client.name} at "
+        f"single-use token, valid for {span_text(ttl_ms)}. On the new host, which must be able to reach {client.name} at "
         f"{', '.join(given['addrs'])}, run:"
     )
     say("  qd join TOKEN")
     if all(_loopback(addr) for addr in given["addrs"]):
         say(
             f"{client.name} listens on loopback only, so the token works only on this host; start it "
-            "with --bind :: for others"
+            "with --bind :: to admit other hosts"
         )
 
 
@@ -141,13 +141,13 @@ async def _join(scope: Scope, token: Token) -> None:
     if late_s > 0:
         say(
             f"by this host's clock the token expired {span_text(late_s * 1000)} ago; trying anyway, as "
-            "the other host's clock counts"
+            "the inviting host's clock decides"
         )
     link, met = await _knock(token)
     try:
         preview = await _call(link, ADMISSION)
         if preview.mesh != mesh:
-            raise RemoteError(f"token: it is for mesh {mesh}, but {met[0]} is a node of another one")
+            raise RemoteError(f"token: issued for mesh {mesh}, but {met[0]} belongs to another mesh")
         _tell_clock(preview)
         same = has_same_mesh(home, preview)
         if same and preview.state != "open":
@@ -155,12 +155,13 @@ async def _join(scope: Scope, token: Token) -> None:
             return
         make_folders(home, mesh)
         for folder in fix_permissions(home):
-            say(f"{folder}: other users could write to it; this is corrected")
+            say(f"{folder}: was writable by other users; permissions fixed")
         try:
             bundle = await _call(link, JOIN)
         except Unreachable as error:
             raise Unreachable(
-                f"token: {error}; it may be used up: get a new one with `qd invite`", maybe_arrived=True
+                f"token: {error}; it may have been used already: get a new one with `qd invite`",
+                maybe_arrived=True,
             ) from error
     finally:
         await link.close()
@@ -168,7 +169,9 @@ async def _join(scope: Scope, token: Token) -> None:
         joining = join_mesh(home, mesh, bundle, met)
     except LocalError as error:
         text = with_advice(str(error), "see `qd doctor`")
-        raise Fail(FAILED, f"{text}; then get a new token with `qd invite`: this one is used up") from error
+        raise Fail(
+            FAILED, f"{text}; then get a new token with `qd invite`: this one has been used"
+        ) from error
     if scope.json:
         document(_joined(home, joining, preview.node))
     else:
@@ -210,7 +213,7 @@ async def _knock(token: Token) -> tuple[Link, list[Addr]]:
             missed.append(str(error))
     if other is not None:
         raise Fail(FAILED, f"token: {other.sentence}; nothing was sent: get a new one with `qd invite`")
-    raise Unreachable(f"token: {', '.join(missed)}; check that the node runs and can be reached from here")
+    raise Unreachable(f"token: {', '.join(missed)}; check that the node is running and reachable from here")
 
 
 async def _call(link: Link, method: Method[Empty, Response]) -> Response:
@@ -227,7 +230,7 @@ def _tell_clock(preview: MeshPreview) -> None:
     if abs(off_ms) > CLOCK_WARNING_MS:
         way = "ahead of" if off_ms > 0 else "behind"
         say(
-            f"{preview.node}: its clock is {span_text(abs(off_ms))} {way} this host's; check the time service of both"
+            f"{preview.node}: its clock is {span_text(abs(off_ms))} {way} this host's; check time sync on both hosts"
         )
 
 
@@ -246,7 +249,7 @@ def _tell_same(scope: Scope, preview: MeshPreview) -> None:
         )
     else:
         out(
-            f"mesh {preview.mesh} is in {scope.home.config} already, "
+            f"mesh {preview.mesh} is already in {scope.home.config}, "
             f"with the same keys as on {preview.node}; nothing changed"
         )
 
@@ -282,16 +285,16 @@ def _joining_text(home: Home, joining: JoinPlan, by: str) -> str:
     """Describes what was received and the next steps."""
     mesh = joining.mesh
     here = f" --home {shlex.quote(str(home.root))}" if home.root else ""
-    done = "joined" if joining.created else "was here already; updated"
+    done = "joined" if joining.created else "already existed; updated"
     lines = [f"mesh {mesh} {done}, invited by {by}, in {home.config}"]
-    lines += [f"  made {path}" for path in joining.made]
+    lines += [f"  created {path}" for path in joining.made]
     lines += [f"  changed {path}" for path in joining.changed]
     added, had = joining.operators_added, joining.operators_had
-    lines.append(f"  operators: {added} added, {had} were listed here already")
+    lines.append(f"  operators: {added} added, {had} already listed")
     lines.append(
-        f"  your key on this machine is {joining.operator_fingerprint}; it may command the nodes of this machine."
+        f"  your key on this machine is {joining.operator_fingerprint}; it can control the nodes on this machine."
     )
-    lines.append("  to let it command all nodes of the mesh, run this where you ran `qd invite`:")
+    lines.append("  to let it control all nodes of the mesh, run this where you ran `qd invite`:")
     lines.append(f"    {_grant(home)}")
     lines += [
         "",
@@ -300,7 +303,7 @@ def _joining_text(home: Home, joining: JoinPlan, by: str) -> str:
         f"  qd nodes{here}",
     ]
     if not joining.created:
-        lines.append("nodes that run here already use the new key within seconds")
+        lines.append("nodes already running here will use the new key within seconds")
     return "\n".join(lines)
 
 
@@ -340,7 +343,7 @@ async def _rotate(scope: Scope) -> int:
         away_summary = (await all_nodes(client, client.mesh, away=False)).get("away")
         if away := _away(away_summary, before["away"]):
             say(
-                f"away: {away}; they can come back within {span_text(retire_ms)}, later they need a new `qd invite`"
+                f"away: {away}; they can rejoin within {span_text(retire_ms)}, after which they need a new `qd invite`"
             )
         if asks(scope):
             others = sum(row["state"] != "dead" for row in before["members"])
@@ -380,7 +383,7 @@ async def _without_the_dead(client: Client, keys: KeysResponse) -> KeysResponse:
         return keys
     names = ", ".join(dead.values())
     say(
-        f"{names}: stopped less than a minute ago, and could still get the new key; waiting until that is over"
+        f"{names}: stopped less than a minute ago, and could still get the new key; waiting for the minute to pass"
     )
     while dead.keys() & {row["id"] for row in keys["members"]}:
         await asyncio.sleep(POLL_EVERY_S)
@@ -405,7 +408,9 @@ def _check_retire(retire_ms: int) -> None:
     from agent.core.quantities import DEADLINE_MAX_MS
 
     if not RETIRE_MIN_MS <= retire_ms <= DEADLINE_MAX_MS:
-        raise Fail(USAGE, "rotate-key: the old key can work for 1 s to 7 days more; change --retire")
+        raise Fail(
+            USAGE, "rotate-key: the old key's grace period must be from 1 s to 7 days; change --retire"
+        )
 
 
 async def _wait_switched(client: Client, generation: int, until: float) -> KeysResponse:
@@ -429,9 +434,9 @@ def _tell_rotated(scope: Scope, mesh: str, keys: KeysResponse, before: KeysRespo
             or "the node that distributes it"
         )
         where = (
-            "all nodes still use the old one, and switch by themselves when it has arrived"
+            "all nodes still use the old one, and switch automatically once it arrives"
             if spreading
-            else "all others use it already"
+            else "all other nodes already use it"
         )
         text = f"mesh {mesh}: the new key has not reached {names} yet; {where}"
         click.echo(error_line(text, TIMED_OUT, "rotate-key"), err=True)

@@ -49,7 +49,7 @@ def alerts(scope: Scope, name: str | None, rules: bool) -> int:
       qd alerts
     """
     if rules and name is not None:
-        raise Fail(USAGE, "alerts: --rules and --test do different things; give one of them")
+        raise Fail(USAGE, "alerts: --rules and --test are mutually exclusive; use only one")
     if rules:
         return run(_rules(scope))
     return run(_alerts(scope) if name is None else _test(choose_mesh(scope), name))
@@ -92,7 +92,7 @@ async def _rules(scope: Scope) -> int:
     elif rules:
         out(rules_toml(rules))
     else:
-        say(f"mesh {client.mesh} has no alert; `qd contacts add NAME URL` turns the built-in ones on")
+        say(f"mesh {client.mesh} has no alert rules; `qd contacts add NAME URL` enables the built-in ones")
     return OK
 
 
@@ -162,7 +162,7 @@ def _meant(text: str, rows: Sequence[ListedAlert]) -> ListedAlert:
         raise Refused("unknown", f"{text}: no such alert; `qd alerts` lists them")
     if len(found) > 1:
         matches = ", ".join(f"{row.id} (mesh {row.mesh})" for row in found[:8])
-        raise Refused("ambiguous", f"{text}: matches the alerts {matches}; give one id")
+        raise Refused("ambiguous", f"{text}: matches the alerts {matches}; specify one id")
     return found[0]
 
 
@@ -212,7 +212,7 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
     if locator.view not in (*VIEWS, "alerts"):
         raise Fail(
             USAGE,
-            f"silence {text!r}: alerts can't be about {locator.view}; use a filter for fleet, daemons "
+            f"silence {text!r}: alerts don't apply to {locator.view}; use a filter for fleet, daemons "
             "or meshes, or `alerts NAME`",
         )
     try:
@@ -284,7 +284,7 @@ async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:
     if len(meshes) <= 1:
         return next(iter(meshes), None)
     if client.mesh not in meshes:
-        raise Refused("ambiguous", f"{name}: the meshes {', '.join(meshes)} have such a host; add --mesh")
+        raise Refused("ambiguous", f"{name}: this host name exists in meshes {', '.join(meshes)}; add --mesh")
     meshes.remove(client.mesh)
     say(f"{name}: using the node of mesh {client.mesh}; for {', '.join(meshes)} add --mesh")
     return client.mesh
@@ -307,7 +307,8 @@ async def _alert_of(
         if not (await client.fetch(CHECKS, Query(mesh=scope.mesh, name=text))).rows:
             return None
         raise Fail(
-            USAGE, f"silence {text}: this check has no alert now; for later ones write `checks name={text}`"
+            USAGE,
+            f"silence {text}: this check has no firing alert; to mute future alerts, use `checks name={text}`",
         )
     return None
 
@@ -335,5 +336,5 @@ async def _node_of(client: Client, mesh: str) -> Target:
         if r.get("state") in ("alive", "degraded") and not r.get("expired")
     ]
     if not up:
-        raise Refused("unknown_mesh", f"mesh {mesh}: {client.name} sees no running node of it")
+        raise Refused("unknown_mesh", f"mesh {mesh}: {client.name} sees no running node in that mesh")
     return target_of(min(up, key=lambda row: (row.get("kind") != "gateway", str(row.get("name")))), client)

@@ -106,25 +106,25 @@ def apply(
     """
     if check or schema:
         if (check and schema) or scope.more["show"] or restore is not None:
-            raise Fail(USAGE, "apply: give only one of --check, --schema, --show and --restore")
+            raise Fail(USAGE, "apply: use only one of --check, --schema, --show and --restore")
         if base is not None:
             raise Fail(USAGE, "apply: --base needs a mesh; use it with --dry-run instead")
         return _check(scope, spec) if check else _print_schema(spec)
     if scope.more["show"]:
         if spec is not None:
-            raise Fail(USAGE, "apply: --show prints the spec in force; leave out SPEC.toml")
+            raise Fail(USAGE, "apply: --show prints the active spec; omit SPEC.toml")
         if restore is not None:
-            raise Fail(USAGE, "apply: --show prints the spec in force; `qd specs show ID` prints another one")
+            raise Fail(USAGE, "apply: --show prints the active spec; `qd specs show ID` prints another one")
         if base is not None:
-            raise Fail(USAGE, "apply: --show prints the spec in force; leave out --base")
+            raise Fail(USAGE, "apply: --show prints the active spec; omit --base")
         return run(_show(scope))
     condition = None if confirm is None else new_condition(confirm)
     if restore is not None:
         if spec is not None:
-            raise Fail(USAGE, "apply: give either SPEC.toml or --restore ID")
+            raise Fail(USAGE, "apply: specify either SPEC.toml or --restore ID")
         return run(_restore(choose_mesh(scope), restore, condition, base))
     if spec is None:
-        raise Fail(USAGE, "apply: no file given; write `qd apply SPEC.toml`, or `qd apply --show`")
+        raise Fail(USAGE, "apply: no file given; use `qd apply SPEC.toml`, or `qd apply --show`")
     text = read_spec_file(spec)
     proposal = Proposal(spec, text, parse_spec(spec, text), condition, base)
     return run(_apply(choose_mesh(scope), proposal))
@@ -134,7 +134,7 @@ def _check(scope: Scope, path: str | None) -> int:
     from tui.cli.validate_spec import validate
 
     if path is None:
-        raise Fail(USAGE, "apply: no file given; write `qd apply --check SPEC.toml`")
+        raise Fail(USAGE, "apply: no file given; use `qd apply --check SPEC.toml`")
     text = read_spec_file(path)
     return validate(path, text, parse_spec(path, text), as_json=scope.json)
 
@@ -143,7 +143,7 @@ def _print_schema(path: str | None) -> int:
     from agent.spec.json_schema import spec_schema
 
     if path is not None:
-        raise Fail(USAGE, "apply: --schema takes no file; write `qd apply --schema >spec.schema.json`")
+        raise Fail(USAGE, "apply: --schema takes no file; use `qd apply --schema >spec.schema.json`")
     document(spec_schema())
     return OK
 
@@ -233,14 +233,14 @@ def _superseded_reason(scope: Scope, now: CurrentSpec, proposal: Proposal) -> st
     from agent.core.suggested_commands import with_mesh_option
 
     if proposal.is_edit:
-        reason = f"the spec was changed while you edited ({describe_spec(now)}); run `qd edit` again"
+        reason = f"the spec was changed while you were editing ({describe_spec(now)}); run `qd edit` again"
     elif now.op_id:
         reason = (
             f"the active spec is {now.op_id} ({describe_spec(now)}), not {proposal.base!r}; "
             "merge `qd apply --show` into your file, and pass the new id to --base"
         )
     else:
-        reason = "the mesh has no active spec; leave out --base"
+        reason = "the mesh has no active spec; omit --base"
     return with_mesh_option(reason, scope.mesh) if scope.mesh else reason
 
 
@@ -248,8 +248,8 @@ def _unconfirmed_reason(change: UnconfirmedChange) -> str:
     from agent.core.formatting import countdown
 
     return (
-        f"a spec by {change['by']} waits to be confirmed; run `qd confirm {change['id']}`, or wait "
-        f"{countdown(change['left_ms'] or 0)} until it is undone"
+        f"a spec by {change['by']} is awaiting confirmation; run `qd confirm {change['id']}`, or wait "
+        f"{countdown(change['left_ms'] or 0)} until it is rolled back"
     )
 
 
@@ -281,7 +281,7 @@ async def _show(scope: Scope) -> int:
             }
         )
     elif now.text is None:
-        say(f"mesh {goal.mesh}: no spec is in force")
+        say(f"mesh {goal.mesh}: no active spec")
     else:
         say(f"mesh {goal.mesh}: {describe_spec(now)}")
         print_spec(now.text)
@@ -325,7 +325,7 @@ def print_result(scope: Scope, command: str, result: ApplyResult) -> int:
     if result["result"] == "accepted":
         say(str(result["reason"]))
     for name in result["nodes"]["missed"]:
-        say(f"{name} did not answer; it gets the spec when it is back")
+        say(f"{name} did not respond; it will get the spec when it returns")
     if not scope.json:
         from agent.core.formatting import elapsed
 

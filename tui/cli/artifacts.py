@@ -110,7 +110,7 @@ async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> Non
     if scope.json:
         document({**result, "took_ms": round((time.monotonic() - began) * 1000, 1)})
     else:
-        wanted = "no further copies" if not replicas else f"{replicas} copies wanted"
+        wanted = "no further copies" if not replicas else f"{replicas} copies requested"
         out(
             f"{name}: {size(offer.size)} stored on {result['node']}, {wanted}; "
             f"sha256 {offer.hash}; see `qd chains`"
@@ -124,7 +124,7 @@ async def _send(scope: Scope, client: Client, offer: UploadSource, name: str, re
 
     signer = await find_signer(scope.home, scope.operator_key)
     signer = await choose_signer(signer, client, client.id, "put")
-    bar = Progress(f"putting {name}", offer.size)
+    bar = Progress(f"uploading {name}", offer.size)
     try:
         return await put_artifact(client, signer, offer, name, replicas, bar.at)
     finally:
@@ -186,7 +186,7 @@ async def _get(scope: Scope, name: str, output: Path | None) -> Download:
     if target.is_dir():
         target = target / name
     if not target.parent.is_dir():
-        raise Fail(USAGE, f"{target.parent}: no such directory; name one that you can write to")
+        raise Fail(USAGE, f"{target.parent}: no such directory; specify a writable directory")
     target, _ = resolve_guarded(target)
     began = time.monotonic()
     async with await attach_in_mesh(scope) as client:
@@ -194,17 +194,17 @@ async def _get(scope: Scope, name: str, output: Path | None) -> Download:
         message, signature = found.get("message"), found.get("signature")
         if not isinstance(message, bytes) or not isinstance(signature, str):
             raise RemoteError(
-                f"get {name}: {client.name} sent no valid signature; does it run another version?"
+                f"get {name}: {client.name} sent no valid signature; is it running a different version?"
             )
         signer = sshsig.verify(message, signature, NAMESPACE)
         put = decode_put(message).args
         if put.name != name:
-            raise RemoteError(f"get {name}: {client.name} answered with another file, {put.name}")
+            raise RemoteError(f"get {name}: {client.name} returned a different file, {put.name}")
 
         async def link() -> Link:
             return client.link
 
-        bar = Progress(f"getting {name}", put.size)
+        bar = Progress(f"downloading {name}", put.size)
         path = target.with_name(f".{target.name}.{put.hash[:12]}.part")
         source = LinkSource(client.name, link, FETCH_METHODS)
         want = WantedBlob(put.hash, put.size, put.list)

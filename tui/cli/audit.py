@@ -179,7 +179,7 @@ def grant(scope: Scope, key: str, role: str) -> None:
       qd operators grant ~/.ssh/id_ed25519.pub --role operate
     """
     line = _grant_line(key, role)
-    change = f"give the role {role} to {key if KEY_ITSELF.search(key) is None else line.split()[-1]} in"
+    change = f"grant the role {role} to {key if KEY_ITSELF.search(key) is None else line.split()[-1]} in"
     raise click.exceptions.Exit(run(_change(choose_mesh(scope), "grant_operator", {"line": line}, change)))
 
 
@@ -209,7 +209,7 @@ async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
     found = [row for row in rows if who in (row.fingerprint, row.comment)]
     if not found:
         known = ", ".join(sorted(str(row.comment) for row in rows))
-        raise Fail(USAGE, f"operators revoke: {who}: no such key in the mesh; there are {known or 'none'}")
+        raise Fail(USAGE, f"operators revoke: {who}: no such key in the mesh; known keys: {known or 'none'}")
     if len(found) > 1:
         keys = ", ".join(row.fingerprint for row in found)
         raise Fail(USAGE, f"operators revoke: {who}: several keys have that name; use a fingerprint: {keys}")
@@ -217,7 +217,7 @@ async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
     if not from_now and last is None:
         last = [0, 0, "0" * 16, 0]
     args = {"fingerprint": found[0].fingerprint, "last": None if from_now else last}
-    status = await _change(scope, "revoke_operator", args, f"take all rights from {who} in", made)
+    status = await _change(scope, "revoke_operator", args, f"revoke all access for {who} in", made)
     await _say_remaining_roles(scope, found[0])
     return status
 
@@ -280,11 +280,11 @@ async def _change(
         for kind, names in (made or {}).items():
             if kind == "patch":
                 out(
-                    f"[[patch]] entries that this key made: {', '.join(names)}; an admin has to apply the spec again"
+                    f"[[patch]] entries created by this key: {', '.join(names)}; an admin has to apply the spec again"
                 )
             elif names:
                 out(
-                    f"{kind} that this key made stay in force: {', '.join(names)}; replace or remove them with `qd {kind}`"
+                    f"{kind} created by this key remain active: {', '.join(names)}; replace or remove them with `qd {kind}`"
                 )
     return status
 
@@ -304,11 +304,11 @@ def _grant_line(key: str, role: str) -> str:
                 text = decode_text(file.read(KEYFILE_MAX_BYTES), "replace")
         except OSError as error:
             raise Fail(
-                USAGE, f"operators grant: {key}: {error.strerror}; name a file with a public key"
+                USAGE, f"operators grant: {key}: {error.strerror}; specify a public key file"
             ) from error
     lines = [line.strip() for line in text.splitlines() if line.strip() and not line.strip().startswith("#")]
     if len(lines) != 1 or "PRIVATE KEY" in text:
-        raise Fail(USAGE, f"operators grant: {what}: not a public key; name the file that ends in .pub")
+        raise Fail(USAGE, f"operators grant: {what}: not a public key; specify the .pub file")
     try:
         line = portable_line(lines[0], role)
         grant, parsed = parse_grant(line)

@@ -87,11 +87,11 @@ def checks(scope: Scope, nodes: tuple[str, ...] = ()) -> int:
         if error.code == "unknown" and len(nodes) == 1 and nodes[0] in checks.commands:
             arguments = "NAME URL" if nodes[0] == "add" else "NAME"
             raise Fail(
-                USAGE, f"checks {nodes[0]}: no check given; write `qd checks {nodes[0]} {arguments}`"
+                USAGE, f"checks {nodes[0]}: no check given; use `qd checks {nodes[0]} {arguments}`"
             ) from error
         if error.code == "unknown" and len(nodes) == 1 and run(read_list(scope, CHECKS, name=nodes[0])).rows:
             raise Fail(
-                USAGE, f"{nodes[0]}: that is a check, and no node; write `qd check {nodes[0]}`"
+                USAGE, f"{nodes[0]}: this is a check, not a node; use `qd check {nodes[0]}`"
             ) from error
         raise
     if locator:
@@ -244,7 +244,7 @@ def check(scope: Scope, name: str) -> int:
         )
     if len(found.rows) > 1:
         meshes = ", ".join(sorted(str(row.mesh) for row in found.typed_rows()))
-        raise Fail(USAGE, f"{name}: the meshes {meshes} have such a check; name one with --mesh")
+        raise Fail(USAGE, f"{name}: this check exists in meshes {meshes}; select one with --mesh")
     if scope.json:
         document(found.rows[0])
     else:

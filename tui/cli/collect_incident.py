@@ -121,7 +121,7 @@ class IncidentCollector:
             except Refused:  # an older agent
                 is_masked = False
             if not is_masked:
-                what = f"{client.name} can't mask the values of `qd secrets`, so the file may have some"
+                what = f"{client.name} can't mask the values of `qd secrets`, so the file may contain some"
                 self._missing[f"{what}; save it --via an up-to-date host that has them"] = None
 
     async def _commands(self) -> list[AuditRecord]:
@@ -142,7 +142,7 @@ class IncidentCollector:
         try:
             return await request
         except (QuarterdeckError, TimeoutError) as error:
-            self._missing[f"missing: {what}: {str(error) or 'no answer in time'}"] = None
+            self._missing[f"missing: {what}: {str(error) or 'timed out'}"] = None
             return None
 
     async def _first_frame(self) -> WatchFrame:
@@ -158,7 +158,7 @@ class IncidentCollector:
         else:
             found = await self._or_missing(spec.name, request) or Listing()
         self._gaps[spec.name] = next(Listing(missing=found.missing, notes=found.notes).parts(0))
-        lines = [f"{name} did not answer" for name in sorted(found.missing.silent)]
+        lines = [f"{name} did not respond" for name in sorted(found.missing.silent)]
         found.missing.silent.clear()
         self._missing |= dict.fromkeys(f"missing: {line}" for line in (*lines, *found.lines()))
         return found.rows
@@ -197,7 +197,7 @@ class IncidentCollector:
         pages = await asyncio.gather(*map(page, hosts[:PAGES_MAX]))
         found = {row["id"]: page for row, page in zip(hosts, pages, strict=False) if page is not None}
         if lacking := [row["name"] for row in hosts if row["id"] not in found]:
-            self._missing[f"missing: the page of {name_list(lacking, NAMES_MAX)}"] = None
+            self._missing[f"missing: the details of {name_list(lacking, NAMES_MAX)}"] = None
         return found
 
     async def _logs(self, services: Iterable[Row], remove: Callable[[str], str]) -> list[ServiceLog]:
@@ -236,7 +236,7 @@ class IncidentCollector:
                             lines.clear()
             except (QuarterdeckError, TimeoutError) as error:
                 if not (isinstance(error, Refused) and error.code == "unknown"):  # it never ran
-                    lack = str(error) or "no answer in time"
+                    lack = str(error) or "timed out"
             if len(lines) > limit:
                 lack = f"all but the last {limit:,} lines; `qd logs --since` has them"
             if lack:

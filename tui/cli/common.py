@@ -142,7 +142,7 @@ def read_input(path: str, most_bytes: int, what: str, too_large: str) -> bytes:
             with Path(path).expanduser().open("rb") as file:
                 data = file.read(most_bytes + 1)
     except OSError as error:
-        raise Fail(USAGE, f"{path}: {error.strerror or error}; name a {what} that you can read") from error
+        raise Fail(USAGE, f"{path}: {error.strerror or error}; specify a readable {what}") from error
     if len(data) > most_bytes:
         raise Fail(USAGE, f"{path}: larger than {most_bytes} bytes{too_large}")
     return data

@@ -47,7 +47,7 @@ def _within_ms(ctx: click.Context, param: click.Parameter, value: str | None) ->
     except ValueError as error:
         raise Fail(USAGE, f"--confirm {value}: {error}") from error
     if within_ms < CONFIRM_MIN_MS:
-        raise Fail(USAGE, f"--confirm {value}: too short; give 5s at least")
+        raise Fail(USAGE, f"--confirm {value}: too short; use at least 5s")
     return within_ms
 
 
@@ -66,7 +66,7 @@ def command_words(ctx: click.Context, param: click.Parameter, value: str | None)
         raise Fail(USAGE, f"--{param.name}: no command given")
     if value is not None and (found := SHELL_OPERATOR.search(QUOTED.sub("", value))):
         say(
-            f"--{param.name}: no shell reads it, so `{found[0]}` is only an argument; write \"sh -c '…'\" for that"
+            f"--{param.name}: runs without a shell, so `{found[0]}` is only an argument; write \"sh -c '…'\" for that"
         )
     return words
 
@@ -75,14 +75,16 @@ def warn_of_old_hosts(condition: Condition | None, targets: Sequence[Target]) ->
     """Names the hosts on which `qd confirm` can't tell whether a change has locked them."""
     rows = (target.row for target in targets if condition is not None and target.row is not None)
     if old := [row["name"] for row in rows if supports(row, UNDOING) and not supports(row, NEW_CONNECTIONS)]:
-        say(f"{some_names(old)}: an older version, so try a new login there yourself before you confirm")
+        say(f"{some_names(old)}: older version, so test a new login manually before you confirm")
 
 
 def say_unconfirmed(condition: Condition | None, done: bool) -> None:
     """Says what has to be done so that a change stays."""
     if condition is not None and done:
         within = duration_text(condition["within_ms"])
-        say(f"to keep this, run `qd confirm {condition['id']}` within {within}; otherwise it is undone")
+        say(
+            f"to keep this, run `qd confirm {condition['id']}` within {within}; otherwise it will be rolled back"
+        )
 
 
 @click.command(cls=QdCommand)
@@ -133,12 +135,12 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
             and (row["since_ms"] or 0) < max(ages, default=DEADLINE_MAX_MS)
         }
         for line in missing.without(missing.old).lines():  # first: a change that is not found may wait there
-            say(f"{line}; changes that wait there are undone")
+            say(f"{line}; pending changes there will be rolled back")
         for note in found.notes:
             if note.node not in missing.silent:
                 say(f"{note.node}: {note.text}")
         if missing.old:
-            say(too_old(*missing.old, to="undo a change by itself"))
+            say(too_old(*missing.old, to="roll back a change automatically"))
         if scope.more["dry_run"]:
             return _list(scope, waiting)
         signer = await scope.signer()
@@ -152,7 +154,8 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
                 say(line)
             if not click.confirm("keep these changes?", err=True):
                 raise Fail(
-                    FAILED, "confirm: nothing was confirmed; the changes are undone when their time is over"
+                    FAILED,
+                    "confirm: nothing was confirmed; the changes will be rolled back at their deadline",
                 )
         rows = await confirm_changes(client, chosen, signer, force=force, home=scope.home)
     if scope.json:
@@ -160,7 +163,7 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
     else:
         _tell(rows)
     if unreached:
-        text = f"confirm {some_names(unreached)}: nothing was confirmed there; run `qd confirm` again in time"
+        text = f"confirm {some_names(unreached)}: nothing was confirmed there; run `qd confirm` again before the deadline"
         say(error_line(text, UNREACHABLE, "confirm"))
     return max([*map(exit_status, rows), UNREACHABLE if unreached else OK])
 
@@ -171,16 +174,16 @@ def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> l
     known = {change.id for change in changes}
     for text in ids:
         if text not in known:
-            hint = "`qd confirm --dry-run` lists what waits, and `qd audit` what was undone"
-            raise Refused("unknown", f"{text}: no such change waits to be confirmed; {hint}")
+            hint = "`qd confirm --dry-run` lists pending changes, and `qd audit` shows rollbacks"
+            raise Refused("unknown", f"{text}: no such change is awaiting confirmation; {hint}")
     named = [row for row, change in zip(waiting, changes, strict=True) if change.id in ids]
     chosen = named if ids else list(own)
     if not chosen:
         others = ", ".join(sorted(known))
         say(
-            f"none of your changes waits to be confirmed; those of others: {others}"
+            f"none of your changes is awaiting confirmation; changes by others: {others}"
             if others
-            else "nothing waits to be confirmed; `qd audit` shows what was undone"
+            else "nothing is awaiting confirmation; `qd audit` shows what was rolled back"
         )
     return chosen
 
@@ -201,7 +204,7 @@ def _list(scope: Scope, waiting: Sequence[Row]) -> int:
     if scope.json:
         document([{key: row.get(key) for key in KEYS} for row in waiting])
     else:
-        out("\n".join(_lines(waiting)) or "nothing waits to be confirmed")
+        out("\n".join(_lines(waiting)) or "nothing is awaiting confirmation")
     return OK
 
 
@@ -228,4 +231,4 @@ def _tell(rows: Sequence[Row]) -> None:
         else:
             print_failure("confirm", str(change.node), row)
     for what, nodes in kept.items():
-        out(f"{what}: stays on {', '.join(sorted(nodes))}")
+        out(f"{what}: kept on {', '.join(sorted(nodes))}")

@@ -105,7 +105,7 @@ def add(
         "ping_ms": ping_ms,
         "test": not no_test,
     }
-    does = f"is requested every {span_text(ping_ms)}" if ping_ms else "gets the built-in alerts"
+    does = f"is pinged every {span_text(ping_ms)}" if ping_ms else "gets the built-in alerts"
     does = "gets the alerts that name it" if no_builtin and not ping_ms else does
     if report is not None:
         times = _report_times(what, report, service, is_ping=ping_ms is not None)
@@ -121,8 +121,8 @@ def _report_times(what: str, schedule: str, service: str, *, is_ping: bool) -> R
     try:
         check_timezone(times.timezone)
     except ValueError:
-        fix = "put one before the command, such as TZ=Europe/Berlin"
-        raise Fail(FAILED, f"{what}: --report: the time zone of this machine has no name; {fix}") from None
+        fix = "set TZ for the command, such as TZ=Europe/Berlin"
+        raise Fail(FAILED, f"{what}: --report: can't determine this machine's time zone; {fix}") from None
     if why := report_problem(times, service, is_ping=is_ping):
         raise Fail(USAGE, f"{what}: --report: {why}")
     return times
@@ -134,7 +134,7 @@ def _interval_ms(text: str) -> int:
     except ValueError as error:
         raise Fail(USAGE, f"contacts add: --ping: {error}") from error
     if not PING_MIN_MS <= interval_ms <= PING_MAX_MS:
-        raise Fail(USAGE, f"contacts add: --ping {text}: out of range; give from 5s to 1d")
+        raise Fail(USAGE, f"contacts add: --ping {text}: out of range; use 5s to 1d")
     return interval_ms
 
 

@@ -110,7 +110,7 @@ def octal(ctx: click.Context, param: click.Parameter, value: str | None) -> int 
 def user_name(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     """Accepts the name or number of a user, without a group."""
     if value is not None and (not value or ":" in value or not value.isprintable() or " " in value):
-        raise Fail(USAGE, f"--owner {value}: not a user; write a name such as www-data, without a group")
+        raise Fail(USAGE, f"--owner {value}: not a user; use a name such as www-data, without a group")
     return value
 
 
@@ -186,12 +186,12 @@ def _usage_hint(sources: Sequence[str], to: str) -> str:
         fetch = shlex.join(
             ["qd", "ssh", node, "cat", shlex.quote(f"/{path}")]
         )  # the host's shell reads it again
-        return f"files are copied to nodes only; to fetch one, write `{fetch} > FILE`"
+        return f"files are copied to nodes only; to fetch one, use `{fetch} > FILE`"
     node, mark, path = to.rpartition(":")
     if sources and node.strip() and mark:
         is_home = not path or path.startswith(("~", "."))
-        return f"no absolute path; write {shlex.quote(node + ':/' + ('DIR/' if is_home else path))}"
-    return "no file or no destination; write `qd copy FILE NODE:/DIR/`"
+        return f"not an absolute path; use {shlex.quote(node + ':/' + ('DIR/' if is_home else path))}"
+    return "missing file or destination; use `qd copy FILE NODE:/DIR/`"
 
 
 async def _copy(
@@ -386,6 +386,6 @@ def warn(rows: Sequence[CopyResult], to: Destination) -> None:
         names = [row["node"] for row in new if row["open_to_all"] is not False]
         if names and not Path(file).stat().st_mode & READABLE_BY_OTHERS:
             say(
-                f"{file}: closed to others here, but all users can read the new file on {', '.join(names)}; "
+                f"{file}: not world-readable here, but all users can read the new file on {', '.join(names)}; "
                 "copy it again with --mode 600"
             )

@@ -90,7 +90,7 @@ def command(
 
     require_linux("demo")
     if showcase and (plan or check):
-        raise Fail(USAGE, "demo: --showcase has its own fleet and incidents; leave out --fleet and --check")
+        raise Fail(USAGE, "demo: --showcase has its own fleet and incidents; omit --fleet and --check")
     has_console = not (headless or check)
     if has_console and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise Fail(USAGE, "demo: needs a terminal for the console; use --headless")
@@ -193,7 +193,7 @@ async def _stay(fleet: Fleet, ended: Ending, as_json: bool, for_s: float | None)
         json_line(fleet.document())
     else:
         out(f"qd nodes --home {fleet.home.root}")
-        say("Ctrl+C ends the fleet")
+        say("Ctrl+C stops the fleet")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(for_s):
             await ended.event.wait()

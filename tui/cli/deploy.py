@@ -147,7 +147,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
         raise Fail(USAGE, "deploy: --name works for one host only; without it each node gets its hostname")
     wheels = scope.more["wheels"]
     if wheels is not None and not wheels.is_dir():
-        raise Fail(USAGE, f"--wheels {wheels}: not a folder; name one that has wheels (*.whl)")
+        raise Fail(USAGE, f"--wheels {wheels}: not a folder; specify one that contains wheels (*.whl)")
     async with AsyncExitStack() as stack:
         there = await inspect_hosts(scope, tasks, stack)
         if not there:

@@ -35,13 +35,13 @@ def du(scope: Scope, place: str) -> int:
     """
     node, colon, rest = place.partition(":/")
     if not node or not colon:
-        raise Fail(USAGE, f"du {place!r}: give a node and a whole path, such as web-1:/var")
+        raise Fail(USAGE, f"du {place!r}: specify a node and an absolute path, such as web-1:/var")
     most = min(ENTRIES_MAX, scope.more["limit"] or ENTRIES)
     found = run(read_list(scope, DU, [node], path=host_text(f"/{rest}"), limit=most))
     _raise_refusal(found)
     sort_rows(found, lambda entry: -(entry.size_bytes or 0))
     if found.missing.names and not found.rows and not scope.json:
-        return print_list(scope, DU, found, by_name=True, empty="du: no answer")
+        return print_list(scope, DU, found, by_name=True, empty="du: no response")
     return print_list(scope, DU, found, by_name=True)
 
 

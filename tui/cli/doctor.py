@@ -158,7 +158,7 @@ async def _of_home(scope: Scope) -> list[Check]:
     known = [mesh for mesh in meshes_with_hosts(home) if scope.mesh in (None, mesh)]
     if scope.mesh is not None and scope.mesh not in (*home.meshes(), *known):
         has = ", ".join(home.meshes()) or "none"
-        raise Fail(USAGE, f"mesh {scope.mesh}: not known on this machine; it has {has}")
+        raise Fail(USAGE, f"mesh {scope.mesh}: not known on this machine; known meshes: {has}")
     if scope.mesh is None:
         forgotten = KnownHosts(home).forgotten_meshes()
         known = [mesh for mesh in known if mesh not in forgotten]
@@ -216,7 +216,7 @@ def local_checks(home: Home, entries: list[RunEntry], asks_hosts: bool = False) 
                 False if home == deployed_home() else None,
                 no_agent_text(
                     home,
-                    "`qd deploy HOST` adds a host, or finishes one, and needs none; `qd agent` starts one",
+                    "`qd deploy HOST` adds a host or finishes its setup without a local agent; `qd agent` starts one",
                 ),
             )
         )
@@ -253,7 +253,7 @@ def _key_checks(home: Home) -> list[Check]:
     for path in sorted(home.state.glob("*/*/identity_ed25519")):
         node = path.parent.name
         try:
-            read_identity(path, "node key", f"restore it from a copy, or run `qd rekey {node}`")
+            read_identity(path, "node key", f"restore it from a backup, or run `qd rekey {node}`")
         except LocalError as error:
             checks.append(_check("node key", False, str(error), node))
     return checks
@@ -294,7 +294,7 @@ def _operators(home: Home) -> Check:
         return _check(
             "operators",
             False,
-            f"{path}: missing, so no key may command the nodes of this machine; `qd init` creates it",
+            f"{path}: missing, so no key can control the nodes on this machine; `qd init` creates it",
         )
     operators = Operators(path)
     count = len(operators.lines)
@@ -305,7 +305,7 @@ def _operators(home: Home) -> Check:
         return _check(
             "operators",
             False,
-            f"{path}: empty, so no key may command the nodes of this machine; add a public key",
+            f"{path}: empty, so no key can control the nodes on this machine; add a public key",
         )
     return _check("operators", True, f"{counted(count, 'key')} in {path}")
 
@@ -363,7 +363,7 @@ def _multicast(home: Home) -> Check:
     from tui.client.nearby_agents import is_mdns_off
 
     if is_mdns_off(home):
-        return _check("mDNS", True, "switched off by QD_NO_MDNS or no_mdns, so multicast was not tried")
+        return _check("mDNS", True, "disabled by QD_NO_MDNS or no_mdns, so multicast was not tried")
     groups = (
         (socket.AF_INET, socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, MDNS_GROUP, struct.pack("=l", 0)),
         (socket.AF_INET6, socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, MDNS_GROUP_IPV6, struct.pack("@I", 0)),
@@ -378,7 +378,7 @@ def _multicast(home: Home) -> Check:
         else:
             return _check("mDNS", True, f"multicast group {group} can be joined")
     text = (
-        f"multicast doesn't work here ({refusal}), so nodes don't find each other on the local "
+        f"multicast doesn't work here ({refusal}), so nodes can't discover each other on the local "
         "network; start them with --join HOST:PORT"
     )
     return _check("mDNS", None, text)
@@ -394,7 +394,7 @@ async def _ask(home: Home, entry: RunEntry) -> list[Check]:
     try:
         client = await attach_entry(home, entry, timeout_s=None if hanging else BUSY_TIMEOUT_S)
     except QuarterdeckError as error:
-        text = f"process {entry.pid} runs but doesn't answer: {error}; see its log, or stop it"
+        text = f"process {entry.pid} is running but doesn't respond: {error}; see its log, or stop it"
         if hanging:
             text = hanging_text(entry).removeprefix(f"{entry.name}: ")
         return [_check("answers", False, text, entry.name)]
@@ -411,7 +411,9 @@ async def _cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
     dead = {row["id"] for row in (await all_nodes(client, client.mesh))["rows"] if row["state"] == "dead"}
     hosts = [host for host in KnownHosts(scope.home).all() if host.id in dead and host.login and host.addr]
     runs = await asyncio.gather(*map(agent_runs, hosts[:LOGINS_TRIED]))
-    text = "its agent runs, but has no link to {}; check port 7420 between them, and use `--via {}` meanwhile"
+    text = (
+        "its agent is running, but can't reach {}; check port 7420 between them, and use `--via {}` meanwhile"
+    )
     return [
         _check("cut off", False, text.format(client.name, host.name), host.name)
         for host, is_running in zip(hosts, runs, strict=False)
@@ -467,7 +469,7 @@ async def _of_hosts(rows: list[NodeInfo], hosts: Mapping[str, HostRuntime], old:
         if row["state"] == "dead":
             expected = not is_host(row) or row.get("planned")
             checks.append(
-                _check("state", None if expected else False, f"dead; `qd node {name}` says why", name)
+                _check("state", None if expected else False, f"dead; `qd node {name}` shows why", name)
             )
         elif row["state"] == "degraded":
             # This code stands for a state disk that can't be written, and for a Python that is gone.
@@ -501,7 +503,7 @@ def _clock(hello: Hello, asked: float, took_s: float, name: str) -> list[Check]:
     skew = wall - (asked + took_s / 2) * 1000
     off = max(0.0, abs(skew) - took_s * 500)
     if off > CLOCK_LIMIT_MS:
-        text = f"{off / 1000:.0f} s {'ahead of' if skew > 0 else 'behind'} this host; check its time service"
+        text = f"{off / 1000:.0f} s {'ahead of' if skew > 0 else 'behind'} this host; check its time sync"
         return [_check("clock", False, text, name)]
     return [_check("clock", True, f"within {max(1, round(took_s * 500))} ms of this host", name)]
 

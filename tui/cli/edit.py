@@ -133,11 +133,11 @@ def edit(scope: Scope) -> int:
         return run(_send_draft(scope, proposal, draft))
     except Fail as error:
         if _is_changed(draft, original) and str(draft) not in str(error):
-            raise Fail(error.status, f"{error} (your text is kept in {draft})") from error
+            raise Fail(error.status, f"{error} (your edits are saved in {draft})") from error
         raise
     except BaseException:
         if _is_changed(draft, original):
-            say(f"your text is kept in {draft}")
+            say(f"your edits are saved in {draft}")
         raise
     finally:
         if not _is_changed(draft, original):
@@ -210,10 +210,10 @@ async def _send_draft(scope: Scope, proposal: Proposal, draft: Path) -> int:
         target, current = await _read_active(scope, client)
         result = await review_and_send(scope, target, current, proposal)
     if result is None:
-        say(f"your text is kept in {draft}")
+        say(f"your edits are saved in {draft}")
         return OK
     if result["result"] in TAKEN:
         draft.unlink(missing_ok=True)
     else:
-        result["reason"] = f"{result['reason']} (your text is kept in {draft})"
+        result["reason"] = f"{result['reason']} (your edits are saved in {draft})"
     return print_result(scope, "edit", result)

@@ -43,7 +43,7 @@ def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
         say(f"Another agent was found: {reached[0]}; `qd {reached[0].options}` opens the console there.")
     say("  m  create a mesh on this machine, and open the console")
     say("  j  join a mesh, with the token that `qd invite` prints on one of its hosts")
-    say("  d  try the demo: a fleet on this machine that ends when you quit")
+    say("  d  try the demo: a fleet on this machine that stops when you quit")
     say("  q  quit")
     choice = click.prompt("your choice", type=click.Choice(["m", "j", "d", "q"]), default="d", err=True)
     if choice == "q":

@@ -27,7 +27,7 @@ class _WithJob(click.Command):
         at = args.index("--") if "--" in args else len(args)
         rest = super().parse_args(ctx, args[:at])
         if ctx.params.get("job") and not ctx.resilient_parsing:
-            raise Fail(USAGE, "heartbeat: more than one NAME; write `qd heartbeat NAME -- COMMAND`")
+            raise Fail(USAGE, "heartbeat: more than one NAME; use `qd heartbeat NAME -- COMMAND`")
         ctx.params["job"] = tuple(args[at + 1 :])
         return rest
 

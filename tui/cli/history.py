@@ -53,7 +53,7 @@ def history(scope: Scope, node: str, span: str) -> None:
     except ValueError as error:
         raise Fail(USAGE, f"history: --for {span!r}: {error}") from error
     if span_ms < LEAST_MS:
-        raise Fail(USAGE, f"history: --for {span!r}: too short; give at least 5m")
+        raise Fail(USAGE, f"history: --for {span!r}: too short; use at least 5m")
     run(_history(scope, node, span_ms))
 
 
@@ -122,7 +122,7 @@ def page(target: Target, response: History, cells: int) -> list[str]:
     from agent.views.spans import line_text
 
     holder = response.get("from_replica")
-    whose = f"from the copy of its log on {holder}" if holder else "reported by itself"
+    whose = f"from the copy of its log on {holder}" if holder else "reported by the node"
     last = f", last recorded {formatting.date(formatting.number(response.get('last_ms')))}"
     lines = load_graphs(
         response["course"], cells, LINES, glyphs=GLYPH_SETS["unicode" if _has_dots() else "ascii"]

@@ -43,7 +43,7 @@ def init(scope: Scope) -> None:
     home = scope.home
     mended = [str(folder) for folder in fix_permissions(home)]
     for folder in mended:
-        say(f"{folder}: other users could write to it; this is corrected")
+        say(f"{folder}: was writable by other users; permissions fixed")
     if scope.json:
         document(
             {
@@ -65,9 +65,9 @@ def init_text(scope: Scope, founding: BootstrapPlan) -> str:
     config, mesh = scope.home.config, founding.mesh
     here = f" --home {shlex.quote(str(scope.home.root))}" if scope.home.root else ""
     lines = [
-        f"mesh {mesh} exists already in {config}" if founding.existed else f"mesh {mesh} created in {config}"
+        f"mesh {mesh} already exists in {config}" if founding.existed else f"mesh {mesh} created in {config}"
     ]
-    lines += [f"  made {path}" for path in founding.made]
+    lines += [f"  created {path}" for path in founding.made]
     lines += [
         f"  your key {founding.operator_fingerprint} is its admin",
         "",
@@ -124,12 +124,12 @@ async def _spawn(scope: Scope) -> None:
         found = await wait_until_ready(start(scope.home, mesh, kind, name, tags, seat))
     except Hanging as error:
         hanging = error.entry
-        question = f"{hanging.name} hangs: end its process {hanging.pid} and start it again?"
+        question = f"{hanging.name} is unresponsive: terminate process {hanging.pid} and restart it?"
         if must_confirm(yes=False, as_json=scope.json) and not click.confirm(
             question, default=True, err=True
         ):
             raise Fail(
-                FAILED, f"{hanging.name}: not confirmed; its process {hanging.pid} still hangs"
+                FAILED, f"{hanging.name}: not confirmed; its process {hanging.pid} is still unresponsive"
             ) from error
         found = await restart_hanging(scope.home, hanging)
     except SpawnFailed as error:

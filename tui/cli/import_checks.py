@@ -86,10 +86,8 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
     if conversion.present:
         say(f"{counted(conversion.present, 'monitor')} skipped, because the active spec has the same check")
     elif not conversion.carried:
-        raise Fail(FAILED, f"{file}: no monitor could be carried over; see the reasons above")
-    say(
-        f"{conversion.carried} of {counted(len(source.monitors), 'monitor')} carried over; nothing was applied"
-    )
+        raise Fail(FAILED, f"{file}: no monitor could be converted; see the reasons above")
+    say(f"{conversion.carried} of {counted(len(source.monitors), 'monitor')} converted; nothing was applied")
     return OK
 
 
@@ -103,7 +101,7 @@ def _read(file: str, environment: Mapping[str, str]) -> Source:
         if file != STDIN and (database := read_kuma_database(Path(file).expanduser())):
             source = read_database(database)
         elif (data := read_input(file, JSON_MAX_BYTES, "file", f"; {TAKES}")).startswith(MAGIC):
-            raise LocalError("a database can't be read from a pipe; name its file")
+            raise LocalError("a database can't be read from a pipe; specify its path")
         else:
             source = read_document(decode_text(data), environment)
     except ValueError as error:
@@ -122,7 +120,7 @@ def _environment(env_files: Sequence[str]) -> dict[str, str]:
 
     environment = dict(os.environ)
     for file in env_files:
-        text = read_text(file, ENV_FILE_MAX_BYTES, "file", "; give a file of NAME=VALUE lines")
+        text = read_text(file, ENV_FILE_MAX_BYTES, "file", "; specify a file of NAME=VALUE lines")
         try:
             environment |= parse_env_file(text)
         except LocalError as error:
@@ -145,7 +143,7 @@ async def _read_mesh(scope: Scope) -> tuple[Sequence[CheckSpec], MeshTargets]:
         if not (scope.via or scope.mesh or scope.home.meshes()):
             return (), NO_MESH
     if spec is None:
-        say("the spec in force can't be read now, so it may have checks of the same names")
+        say("can't read the active spec, so check names may conflict with existing ones")
         return (), targets
     if targets is NO_MESH:
         say("the mesh's hosts and containers can't be read now, so their names are not translated")
@@ -175,7 +173,7 @@ async def _store(scope: Scope, secrets: Sequence[Secret]) -> int:
         existing = {row.name for row in (await client.fetch(SECRETS, Query(mesh=client.mesh))).typed_rows()}
         for secret in secrets:
             if secret.name in existing:
-                say(f"secret {secret.name}: exists already, and keeps its value")
+                say(f"secret {secret.name}: already exists, value unchanged")
             elif secret.value is not None:
                 signer, fields = await scope.signer(), {"name": secret.name}
                 result = await store_value(

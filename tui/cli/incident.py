@@ -51,7 +51,7 @@ def incident(ctx: click.Context, scope: Scope, since: int | None, output: Path |
         now_ms = round(time.time() * 1000)
         from_ms = now_ms - DEFAULT_MS if since is None else since
         if not 0 < now_ms - from_ms <= SPAN_MAX_MS:
-            raise Fail(USAGE, "incident: --since: a time in the last 24 hours expected, such as 40m")
+            raise Fail(USAGE, "incident: --since: expected a time in the last 24 hours, such as 40m")
         run(_write(scope, from_ms, output))
 
 
@@ -77,7 +77,7 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
         else:
             write_file(path.resolve(), data, durable=True)
     except OSError as error:
-        raise Fail(FAILED, f"{path}: {error.strerror or error}; name another file with -o") from error
+        raise Fail(FAILED, f"{path}: {error.strerror or error}; specify another file with -o") from error
     if scope.json:
         document({"file": str(path), "bytes": len(data), "from_ms": found.from_ms, "to_ms": found.to_ms})
     else:

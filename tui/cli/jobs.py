@@ -137,7 +137,7 @@ async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> in
         if "retry" in fields and not supports(client.hello, SETTLING):
             raise Refused("old_build", too_old(client.name, to="take --retry"))
         if verb == "job_resume" and (failed := [host["node"] for host in job.hosts if host["failed"]]):
-            about += f", {'beginning with' if retry else 'without'} {some_names(failed)}"
+            about += f", {'starting with' if retry else 'without'} {some_names(failed)}"
         ops = [(Target.agent(client, job.id), fields)]
         (result,) = await send_op(scope, verb, ops, f"{word} {about}?")
     if scope.json:

@@ -34,38 +34,39 @@ UNITS = {"share": ", 0 to 1", "time": ", as Unix time in milliseconds", "size": 
 
 def _of_list(spec: ListSpec) -> Answer:
     commands = f"`qd {spec.command_name}`" + ("" if spec is SERVICES else f", `qd view {spec.name}`")
-    commands += "; `qd view services` adds units and containers in trouble" * (spec is DAEMONS)
+    if spec is DAEMONS:
+        commands += "; `qd view services` adds units and containers with problems"
     keys = {key: field.described(UNITS.get(field.kind, "")) for key, field in spec.fields.items()}
     return Answer(commands, MANY, keys)
 
 
 OP = {
-    "op_id": "id of the command, also in the audit; null: nothing was sent",
-    "target": "name of the node that it was for",
+    "op_id": "id of the command, also in the audit log; null: nothing was sent",
+    "target": "name of the target node",
     "id": "the id of that node",
     "mesh": "its mesh",
     "op": "the command: `kill`, `drain`, `maintenance_enter` …",
-    "result": "`done`, `accepted` (it takes time), `refused`, `unreachable`, `unknown` (it may have arrived)",
+    "result": "`done`, `accepted` (still in progress), `refused`, `unreachable`, `unknown` (it may have arrived)",
     "state": "state of the target afterwards",
     "reason": "why it was refused or failed",
-    "code": "the reason for scripts: `role`, `expired`, `timed_out` …",
+    "code": "machine-readable reason: `role`, `expired`, `timed_out` …",
     "route": "how it was sent: `local`, `direct`, or `relay` (through another node)",
     "recorded": "`replicated`: other nodes have the record, too; `local`: only the target has it",
-    "took_ms": "time from the command to the answer",
+    "took_ms": "time from the command to the response",
     "skew_ms": "how far the target's clock is ahead of this machine's",
 }
 
-CONFIRM_ID = "with `--confirm`: the id for `qd confirm`; null: nothing waits"
+CONFIRM_ID = "with `--confirm`: the id for `qd confirm`; null: nothing is pending"
 
 ANSWERS: dict[str, Answer] = {
     "nodes": Answer(
         "`qd nodes`, `qd view fleet`",
         MANY,
         {
-            "id": "16 hex digits, made from the node's key",
+            "id": "16 hex digits, derived from the node's key",
             "name": "its name",
             "mesh": "its mesh",
-            "kind": "`gateway`, `broker`, `compute`, `registry`, `console`, or a word of your own",
+            "kind": "`gateway`, `broker`, `compute`, `registry`, `console`, or a custom kind",
             "state": (
                 "`joining`, `alive`, `degraded`, `updating`, `draining`, `leaving`, `dead`; null: its "
                 "mesh can't be reached"
@@ -73,12 +74,12 @@ ANSWERS: dict[str, Answer] = {
             "since_ms": "time in this state",
             "reason": "why it is in this state, or which services of its host have failed",
             "causes": (
-                "the same for scripts: an array of `code` (`daemon_down`, `daemon_unhealthy`, `disk`, `memory`, `cpu`, "
+                "machine-readable reasons: an array of `code` (`daemon_down`, `daemon_unhealthy`, `disk`, `memory`, `cpu`, "
                 "`clock`, `service`, `file_system`, `stopping`, `drained` …) and `detail`, such as the daemon's name; "
                 "null: an older version, or its tags leave no room"
             ),
             "source": (
-                "how the answering node knows: `self`, `gossip`, `directory` (of another mesh), `spawned`"
+                "how the responding node knows: `self`, `gossip`, `directory` (of another mesh), `spawned`"
             ),
             "evidence": "how it was lost: `kind` (`exited`, `silent`, `left`), `by` (the nodes that noticed it), `text`",
             "cpu": "CPU use of its host, 0 to 1",
@@ -86,37 +87,37 @@ ANSWERS: dict[str, Answer] = {
             "disk": "use of the fullest local file system of its host, by space or inodes, 0 to 1",
             "disk_mount": "the folder of that file system; null: `disk` is that of the node's state, as up to 0.3.0",
             **{each.key: each.about + ", 0 to 1" * (each.unit == "share") for each in FIGURES},
-            "vitals_age_ms": "age of these figures",
+            "vitals_age_ms": "age of these metrics",
             "capacity.cpu": "cores for daemons",
             "capacity.memory": "bytes of memory for daemons",
-            "daemons.running": "number of daemons that run",
-            "daemons.total": "number of all daemons there",
-            "failures": "number of recent failures, and of services that are failed now",
+            "daemons.running": "number of running daemons",
+            "daemons.total": "total number of its daemons",
+            "failures": "number of recent failures, and of currently failed services",
             "addr": "its address, `HOST:PORT`",
             "host": "hostname of its machine; null: an older version doesn't report it",
             "os": "operating system of its machine",
             "uptime_ms": "time since that machine started",
-            "patches": "number of pending upgrades of its host; null: not known, and `qd patches` says why",
-            "security_patches": "number of these upgrades that fix security faults",
+            "patches": "number of pending upgrades of its host; null: not known, and `qd patches` shows why",
+            "security_patches": "number of these upgrades that are security fixes",
             "reboot_needed": "true if its host needs a reboot; null: not known",
             "away": "with `--all`: true if the node is away, until it is back or `qd forget` removes it",
-            "workstation": "true for an operator's own machine, which filters leave out; null: an older version",
-            "level": "what its version can do: 3 for 0.3.0, 4 for 0.4.0; null: the agent that answers doesn't know",
-            "max_role": "the highest role that anybody has there; null: the agent that answers doesn't know",
+            "workstation": "true for an operator's own machine, which filters exclude; null: an older version",
+            "level": "feature level of its version: 3 for 0.3.0, 4 for 0.4.0; null: the responding agent doesn't know",
+            "max_role": "the highest role that any key has there; null: the responding agent doesn't know",
             "tags": "its labels, by name",
-            "rtt_ms": "round-trip time from the answering node",
-            "behind_nat": "true if it is behind a NAT router; null: the agent that answers doesn't know",
-            "udp": "true if UDP works between these two",
-            "last_seen_ms": "time since the answering node heard of it",
+            "rtt_ms": "round-trip time from the responding node",
+            "behind_nat": "true if it is behind a NAT router; null: the responding agent doesn't know",
+            "udp": "true if UDP works between it and the responding node",
+            "last_seen_ms": "time since the responding node heard of it",
             "period_ms": "how often `cpu`, `mem` and `disk` are updated; they are outdated after three periods",
-            "suspect": "true if it doesn't answer, and other nodes are checking",
-            "incarnation": "a counter that is higher after every start",
+            "suspect": "true if it doesn't respond, and other nodes are checking",
+            "incarnation": "a counter that increases with every start",
             "cordoned": "true if it gets no new work",
             "planned": (
                 "the command that took it out of service: `op` (`cordon`, `drain`, `maintenance`), `by`, `at_ms`, "
                 "`age_ms`, `reason`, `ends_in_ms` (time until its planned end); null: none did"
             ),
-            "orders": "commands that wait until it is back, as in `qd orders`: an array of `id`, `op`, `by`, `until_ms`",
+            "orders": "commands queued until it is back, as in `qd orders`: an array of `id`, `op`, `by`, `until_ms`",
             "overdue": "true if it is out of service beyond the planned end",
             "maintenance": (
                 "`active`, `entering_maintenance`, `maintenance`, `drain_failed`, "
@@ -124,7 +125,7 @@ ANSWERS: dict[str, Answer] = {
             ),
             "maintenance_until_ms": "time until the deadline of its maintenance",
             "deadline_ms": "time until the deadline of a drain, maintenance or update",
-            "build": "the build that runs, 12 hex digits",
+            "build": "the running build, 12 hex digits",
             "fresh": "false: another build is installed on its host (`STALE`); null: not known",
             "wire": "version of the protocol between nodes",
             "incompatible": "true if it runs an incompatible version of the protocol",
@@ -139,12 +140,12 @@ ANSWERS: dict[str, Answer] = {
                 "the node as in `qd nodes`, with `history`: its last CPU values, in thousandths; and `python`, on which "
                 "its agent runs: `version`, `path`, `bundled` (false: that of the host's system)"
             ),
-            "changes": "the last 200 changes of its host in the hour before its present trouble began, as in `qd changes`",
-            "answered_by": "the node that answered; what only the node itself knows is null if it didn't answer",
+            "changes": "the last 200 changes of its host in the hour before its current problem began, as in `qd changes`",
+            "answered_by": "the node that responded; what only the node itself knows is null if it didn't respond",
             "told_by": "the node that this comes from: itself, or if it is dead the one that has a copy of its log",
             "age_ms": "age of this information",
             "why": "events that led to its state, as in `qd events`",
-            "did": "its recent events, the same way",
+            "did": "its recent events, in the same format",
             "last_seen": (
                 "of a dead node: its last report to its neighbours: `age_ms`, `mem`, `cpu`, `load`, `disk`, `disks`, "
                 "`processes` (as in `qd top`), `commands` (`at_ms`, `by`, `text`, `undo_at_ms`) "
@@ -158,8 +159,8 @@ ANSWERS: dict[str, Answer] = {
             ),
             "peers": "the other nodes as it sees them",
             "avoid_list": "nodes that it avoids, why and for how long",
-            "wants": "what it is going to do next",
-            "held_back": "what it does later: `what`, `reason`, `in_ms`",
+            "wants": "planned actions",
+            "held_back": "deferred actions: `what`, `reason`, `in_ms`",
             "recently_emitted": "its last decisions",
             "recent_failures": "its recent failures, the newest last",
             "local": (
@@ -171,12 +172,12 @@ ANSWERS: dict[str, Answer] = {
                 "runs), `by`, `op_id`"
             ),
             "self_test": "its last self-test: `ok`, `reason`, `at_ms`, `build`; null if it has had none",
-            "backpressure": "true if it has more to do than it can",
+            "backpressure": "true if it is overloaded",
             "stats": "counters of its engine since its start, by name",
             "counters": "input that it refused or dropped since its start, by code",
             "code": (
                 "the code that it runs: `folder`, `version`, and `others`, the folders of other copies on its host; "
-                "null if the node did not answer itself"
+                "null if the node itself did not respond"
             ),
         },
     ),
@@ -190,15 +191,15 @@ ANSWERS: dict[str, Answer] = {
             "publisher.id": "the node that publishes it; null: none does at the moment",
             "publisher.name": "its name",
             "publisher.addr": "its address, `HOST:PORT`",
-            "epoch": "a counter that is higher with each new publisher",
-            "version": "a counter that is higher after each change",
-            "expires_in_ms": "time until the mesh counts as out of reach, if its publisher stays silent",
+            "epoch": "a counter that increases with each new publisher",
+            "version": "a counter that increases with each change",
+            "expires_in_ms": "time until the mesh counts as unreachable, if its publisher stays silent",
             "expired": "true if its hosts can't be reached, and aren't off as planned",
             "nodes": "number of nodes: `total`, and one key for each state",
-            "hosts": "likewise without consoles and workstations, as last known; null: an older version",
+            "hosts": "the same without consoles and workstations, as last known; null: an older version",
             "cpu": "mean CPU use of its running nodes, 0 to 1",
             "mem": "mean memory use of its running nodes, 0 to 1",
-            "age_ms": "time since the last news of it",
+            "age_ms": "time since its last update",
             "backbone": "how meshes find each other: `pool` or `nats`",
             "route": "how its publisher is reached: `direct`, `relay`",
             "rtt_ms": "round-trip time to its publisher",
@@ -235,7 +236,7 @@ ANSWERS: dict[str, Answer] = {
             "source": "how it was noticed: `exited`, `silent`, `left` …",
             "reason": "why",
             "op_id": "id of the command that caused it",
-            "by": "who gave that command",
+            "by": "who issued that command",
         },
     ),
     "audit": Answer(
@@ -245,15 +246,15 @@ ANSWERS: dict[str, Answer] = {
             "at_ms": "when, as Unix time in milliseconds",
             "op_id": "id of the command",
             "op": "the command",
-            "target": "what it was for",
+            "target": "its target",
             "operator": "who signed it",
             "fingerprint": "fingerprint of the key that signed it",
             "result": "`done`, `accepted`, `refused` …; of a job that has stopped: `done`, `failed` or `cancelled`",
             "reason": "why",
             "subject": "what a command for the mesh was about: the command of a job, a host, a key …",
-            "code": "why as one word, if it was refused, void or cut short: `role`, `timed_out` …",
-            "status": "exit status of a command of `qd run`; `result` is `done` whatever it is",
-            "verified": "true if the answering node checked the signature and it is valid",
+            "code": "reason code, if it was refused, invalidated or interrupted: `role`, `timed_out` …",
+            "status": "exit status of a command of `qd run`; `result` is `done` regardless",
+            "verified": "true if the responding node checked the signature and it is valid",
             "node": "the node that recorded it",
             "position": "its place in the order that all nodes share",
         },
@@ -276,10 +277,10 @@ ANSWERS: dict[str, Answer] = {
         ONE,
         {
             "well": "true if `trouble` is empty",
-            "hosts": "number of hosts, also the dead ones",
-            "trouble": "what is wrong, the worst first: `node` and `mesh` (null: it concerns no single one), `subject`, "
+            "hosts": "number of hosts, including dead ones",
+            "trouble": "problems, worst first: `node` and `mesh` (null: it concerns no single one), `subject`, "
             "`text`, `since_ms` (how long it has lasted; null: unknown)",
-            "notes": "likewise what is worth knowing, though nothing is broken: a busy host, a silence, a wrong clock",
+            "notes": "notes that aren't problems, in the same format: a busy host, a silence, a wrong clock",
             "unwatched": "the rows of `qd unwatched`",
         },
     ),
@@ -299,7 +300,7 @@ ANSWERS: dict[str, Answer] = {
         {
             "dry_run": "true",
             "blast": "what would happen to this node",
-            "warnings": "what to consider first",
+            "warnings": "warnings to consider first",
             "data_age_ms": "age of the data behind this forecast",
         },
         like="uncordon",
@@ -322,17 +323,17 @@ ANSWERS: dict[str, Answer] = {
         OP
         | {
             "target": "name of the mesh",
-            "id": "id of the node that took the spec",
+            "id": "id of the node that accepted the spec",
             "mesh": "the same name",
             "op": "`apply`",
             "state": "null",
             "diff": (
-                "what changes; null: the spec in force can't be read. "
+                "what changes; null: the active spec can't be read. "
                 "Entries `added`, `removed`, `changed`, `unchanged`; `nodes`: what each starts and "
                 "stops; `placed`, `held`, `stopped`, `shortfalls`; `windows`: the next one of each `[[patch]]`"
             ),
             "nodes.reached": "nodes that have the spec",
-            "nodes.missed": "nodes that didn't answer; they get it when they are back",
+            "nodes.missed": "nodes that didn't respond; they get it when they are back",
             "confirm_id": CONFIRM_ID,
         },
     ),
@@ -344,13 +345,13 @@ ANSWERS: dict[str, Answer] = {
             "node_id": "the id of that node",
             "mesh": "its mesh",
             "result": (
-                "`open`, `refused`, `timeout` (no answer), `unreachable` (no way there), `no_name` (the name "
-                "has no address), `tls` (connected, but the TLS handshake failed), `http` (an answer of 400 or more); "
+                "`open`, `refused`, `timeout` (no response), `unreachable` (no route), `no_name` (the name "
+                "doesn't resolve), `tls` (connected, but the TLS handshake failed), `http` (a status of 400 or more); "
                 "null: not checked"
             ),
             "address": "the address that it connected to, or tried first",
-            "addresses": "all addresses that the name has on that host",
-            "took_ms": "time from the query for the name to the result",
+            "addresses": "all addresses that the name resolves to on that host",
+            "took_ms": "time from the name lookup to the result",
             "detail": "the error, the HTTP status, or how long the certificate is valid",
             "code": "why it was not checked: `silent`, `gone`, `old_build`, `busy`, `other_mesh` …; null: it was",
         },
@@ -361,7 +362,7 @@ ANSWERS: dict[str, Answer] = {
         {
             "file": "the file that was written",
             "bytes": "its size",
-            "from_ms": "begin of the span, as Unix time in milliseconds",
+            "from_ms": "start of the time range, as Unix time in milliseconds",
             "to_ms": "its end",
         },
     ),
@@ -369,13 +370,13 @@ ANSWERS: dict[str, Answer] = {
         "`qd incident open FILE`",
         ONE,
         {
-            "from_ms": "begin of the span, as Unix time in milliseconds",
+            "from_ms": "start of the time range, as Unix time in milliseconds",
             "to_ms": "its end: when it was collected",
             "nodes": "names of the nodes",
             "records": (
                 "what happened, oldest first: `at_ms`, `node`, `kind` (`event`, `change`, `command`, `log`, `load`), `text`"
             ),
-            "verified": "true if the file is as it was signed, and an operator whom this machine knows signed it",
+            "verified": "true if the file is unmodified, and signed by an operator whom this machine knows",
         },
     ),
     "confirm": Answer(
@@ -384,28 +385,28 @@ ANSWERS: dict[str, Answer] = {
         {
             "id": "id of the change, the same on all hosts of one command",
             "op": "the command: `copy`, `run` or `apply`",
-            "node": "the node on which it waits",
+            "node": "the node on which it is pending",
             "mesh": "its mesh",
             "what": "the file, the command line or the spec; null: your role may not read it",
             "by": "who made the change",
-            "left_ms": "time that was left until it would have been undone",
+            "left_ms": "time that was left before the rollback",
             "result": "`done`, `refused`, `unreachable`; null with `--dry-run`",
             "reason": "why it was refused or failed",
-            "code": "the reason for scripts",
+            "code": "machine-readable reason",
         },
     ),
     "search": Answer(
         "`qd search TEXT`",
         MANY,
         {
-            "at_ms": "when, as Unix time in milliseconds; for a service the begin of its present state; null: not known",
+            "at_ms": "when, as Unix time in milliseconds; for a service the start of its current state; null: not known",
             "node": "the node that it is about; null for a spec",
             "mesh": "its mesh",
             "where": (
                 "`event`, `failure`, `audit` (a signed command), `alert`, `daemon`, `service`, `log`, `change` or `spec`"
             ),
             "subject": "the service, file or command concerned; of a log its NAME for `qd logs NODE/NAME`; of a spec its id",
-            "text": "what was found; of a long text the part around it",
+            "text": "what was found; for a long text, an excerpt",
         },
     ),
     "specs show": Answer(
@@ -416,7 +417,7 @@ ANSWERS: dict[str, Answer] = {
             "id": "id of the `qd apply` that set it",
             "at_ms": "when, as Unix time in milliseconds",
             "by": "who signed it",
-            "in_force": "true if it counts now",
+            "in_force": "true if it is the active spec",
             "spec": "the spec as JSON; null: this version can't read it",
             "text": "the file as it was applied",
         },
@@ -440,7 +441,7 @@ ANSWERS: dict[str, Answer] = {
         ONE,
         {
             "mesh": "name of the mesh",
-            "op_id": "id of the `qd apply` that set it; null: no spec is in force",
+            "op_id": "id of the `qd apply` that set it; null: no spec is active",
             "by": "who signed it",
             "at_ms": "when, as Unix time in milliseconds",
             "spec": "the spec as it was read, with all defaults",
@@ -455,10 +456,10 @@ ANSWERS: dict[str, Answer] = {
             "name": "name of the stored file",
             "hash": "SHA-256 of the content",
             "size": "size in bytes",
-            "replicas": "number of copies that there should be",
+            "replicas": "desired number of copies",
             "op_id": "id of the command",
             "node": "the node that received it",
-            "took_ms": "time from the command to the answer",
+            "took_ms": "time from the command to the response",
         },
     ),
     "get": Answer(
@@ -472,8 +473,8 @@ ANSWERS: dict[str, Answer] = {
             "size": "size in bytes",
             "put_by": "fingerprint of the key that stored it",
             "holders": "nodes that have a copy",
-            "node": "the node that answered",
-            "took_ms": "time from the command to the answer",
+            "node": "the node that responded",
+            "took_ms": "time from the command to the response",
         },
     ),
     "run": Answer(
@@ -483,14 +484,14 @@ ANSWERS: dict[str, Answer] = {
             "node": "name of the node",
             "id": "the id of that node",
             "mesh": "its mesh",
-            "result": "`done`, `timed_out`, `refused`, `unreachable`; `not_tried`: the job stopped before",
+            "result": "`done`, `timed_out`, `refused`, `unreachable`; `not_tried`: the job stopped before this host",
             "status": "its exit status, as in a shell; null: it was stopped, or didn't run",
             "stdout": "what it wrote to standard output",
             "stderr": "what it wrote to standard error",
             "reason": "why it was refused, or the node not reached",
-            "code": "the reason for scripts: `role`, `no_program`, `old_build` …",
+            "code": "machine-readable reason: `role`, `no_program`, `old_build` …",
             "op_id": "id of the command",
-            "took_ms": "time until it ended",
+            "took_ms": "how long it took",
             "confirm_id": CONFIRM_ID,
             "drained": "with `--rolling` and for `qd reboot`: true if the host was drained",
             "rebooted": "likewise: true if it was rebooted",
@@ -515,11 +516,11 @@ ANSWERS: dict[str, Answer] = {
             "old_build": "true if the node runs an older version, which keeps neither mode nor owner",
             "result": "`done`, `refused`, `unreachable`",
             "status": "exit status of the command of `--then`, in the row of the last file; null: it didn't run",
-            "output": "the end of what that command has printed",
+            "output": "the end of that command's output",
             "reason": "why it was not copied",
-            "code": "the reason for scripts: `no_directory`, `disk_full`, `forbidden` …",
+            "code": "machine-readable reason: `no_directory`, `disk_full`, `forbidden` …",
             "op_id": "id of the command",
-            "took_ms": "time until it ended",
+            "took_ms": "how long it took",
             "confirm_id": CONFIRM_ID,
         },
     ),
@@ -564,8 +565,8 @@ ANSWERS: dict[str, Answer] = {
             "mesh": "its name",
             "created": "true if the mesh is new",
             "made": "files that were created",
-            "mended": "folders that other users could write to; this is corrected",
-            "operator": "fingerprint of your key, which may command the mesh",
+            "mended": "folders that were writable by other users, and have been fixed",
+            "operator": "fingerprint of your key, which can control the mesh",
         },
     ),
 }

@@ -97,7 +97,7 @@ async def _ask_each(scope: Scope, nodes: Sequence[str], ask: Ask[R], *, own_mesh
         ids: dict[Client, list[str]] = {}
         for target in targets.values():
             if own_mesh and target.mesh != target.client.mesh:
-                why = f"only nodes of its mesh {target.mesh} can answer for it; name one with --via"
+                why = f"only nodes of its mesh {target.mesh} have this information; name one with --via"
                 raise Refused("unknown_mesh", f"{target.name}: {why}")
             ids.setdefault(target.client, []).append(target.id)
         listings = await asyncio.gather(*(ask(client, tuple(each)) for client, each in ids.items()))

@@ -87,14 +87,14 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     query = LogQuery(limit, scope.more["follow"], since, until, grep)
     node, slash, name = _split(source or "")
     if source is not None and (not node or (slash and not name)):
-        raise Fail(USAGE, f"logs {source}: not a log; write NODE/NAME as `qd services` lists them, or NODE")
+        raise Fail(USAGE, f"logs {source}: not a log; use NODE/NAME as `qd services` lists them, or NODE")
     if source is None or is_term(node) or (scope.more["all"] and not name):
         return run(_many(scope, node, name, query))
     if name:
         return run(_service_or_project(scope, node, name, query))
     run(_one(scope, node, name, query, _NodeEvents(scope, query)))
     if not scope.json and is_terminal(sys.stdout):
-        say(f"these are the events of its agent; `qd logs {node} --all` has the logs of its services")
+        say(f"these are the events of its agent; `qd logs {node} --all` shows the logs of its services")
     return OK
 
 
@@ -323,7 +323,9 @@ async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
     async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         programs = await _programs(resolver, scope, words, name)
         if not programs:
-            raise Fail(USAGE, "logs: `qd services` lists no programs; --all reads the logs of all that run")
+            raise Fail(
+                USAGE, "logs: `qd services` lists no programs; --all reads the logs of all running ones"
+            )
         return await _print_merged(resolver, scope, programs, query)
 
 

@@ -28,7 +28,7 @@ async def attach_in_mesh(scope: Scope) -> Client:
         await client.close()
         raise Refused(
             "unknown_mesh",
-            f"mesh {scope.mesh}: {client.name} is a node of mesh {client.mesh} and stores nothing of it; "
+            f"mesh {scope.mesh}: {client.name} is a node of mesh {client.mesh} and has no data for that mesh; "
             "name one of its nodes with --via",
         )
     return client
@@ -57,7 +57,7 @@ async def default_mesh(client: Client, command: str) -> str:
         if mesh == client.mesh:
             break
         if isinstance(errors.get(mesh), Unreachable):
-            raise Unreachable(f"{command}: the default mesh {mesh} doesn't answer; name a mesh with --mesh")
+            raise Unreachable(f"{command}: the default mesh {mesh} doesn't respond; name a mesh with --mesh")
     return client.mesh
 
 
@@ -141,6 +141,6 @@ async def tell_split(scope: Scope, client: Client, mesh: str) -> None:
     names |= {host.name for host in KnownHosts(scope.home).of(mesh)} - {row["name"] for row in rows}
     if names:
         say(
-            f"{client.name} has no contact to {some_names(sorted(names))}: if the mesh is split, a newer spec may be in "
-            f"force there; `qd apply --show --via {min(names)}` asks"
+            f"{client.name} can't reach {some_names(sorted(names))}: if the mesh is split, a newer spec may be "
+            f"active there; check with `qd apply --show --via {min(names)}`"
         )

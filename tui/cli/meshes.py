@@ -75,7 +75,7 @@ def forget(scope: Scope, name: str) -> int:
     if scope.json:
         document([printed_row(each) for each in results])
     elif done:
-        out(f"mesh {name}: forgotten {', '.join(done)}; it is watched again when it returns")
+        out(f"mesh {name}: forgotten {', '.join(done)}; it will be monitored again if it returns")
     return max(statuses, default=OK)
 
 
@@ -114,11 +114,11 @@ async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
     rows = {str(row["mesh"]): row for row in await client.meshes()}
     if name not in rows and not _is_configured(scope, name) and name not in scope.home.meshes():
         raise Refused(
-            "unknown_mesh", f"mesh {name}: not known, or already forgotten; there are {', '.join(rows)}"
+            "unknown_mesh", f"mesh {name}: not known, or already forgotten; known meshes: {', '.join(rows)}"
         )
     if name in rows and not rows[name].get("expired"):
         say(
-            f"mesh {name} is still running, so it will be watched again at once; `qd undeploy` removes its hosts"
+            f"mesh {name} is still running, so it will be monitored again immediately; `qd undeploy` removes its hosts"
         )
     if scope.mesh is not None or scope.via is not None:
         candidates = [scope.mesh or client.mesh]

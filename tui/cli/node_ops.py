@@ -212,7 +212,7 @@ def maintenance(
     """
     args = _planned_args(scope, f"maintenance {way}", reason, lasting)
     if way == "exit" and args:
-        raise Fail(USAGE, "maintenance exit: has no --deadline, --reason or --for; leave them out")
+        raise Fail(USAGE, "maintenance exit: takes no --deadline, --reason or --for; omit them")
     return run(act_on_nodes(f"maintenance_{way}", scope, args, nodes, order_ms))
 
 
@@ -264,7 +264,7 @@ def drop_replicas(scope: Scope, node: str, chains: tuple[str, ...]) -> int:
     """
     for chain in chains:
         if not 0 < len(chain) <= CHAIN_LENGTH or not chain.isprintable():
-            why = f"a chain's name is 1 to {CHAIN_LENGTH} printable characters"
+            why = f"a chain name must be 1 to {CHAIN_LENGTH} printable characters"
             raise Fail(USAGE, f"drop-replicas {chain[:40]!r}: {why}; `qd node {node}` shows what it holds")
     return run(act_on_nodes("drop_replicas", scope, {"chains": list(dict.fromkeys(chains))}, [node]))
 
@@ -301,7 +301,7 @@ async def act_on_nodes(
     if wanted in OF_A_DAEMON:
         raise Fail(
             USAGE,
-            f"{verb}: --wait {wanted}: a state of daemons; use a state of nodes, such as alive or drained",
+            f"{verb}: --wait {wanted}: this is a daemon state; use a node state, such as alive or drained",
         )
     if verb == "kill":
         require_names(verb, nodes)
@@ -334,7 +334,7 @@ async def act_on_nodes(
             forecast = await forecast_of(resolver, verb, targets, fields, in_turns)
             return show_forecast(verb, scope, targets, selection.missed, forecast)
         if away and asks(scope):
-            later = f"{absent}: away; {words} is done when the host is back, before it starts its daemons"
+            later = f"{absent}: away; {words} will run when the host is back, before it starts its daemons"
             require_yes(verb, "continue?", later)
         if targets and asks(scope):
             await confirm(scope, verb, targets, await forecast_of(resolver, verb, targets, fields, in_turns))

@@ -148,7 +148,7 @@ async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches
                 lines.append(
                     "a host that needs a reboot after the upgrade reboots instead of restarting services"
                 )
-        out("\n".join([*lines, "nothing was started; each host fetches new lists first"]))
+        out("\n".join([*lines, "nothing was started; each host refreshes its package lists first"]))
     return say_missing(found, by_name=True)
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TextIO, cast
 
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError
+from discovery.wording import counted
 from tui.cli.common import is_terminal, out
 from tui.cli.program import COMMANDS, is_locator
 from tui.cli.show import show_view
@@ -38,8 +39,8 @@ LEAVE = frozenset({"q", "quit", "exit", ":q"})
 HELP = frozenset({"?", "help"})
 HELP_TEXT = """\
 Type a view, with filters if you like: fleet state:dead, daemons, failures, events, alerts, audit, chains, meshes.
-Or type a command of qd: node NAME, logs NODE/NAME, logs for all programs, search TEXT, drain NODE.
-Press Enter alone for a summary. Type more for the rest of a long answer, help for this text, quit to leave."""
+Or type a qd command: node NAME, logs NODE/NAME, logs for all programs, search TEXT, drain NODE.
+Press Enter alone for a summary. Type more for the rest of long output, help for this text, quit to leave."""
 PAGE = 30
 """Rows that are said at once."""
 Command = Callable[[list[str]], int]
@@ -133,7 +134,7 @@ class Rows:
         """Returns the next rows."""
         page, self._rest = self._rest[:PAGE], self._rest[PAGE:]
         rest = [f"{len(self._rest)} more; type more to hear them"] if self._rest else []
-        return "\n".join([*page, *rest]) or "there is no more"
+        return "\n".join([*page, *rest]) or "no more output"
 
 
 def converse(scope: Scope, first: str, command: Command) -> int:
@@ -214,6 +215,6 @@ async def _print_state(scope: Scope) -> None:
     status = await read_status(scope)
     wrong = list(map(sentence, without_lasting_notes(status.troubles)))
     if firing := status.fleet.firing:
-        wrong.insert(0, f"{firing} alert{'s fire' if firing != 1 else ' fires'}; type alerts to see them")
+        wrong.insert(0, f"{counted(firing, 'alert')} firing; type alerts to see them")
     meshes = describe_meshes(row.data for row in status.fleet.rows.values())
     out("\n".join([*meshes, *(wrong or ["nothing is wrong"])]))

@@ -48,7 +48,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "tui.cli.node_ops:drop_replicas",
         "Remove copies of chains and files from a node.",
     ),
-    "du": ("tui.cli.disks:du", "Show what fills a folder of a host."),
+    "du": ("tui.cli.disks:du", "Show the disk usage of a folder on a host."),
     "edit": ("tui.cli.edit:edit", "Edit the active spec in your editor, and apply it."),
     "events": ("tui.cli.show:events", "Show what happened in the fleet."),
     "failures": ("tui.cli.lists:failures", "List recent failures on all nodes."),
@@ -72,7 +72,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "tui.cli.node_ops:invalidate_placement",
         "Choose new nodes for the copies that a node manages.",
     ),
-    "invite": ("tui.cli.admission:invite", "Print a token with which another host can join."),
+    "invite": ("tui.cli.admission:invite", "Print a token that lets another host join."),
     "jobs": ("tui.cli.jobs:jobs", "List, pause and cancel jobs of `patch`, `reboot` and `run --rolling`."),
     "join": ("tui.cli.admission:join", "Join a mesh with a token."),
     "kill": ("tui.cli.node_ops:kill", "Stop the agents of nodes."),
@@ -93,7 +93,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "restart": ("tui.cli.service_ops:restart", "Restart a service, a container or a daemon."),
     "restart-daemons": ("tui.cli.node_ops:restart_daemons", "Restart all daemons of nodes."),
     "resume": ("tui.cli.node_ops:resume", "End a drain or a cordon."),
-    "rotate-key": ("tui.cli.admission:rotate_key", "Replace the key of a mesh, while it runs."),
+    "rotate-key": ("tui.cli.admission:rotate_key", "Replace the key of a running mesh."),
     "run": ("tui.cli.run_program:run_", "Run a command on many hosts."),
     "services": ("tui.cli.services:services", "List services, containers and daemons."),
     "search": ("tui.cli.search:search", "Find text in events, logs, alerts, specs and everything else."),
@@ -453,7 +453,7 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
         logger.exception("%s failed", command or "qd")
         what = f"{command or 'qd'}: unexpected {type(error).__name__}: {mask_message(str(error))}"
         return _print_error(
-            f"{what}; this is a bug in Quarterdeck: please report it with what `qd -v COMMAND` prints",
+            f"{what}; this is a bug in Quarterdeck: please report it with the output of `qd -v COMMAND`",
             FAILED,
             command,
         )
@@ -469,7 +469,7 @@ def _restart_hanging(why: QuarterdeckError) -> bool:
     if not isinstance(why, Hanging) or not on_terminal():
         return False
     try:
-        if not click.confirm("end the process and start it again?", err=True):
+        if not click.confirm("terminate the process and restart it?", err=True):
             return False
         run(restart_hanging(why.home, why.entry))
     except (click.Abort, KeyboardInterrupt):

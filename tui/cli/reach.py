@@ -191,7 +191,7 @@ def summary(rows: Sequence[NodeResult]) -> list[str]:
             others.setdefault(addresses, []).append(node)
     for addresses, nodes in others.items():
         lines.append(
-            f"{some_names(nodes, NAMED)}: the name has the address {', '.join(addresses)} there, "
+            f"{some_names(nodes, NAMED)}: the name resolves to {', '.join(addresses)} there, "
             f"and {', '.join(usual[0][0])} on most nodes"
         )
     return lines

@@ -72,7 +72,7 @@ async def _append(scope: Scope, chain: str, content: bytes) -> int:
         holders = (await client.ask(HOLDERS, HoldersRequest(chain=chain))).get("holders")
         if not isinstance(holders, list) or not holders or not all(isinstance(h, dict) for h in holders):
             raise RemoteError(
-                f"append {chain}: {client.name} names no node that has it; does it run another version?"
+                f"append {chain}: {client.name} lists no node that stores the chain; is it running a different version?"
             )
         sender = OpSender(client, await scope.signer())
         fields = {"chain": chain, "sha256": hashlib.sha256(content).hexdigest()}

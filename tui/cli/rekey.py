@@ -46,7 +46,7 @@ def rekey(scope: Scope, node: str) -> None:
             f"{node}: no such node on this machine; {hint}run on its own host, as root: `{_there(node)}`",
         )
     if len(meshes) > 1:
-        raise Fail(USAGE, f"{node}: is in several meshes, {', '.join(meshes)}; name one with --mesh")
+        raise Fail(USAGE, f"{node}: exists in several meshes, {', '.join(meshes)}; name one with --mesh")
     done = give_new_key(home, meshes[0], node)
     if scope.json:
         document({"node": node, "mesh": meshes[0], "before": done.before, "id": done.after})

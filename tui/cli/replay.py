@@ -53,5 +53,5 @@ def _opened(file: str) -> IO[bytes]:
         return Path(file).open("rb")
     except OSError as error:
         raise Fail(
-            USAGE, f"{file}: {error.strerror or error}; name a file made by `qd agent --record`"
+            USAGE, f"{file}: {error.strerror or error}; specify a file written by `qd agent --record`"
         ) from error

@@ -53,7 +53,7 @@ settle_option = click.option(
     "--settle",
     callback=_settle_ms,
     metavar="DURATION",
-    help="How long each service that was started on a host has to run before the next host begins. Default: 20s. "
+    help="How long each service started on a host must stay up before the next host starts. Default: 20s. "
     "With 0 services only have to run, and health checks, ports, checks and earlier hosts are skipped.",
 )
 
@@ -121,12 +121,13 @@ async def run_rolling(
         client = targets[0].client
         if len({target.mesh for target in targets}) > 1 or targets[0].mesh != client.mesh:
             raise Fail(
-                USAGE, f"{verb}: takes hosts of one mesh; name it with --mesh, or one of its nodes with --via"
+                USAGE,
+                f"{verb}: all hosts must be in one mesh; name it with --mesh, or one of its nodes with --via",
             )
         if gone := [target.name for target in targets if target.state in ("dead", "leaving")]:
             raise Fail(
                 UNREACHABLE,
-                f"{verb}: {', '.join(gone)}: not running; leave such hosts out, with !state:dead in a filter",
+                f"{verb}: {', '.join(gone)}: not running; exclude such hosts with !state:dead in a filter",
             )
         is_typed = not all(map(is_term, words))
         typed = [target.id for target in selection.targets]
@@ -152,14 +153,14 @@ async def run_rolling(
         if status := exit_status(result):
             raise Fail(status, f"{verb}: {result['reason']}")
         job_id = str(result["op_id"])
-        say(f"job {job_id}: {counted(len(targets), 'host')}; it continues when you leave")
+        say(f"job {job_id}: {counted(len(targets), 'host')}; it continues if you disconnect")
         if job["others"] and result["recorded"] == "local":
-            say(f"only {client.name} has the job yet: wait until the first host begins before you leave")
+            say(f"only {client.name} has the job so far: stay connected until the first host starts")
         follower = JobFollower(job_id, client, lambda: resolver.reach(targets[0]))
         try:
             return await _follow(scope, follower, targets)
         except asyncio.CancelledError:
-            say(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` ends it")
+            say(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` cancels it")
             raise
 
 
@@ -179,12 +180,12 @@ async def _name_failed_patch(target: Target) -> None:
     try:
         rows = (await target.client.fetch(JOBS)).typed_rows()
     except QuarterdeckError as error:
-        say(f"can't tell how the last patch ended: {error}")
+        say(f"can't determine the result of the last patch job: {error}")
         return
     patches = (row for row in rows if row.op == "patch" and not row.missed)
     last = max(patches, key=lambda row: row.started_at_ms, default=None)
     if last is not None and last.state == "failed" and any(host["upgraded"] for host in last.hosts):
-        say(f"the last patch has failed, and this one may harm further hosts: {clean(last.reason)}")
+        say(f"the last patch job failed, and this one may harm more hosts: {clean(last.reason)}")
 
 
 def _settle_fields(verb: str, settle_ms: int | None, targets: Sequence[Target]) -> dict[str, int]:
@@ -216,13 +217,15 @@ async def _warn_about_reboot(targets: Sequence[Target]) -> None:
     try:
         listing = await targets[0].client.fetch(SERVICES, query)
     except QuarterdeckError as error:
-        say(f"can't tell which services are not enabled: {error}")
+        say(f"can't determine which services are not enabled: {error}")
         return
     services = SERVICES.parse(listing.rows)
     incomplete = {*listing.missing.names, *(each.node for each in listing.unread if not each.is_absent)}
     for target in targets:
         if target.name in incomplete:
-            say(f"{target.name}: can't tell which services are not enabled; see `qd services {target.name}`")
+            say(
+                f"{target.name}: can't determine which services are not enabled; see `qd services {target.name}`"
+            )
         for warning in reboot_warnings([service for service in services if service.node_id == target.id]):
             say(clean(f"{target.name}: {warning}"))
 
@@ -250,7 +253,7 @@ async def _without_limited(verb: str, targets: Sequence[Target], words: Sequence
         for name, max_role in limited.items():
             require_max_role(name, max_role, ADMIN, f"{verb}: a job")
     if limited:
-        say(f"left out, because their max_role allows no jobs: {', '.join(limited)}")
+        say(f"skipped, because their max_role allows no jobs: {', '.join(limited)}")
     return [target for target in targets if target.name not in limited]
 
 

@@ -150,8 +150,8 @@ def run_(
     """
     command = click.get_current_context().meta[COMMAND]
     if not command and not (rolling and reboot):
-        raise Fail(USAGE, "run: no command given; write `qd run NODE -- CMD`")
-    require_text(command, "`qd ssh NODE CMD` takes any bytes, or write a pattern: -- sh -c 'ls caf*'")
+        raise Fail(USAGE, "run: no command given; use `qd run NODE -- CMD`")
+    require_text(command, "`qd ssh NODE CMD` takes any bytes, or use a pattern: -- sh -c 'ls caf*'")
     fields: dict[str, object] = {"argv": command, **({} if timeout is None else {"timeout_ms": timeout})}
     condition = _condition(confirm, undo)
     if rolling:
@@ -162,16 +162,16 @@ def run_(
                 "ones have run it; first try CMD on one host with --confirm, then run it on all with --rolling",
             )
         if scope.more["wait"] is not None:
-            raise Fail(USAGE, "run --rolling: waits for each host by itself; leave out --wait")
+            raise Fail(USAGE, "run --rolling: already waits for each host; omit --wait")
         return run(
             run_rolling(
                 scope, selectors, fields, Rolling(batch or "1", apart, drain, reboot or "never", settle)
             )
         )
     if batch or apart or drain or reboot or settle is not None:
-        raise Fail(USAGE, "run: --batch, --apart, --settle, --drain and --reboot go with --rolling")
+        raise Fail(USAGE, "run: --batch, --apart, --settle, --drain and --reboot require --rolling")
     if scope.more["dry_run"]:
-        raise Fail(USAGE, "run: --dry-run goes with --rolling; nothing was started")
+        raise Fail(USAGE, "run: --dry-run requires --rolling; nothing was started")
     if undo is not None:
         fields["undo"] = undo
     return run(_run(scope, selectors, command, fields, parallel, condition))
@@ -216,9 +216,9 @@ async def _run(
             if under_way:
                 names = ", ".join(sorted(under_way))
                 if condition is None:
-                    say(f"interrupted: ended on {names}; the outcome there is unknown")
+                    say(f"interrupted: stopped on {names}; the outcome there is unknown")
                 else:
-                    say(f"interrupted: it continues on {names}")
+                    say(f"interrupted: the command continues on {names}")
                     say_unconfirmed(condition, True)
             raise
         if (wanted := scope.more["wait"]) is not None:
@@ -304,7 +304,7 @@ def _outcome(outcome: ExecResult) -> tuple[str, str]:
     if outcome["result"] == "done":
         return f"exit {outcome.get('status')}", ""
     if outcome["result"] == "timed_out":
-        return "ended at its time limit; its outcome is unknown", ""
+        return "timed out; the outcome is unknown", ""
     code = f" ({outcome['code']})" if outcome["code"] else ""
     return str(outcome["result"]), f"{outcome['reason']}{code}"
 

@@ -41,7 +41,7 @@ def confine(private: Iterable[str], reachable: Iterable[str]) -> None:
         resource.setrlimit(limit, (0, 0))
 
     def refuse(what: str, path: object = None) -> None:
-        raise PermissionError(errno.EPERM, f"a visitor's console {what}", path)
+        raise PermissionError(errno.EPERM, f"a console over ssh {what}", path)
 
     def judge(event: str, args: tuple[Any, ...]) -> None:
         if event == "open":
@@ -49,15 +49,15 @@ def confine(private: Iterable[str], reachable: Iterable[str]) -> None:
             if isinstance(path, int):
                 return
             if isinstance(flags, int) and flags & WRITING and path != os.devnull:
-                refuse("writes no file", path)
+                refuse("can't write files", path)
             if os.path.normpath(Path.cwd() / os.fsdecode(path)).startswith(folders):
-                refuse("reads nothing there", path)
+                refuse("can't read this path", path)
         elif event in DIALS:
             if not (event == "socket.connect" and args[1] in sockets):
-                refuse("asks its agent alone")
+                refuse("can only connect to its agent")
         elif event in STARTS:
-            refuse("starts no program")
+            refuse("can't start programs")
         elif event in CHANGES:
-            refuse("changes no file")
+            refuse("can't change files")
 
     sys.addaudithook(judge)

@@ -37,7 +37,7 @@ def search(scope: Scope, text: str, nodes: tuple[str, ...], since: int | None) -
       qd search "out of memory" --since 2h
     """
     if not text.strip():
-        raise Fail(USAGE, "search: TEXT is empty; write what to search for")
+        raise Fail(USAGE, "search: TEXT is empty; specify what to search for")
     return run(_search(scope, text, nodes, since))
 
 
@@ -61,7 +61,7 @@ async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int |
         out(_hits_table(results.rows))
     status = say_missing(found, by_name=bool(nodes))
     if results.more:
-        say(f"there are more than these {HITS_MAX:,} hits; --since or a NODE narrows the search")
+        say(f"there are more than {HITS_MAX:,} matches; --since or a NODE narrows the search")
     return status
 
 

@@ -87,7 +87,7 @@ def remove(scope: Scope, name: str) -> int:
 def check_name(command: str, name: str) -> None:
     """Fails for an invalid name, without quoting it: it may be the value."""
     if not re.fullmatch(NAME_PATTERN, name):
-        raise Fail(USAGE, f"{command}: NAME is not a name; {NAME_RULE}")
+        raise Fail(USAGE, f"{command}: NAME is invalid; {NAME_RULE}")
 
 
 def read_value(what: str, noun: str) -> bytes:
@@ -102,14 +102,13 @@ def read_value(what: str, noun: str) -> bytes:
 def checked_value(what: str, noun: str, value: bytes) -> bytes:
     """Returns the value if a mesh can keep it."""
     if not value:
-        raise Fail(USAGE, f"{what}: the {noun} is empty; give it on standard input")
+        raise Fail(USAGE, f"{what}: the {noun} is empty; pass it on standard input")
     if len(value) > VALUE_MAX_BYTES:
-        raise Fail(
-            USAGE, f"{what}: the {noun} is larger than 8 KiB; give one of {VALUE_MAX_BYTES:,} bytes at most"
-        )
+        raise Fail(USAGE, f"{what}: the {noun} is larger than 8 KiB; use at most {VALUE_MAX_BYTES:,} bytes")
     if b"\0" in value:
         raise Fail(
-            USAGE, f"{what}: the {noun} has a NUL byte, which no variable can hold; encode it, as with base64"
+            USAGE,
+            f"{what}: the {noun} has a NUL byte, which environment variables can't hold; encode it, for example with base64",
         )
     return value
 

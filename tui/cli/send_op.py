@@ -33,7 +33,7 @@ def reason_field(verb: str, reason: str | None) -> dict[str, object]:
     if reason is None:
         return {}
     if not 0 < len(reason) <= REASON_MAX or not reason.isprintable():
-        raise Fail(USAGE, f"{verb}: --reason is one line of 1 to {REASON_MAX} characters")
+        raise Fail(USAGE, f"{verb}: --reason must be one line of 1 to {REASON_MAX} characters")
     return {"reason": reason}
 
 
@@ -146,4 +146,4 @@ def print_failure(command: str, what: str, result: Mapping[str, object]) -> int:
 def warn_of_clock(name: str, skew_ms: int | None) -> None:
     if skew_ms is not None and abs(skew_ms) > SKEW_WARNING_MS:
         way = "ahead" if skew_ms > 0 else "behind"
-        say(f"{name}: its clock is {span_text(abs(skew_ms))} {way}; check the time service of its host")
+        say(f"{name}: its clock is {span_text(abs(skew_ms))} {way}; check time sync on its host")

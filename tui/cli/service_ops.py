@@ -170,7 +170,7 @@ async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
 
     wanted: str | None = scope.more["wait"]
     if wanted is not None and wanted not in OF_A_DAEMON:
-        raise Fail(USAGE, f"{verb}: --wait {wanted}: a state of nodes; use {' or '.join(OF_A_DAEMON)}")
+        raise Fail(USAGE, f"{verb}: --wait {wanted}: this is a node state; use {' or '.join(OF_A_DAEMON)}")
     async with scope.resolver() as resolver:
         services = _Services(resolver)
         op_names = services.op_names

@@ -165,7 +165,7 @@ def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, by: str, limit: int)
 
     if at_ms > time.time() * 1000 + MINUTE_MS:
         raise Fail(
-            WRONG_USE, f"--at {date(at_ms)}: that is in the future; give a time that has passed, such as 40m"
+            WRONG_USE, f"--at {date(at_ms)}: that is in the future; use a time in the past, such as 40m"
         )
     found = run(read_list(scope, USAGE, nodes, at_ms=max(0, at_ms)))
     ends = {row.at_ms for row in found.typed_rows()}
@@ -182,7 +182,7 @@ def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, by: str, limit: int)
     ):
         say(f"the {'minute' if len(ends) == 1 else 'two minutes'} before {date(max(ends))}")
     return print_list(
-        scope, PROCESSES, found, by_name=bool(nodes), empty=f"nothing is recorded of {date(at_ms)}"
+        scope, PROCESSES, found, by_name=bool(nodes), empty=f"nothing was recorded at {date(at_ms)}"
     )
 
 
@@ -227,5 +227,5 @@ def _all_well(rows: Sequence[Row]) -> str:
         some = f", {degraded} of them degraded" if degraded else ""
         return f"no service has failed: {count} running{some}; --all lists them, and those that are stopped"
     if not count:
-        return "no services run"
-    return f"{f'all {count} services run' if count > 1 else 'the only service runs'}; --all lists them"
+        return "no services are running"
+    return f"{f'all {count} services are running' if count > 1 else 'the only service is running'}; --all lists them"

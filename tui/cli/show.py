@@ -190,7 +190,7 @@ async def _wait(scope: Scope, resolver: TargetResolver, text: str) -> None:
             raise
         client, name = await resolver.first(), text
     if not await wait_for_node(client, name, wanted, timeout_s):
-        raise Fail(TIMED_OUT, f"{name}: not {wanted} within {timeout_s:g} s; --timeout waits longer")
+        raise Fail(TIMED_OUT, f"{name}: not {wanted} within {timeout_s:g} s; allow more time with --timeout")
 
 
 @click.command(cls=QdCommand)
@@ -364,7 +364,7 @@ async def _lines(client: Client, locator: Locator) -> list[Row]:
     names = selected_sources(locator)
     if not names:
         raise Fail(
-            USAGE, "view logs: no log is named; write from:NODE/NAME, or from:NODE for the events of a node"
+            USAGE, "view logs: no log specified; use from:NODE/NAME, or from:NODE for the events of a node"
         )
     logs: dict[tuple[str, str], list[Row]] = {}
     for name in names:
@@ -390,5 +390,5 @@ async def _last_lines(client: Client, node: ResolvedNode, service: str) -> list[
     else:
         lines = [{**source, "event": event} for event in await client.events(BACKLOG, node["id"])]
     if len(lines) == BACKLOG:
-        say(f"{name}: only its last {BACKLOG} lines are looked at; `qd logs {name} --since 1h` prints more")
+        say(f"{name}: only its last {BACKLOG} lines are searched; `qd logs {name} --since 1h` prints more")
     return lines

@@ -35,7 +35,7 @@ def specs(ctx: click.Context, scope: Scope) -> None:
       qd specs
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, SPECS, run(read_list(scope, SPECS)), empty="no spec was applied")
+        print_list(scope, SPECS, run(read_list(scope, SPECS)), empty="no spec has been applied")
 
 
 @specs.command("show")
@@ -148,7 +148,7 @@ def describe(history: SpecHistory, spec: ListedSpec) -> str:
     """Describes a spec in a few words."""
     from agent.core.formatting import age
 
-    now = ", in force" if spec.in_force else ""
+    now = ", active" if spec.in_force else ""
     return f"{spec.id} by {spec.by}, {age(history.wall_ms - spec.at_ms)} ago{now}"
 
 

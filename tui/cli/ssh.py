@@ -77,7 +77,7 @@ def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
     user, _, name = destination.rpartition("@")
     container = container.removeprefix("container:")
     if slash and not container:
-        raise Fail(USAGE, f"ssh {node}: no container name; write NODE/CONTAINER, or NODE for the host")
+        raise Fail(USAGE, f"ssh {node}: no container name; use NODE/CONTAINER, or NODE for the host")
     route, container, engine = run(_find_destination(scope, name, container))
     options = list(scope.more["ssh_option"])
     if container:
@@ -158,7 +158,7 @@ async def _connect(scope: Scope, text: str) -> None:
             await _carry(tunnel)
         except Unreachable as error:
             raise Unreachable(
-                f"{target.name}: the connection was lost, because an agent on its way stopped; connect again"
+                f"{target.name}: the connection was lost, because an agent on the route stopped; connect again"
             ) from error
 
 

@@ -140,7 +140,7 @@ def run(words: Sequence[str]) -> int:
     for word in more:
         if word.partition("=")[0] in OF_A_HOME:
             say(
-                f"qd: {word}: not available over ssh; only this agent can be asked, and no files are read or written"
+                f"qd: {word}: not available over ssh; only this agent can be queried, and no files are read or written"
             )
             return USAGE
     acts = command in ACTING or not ACTING_BELOW.get(command, set()).isdisjoint(more)

@@ -189,7 +189,7 @@ def _older_view(client: Client, fleet: Fleet) -> list[TroubleLine]:
     newer = sorted(row.name for row in hosts if level_of(row.data) > level_of(client.hello))
     if not newer:
         return []
-    why = f"{client.name} answers, and is older than {newer[0]}; ask with --via {newer[0]}"
+    why = f"reported by {client.name}, which is older than {newer[0]}; use --via {newer[0]}"
     return [TroubleLine(NOTED, "", ("newer checks",), "may be missing", reason=why, is_blind_spot=True)]
 
 

@@ -43,7 +43,7 @@ class SudoPasswords:
         if not hosts:
             return
         names = some_names([_login(host) for host in hosts], NAMED)
-        common = self._given or _ask(f"sudo's password for {names}")
+        common = self._given or _ask(f"sudo password for {names}")
         refused: dict[tuple[str, str], set[bytes]] = {}
 
         async def attempt(some: Sequence[ConnectedHost], password: bytes) -> None:
@@ -60,20 +60,21 @@ class SudoPasswords:
                 if not (password and self._can_ask and _is_locked(host)):
                     break
                 host.task.report("sudo refused the password")
-                password = _ask(f"sudo's password for {_login(host)} (nothing skips this host)")
+                password = _ask(f"sudo password for {_login(host)} (leave empty to skip this host)")
                 await attempt([host], password)
             if _is_locked(host):
                 why = "refused the password of" if refused[_account(host)] else "got no password for"
                 user = host.facts["user"]
                 host.task.fail(
-                    f"sudo {why} {user}; run the command again for this host, with its own", NOT_AUTHORISED
+                    f"sudo {why} {user}; run the command again for this host, with its own password",
+                    NOT_AUTHORISED,
                 )
 
 
 def read_password(file: str) -> bytes:
     """Returns the first line of a file, whatever editor saved it. Spaces and bytes that are not UTF-8 belong to it."""
     data = read_input(
-        file, FILE_MAX_BYTES, "file with sudo's password", "; name a file with the password alone"
+        file, FILE_MAX_BYTES, "sudo password file", "; specify a file that contains only the password"
     )
     line = decode_text(data, "surrogateescape").partition("\n")[0]
     if not line:
@@ -109,7 +110,7 @@ def _ask(question: str) -> bytes:
         say("")
         raise click.Abort from None
     except UnicodeError:
-        say("that is no text in this terminal's encoding; give it with --sudo-password-file")
+        say("the input is not valid in this terminal's encoding; use --sudo-password-file")
         return b""
     finally:
         signal.signal(signal.SIGINT, before)

@@ -46,7 +46,7 @@ async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     meshes = sorted({str(row.mesh) for row in rows})
     if len(meshes) > 1:
         why = f"the nodes are in the meshes {some_names(meshes)}, and each mesh has its own spec"
-        raise Fail(USAGE, f"suggest: {why}; name the nodes of one")
+        raise Fail(USAGE, f"suggest: {why}; select nodes from one mesh")
     if rows:
         entries = suggested_entries(rows, await _names_in_force(scope, meshes[0]))
         mesh = meshes[0] if mesh_choices(scope) else scope.mesh
@@ -58,7 +58,7 @@ async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
             + "; nothing was applied"
         )
     elif not found.missing.names:
-        say("nothing to suggest: no TCP port of a running service or container was found that lacks a check")
+        say("nothing to suggest: found no unmonitored TCP port of a running service or container")
     return say_missing(found, by_name=bool(nodes) or not rows)
 
 
@@ -68,5 +68,5 @@ async def _names_in_force(scope: Scope, mesh: str) -> list[str]:
     async with await connect_to_mesh(scope, mesh) as client:
         now = await read_current(await find_target(client, (), mesh), scope.timeout_s)
     if now.spec is None:
-        say("the spec in force can't be read now, so it may have checks of the same names")
+        say("can't read the active spec, so check names may conflict with existing ones")
     return [check.name for check in now.spec.check] if now.spec else []

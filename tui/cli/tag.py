@@ -38,7 +38,7 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     tags = [word for word in words if "=" in word and not word.startswith(FILTER)]
     nodes = [word for word in words if word not in tags]
     if not nodes or not (tags or untag):
-        raise Fail(USAGE, "tag: name at least one node, and a tag as KEY=VALUE or --untag KEY")
+        raise Fail(USAGE, "tag: specify at least one node, and a tag as KEY=VALUE or --untag KEY")
     add, remove = typed_tags(tags, untag), list(dict.fromkeys(untag))
     remember = partial(KnownHosts(scope.home).retag, add=add, remove=remove)
     return run(act_on_nodes("tag", scope, {"add": add, "remove": remove}, nodes, on_done=remember))
@@ -53,7 +53,7 @@ def typed_tags(words: Sequence[str], untag: Sequence[str]) -> dict[str, str]:
     tags = dict(resolve(options, {"tag": tuple(words)}, None, {})["tag"]) if words else {}
     for key in untag:
         if "=" in key:
-            raise Fail(USAGE, f"--untag {key}: write only the key: --untag {key.partition('=')[0]}")
+            raise Fail(USAGE, f"--untag {key}: specify only the key: --untag {key.partition('=')[0]}")
         if key in tags:
-            raise Fail(USAGE, f"--untag {key}: {key}={tags[key]} is to be added; name one of the two")
+            raise Fail(USAGE, f"--untag {key}: {key}={tags[key]} is also being added; use one or the other")
     return tags

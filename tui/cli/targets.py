@@ -57,7 +57,7 @@ def _is_ipv6(word: str) -> bool:
 def require_names(verb: str, words: Sequence[str]) -> None:
     """Raises a usage error if a word is a filter. For commands that can't be undone."""
     for word in filter(is_term, words):
-        text = f"{verb} {word}: takes names of nodes, not filters; `qd view 'fleet {word}'` lists the names"
+        text = f"{verb} {word}: takes node names, not filters; `qd view 'fleet {word}'` lists the names"
         raise Fail(USAGE, text)
 
 
@@ -169,7 +169,7 @@ def _left_out(rows: Sequence[NodeInfo], locator: Locator) -> str:
     if not names:
         return ""
     some = ", ".join(names[:NAMED_IN_A_MESH]) + " …" * (len(names) > NAMED_IN_A_MESH)
-    return f"filters leave out consoles and operators' own machines; to select {some}, give the name"
+    return f"filters exclude consoles and workstations; select {some} by name"
 
 
 async def matches_elsewhere(

@@ -10,7 +10,7 @@ import click
 from agent.process.host_text import host_text, is_text
 from tui.exit_codes import USAGE, Fail
 
-NOT_TEXT = "not UTF-8, and nodes take only text"
+NOT_TEXT = "not UTF-8, and nodes accept only text"
 _STAYS_HERE = re.compile(r"FILE|DIR|PATH|\.toml|OPTION")
 """Names by which the help shows a path on this machine, or an option of ssh."""
 

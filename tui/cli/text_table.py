@@ -165,9 +165,9 @@ def row_note(row: NodeInfo) -> str:
     elif isinstance(evidence, Mapping):
         notes.append(clean(evidence.get("text")) or clean(evidence.get("kind")))
     elif row.get("suspect"):
-        notes.append("does not answer; other nodes are checking")
+        notes.append("does not respond; other nodes are checking")
     if row.get("source") == "spawned":
-        notes.append("started here; no answer yet")
+        notes.append("started here; no response yet")
     if (reason := clean(row.get("reason"))) and not _whole(row).has_cause(CauseCode.DRAINED):
         notes.append(plain_reason(reason) if for_people else reason)
     if row.get("cordoned") and row.get("state") != "draining":

@@ -31,5 +31,5 @@ def _parsed(ctx: click.Context, param: click.Parameter, value: str | None) -> in
         return None
     at_ms = parse_time_ms(value, time.time() * 1000)
     if at_ms is None:
-        raise Fail(USAGE, f"--{param.name} {value}: not a time; write {TIME_FORMS}")
+        raise Fail(USAGE, f"--{param.name} {value}: not a time; use {TIME_FORMS}")
     return round(at_ms)

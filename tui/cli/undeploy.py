@@ -94,13 +94,13 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
         for mesh in sorted({host.mesh or "" for host in there if host.task.row["result"] == "done"} - {""}):
             if stay[mesh] or any(host.task.status for host in there if host.mesh == mesh):
                 say(
-                    f"if somebody copied the key of {mesh} from there, it still works; "
+                    f"if anyone copied the key of {mesh} from there, it still works; "
                     f"`qd rotate-key --retire 1s --mesh {mesh}` replaces it"
                 )
                 continue
             await _end_watches(of_mesh[mesh])
             if mesh in scope.home.meshes():
-                say(f"mesh {mesh} has no host any more; its keys stay in {scope.home.mesh_dir(mesh)}")
+                say(f"mesh {mesh} has no hosts left; its keys stay in {scope.home.mesh_dir(mesh)}")
     return print_results(scope, tasks)
 
 
@@ -108,7 +108,7 @@ async def _end_watches(membership: MeshMembership) -> None:
     failures = await membership.end_watches()
     for watcher, reason in sorted(failures.items()):
         say(
-            f"mesh {watcher} may still watch {membership.mesh}: {reason}; "
+            f"mesh {watcher} may still monitor {membership.mesh}: {reason}; "
             f"run `qd meshes forget {membership.mesh}` later"
         )
 
@@ -154,7 +154,7 @@ def _report_nothing(
     for agent in host.installed["others"]:
         if (agent["node"], agent["mesh"]) in meant or scope.mesh not in (None, agent["mesh"]):
             continue
-        how = f"as {agent['user']}, started by hand; stop it there"
+        how = f"as {agent['user']}, started manually; stop it there"
         if agent["deployed"]:
             how = f"as {agent['user']}, not as {user}; `qd undeploy {agent['user']}@{host.name}` removes it"
         host.task.step = "look"
@@ -181,12 +181,12 @@ async def _drain(
                     "removed, and the node stays drained"
                 )
                 host.task.fail(
-                    f"{why}. To remove it with all that is left, run `qd kill {host.task.row['node']}`, then undeploy again"
+                    f"{why}. To remove it anyway, run `qd kill {host.task.row['node']}`, then undeploy again"
                 )
                 await host.leave(False)
         else:
             host.task.report(
-                "its agent does not run, so files and logs that only this host stores were not moved"
+                "its agent is not running, so files and logs that only this host stores were not moved"
             )
 
 

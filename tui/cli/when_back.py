@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tui.keys.signers import Fields
     from tui.ops.sender import Target, TargetResolver
 
-HINT = "with --when-back it is done when the host is back"
+HINT = "add --when-back to queue the command until the host is back"
 GONE_STATES = ("dead", "leaving")
 DEFAULT_UNTIL = "7d"
 
@@ -32,7 +32,7 @@ def when_back_options(command: Callable[..., Any]) -> Any:
 
     def wrapped(*, when_back: bool, until: int | None, **given: Any) -> Any:
         if until is not None and not when_back:
-            raise Fail(USAGE, "--until goes with --when-back")
+            raise Fail(USAGE, "--until requires --when-back")
         order_ms = None if not when_back else duration_ms(DEFAULT_UNTIL) if until is None else until
         return command(order_ms=order_ms, **given)
 
@@ -88,7 +88,7 @@ async def leave_orders(
     for node, result in zip(away, results, strict=True):
         result |= {**node.named_in(result), "op": verb}
         if result["code"] == "unknown_op":
-            reason = too_old(node.client.name, to="keep commands for hosts that are away")
+            reason = too_old(node.client.name, to="queue commands for hosts that are away")
             result |= {"code": "old_build", "reason": reason}
         if result["result"] in TAKEN:
             result |= {"result": "accepted", "state": "waiting"}

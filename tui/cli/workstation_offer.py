@@ -29,8 +29,8 @@ class NeedlessNode(NamedTuple):
         text = "runs on this machine, but `qd` needs no node here"
         if self.only_copies:
             move = f"`qd maintenance enter {name}` moves its only copy of {some_names(self.only_copies)} to hosts"
-            return f"{text}; {move}, and `qd kill {name}` then ends it"
-        return f"{text}; `qd kill {name}` ends it"
+            return f"{text}; {move}, and `qd kill {name}` then stops it"
+        return f"{text}; `qd kill {name}` stops it"
 
 
 async def needless_nodes(home: Home, mesh: str | None) -> list[NeedlessNode]:
@@ -59,8 +59,10 @@ async def offer_to_end(scope: Scope, mesh: str, asks: bool) -> None:
     for node in await needless_nodes(scope.home, mesh):
         name = node.entry.name
         say(f"{name}: {node.advice}")
-        if not asks or node.only_copies or not click.confirm(f"end {name} now?", err=True):
+        if not asks or node.only_copies or not click.confirm(f"stop {name} now?", err=True):
             continue
         async with await attach_entry(scope.home, node.entry) as client:
             result = await OpSender(client, await scope.signer()).act("kill", client.id)
-        say(f"{name}: ends now" if result["result"] in TAKEN else f"{name}: still runs: {result['reason']}")
+        say(
+            f"{name}: stopping" if result["result"] in TAKEN else f"{name}: still running: {result['reason']}"
+        )

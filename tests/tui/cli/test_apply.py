@@ -406,7 +406,7 @@ def test_nodes_that_were_missed_are_named(
     monkeypatch.setattr("tui.ops.apply_spec.REACH_WAIT_S", 0.1)
     agent.nodes_of_spec = {"reached": ["a"], "missed": ["b\x1b[31m"]}
     assert qd(SPEC) == 0
-    assert "b[31m did not answer; it gets the spec when it is back" in qd.err and "\x1b" not in qd.err
+    assert "b[31m did not respond; it will get the spec when it returns" in qd.err and "\x1b" not in qd.err
 
 
 def test_spec_applied_meanwhile_is_not_overwritten(
@@ -470,7 +470,7 @@ def test_other_mesh_is_reached_by_way_of_a_node_of_it(qd: Qd, home: Home) -> Non
 
 
 def test_show_prints_the_spec_in_force_as_it_was_written(qd: Qd, agent: JudgingAgent) -> None:
-    assert qd(None, "--show") == 0 and qd.out == "" and "no spec is in force" in qd.err
+    assert qd(None, "--show") == 0 and qd.out == "" and "no active spec" in qd.err
     assert qd.json(None, "--show")["spec"] is None
     qd("# ours\n" + SPEC)
     assert qd(None, "--show") == 0 and qd.out == "# ours\n" + SPEC

@@ -27,7 +27,7 @@ def test_multicast_is_tried_only_where_mdns_is_on(
     monkeypatch.setattr(socket, "socket", Socket)
     (reported,) = [check for check in local_checks(home, []) if check["what"] == "mDNS"]
     assert bool(joined) is not bool(off)
-    assert reported["ok"] and ("switched off by QD_NO_MDNS" in reported["text"]) is bool(off)
+    assert reported["ok"] and ("disabled by QD_NO_MDNS" in reported["text"]) is bool(off)
 
 
 ROW = {"name": "web-1", "host": "web-1", "kind": "compute", "build": "aaa", "state": "alive"}

@@ -21,7 +21,7 @@ def test_newest_events_come_first_and_the_rest_where_it_is_wanted() -> None:
     printed = rows.begin(VIEWS["events"], events, Locator("events"), "").splitlines()
     assert f"job-{PAGE + 1} started" in printed[0] and printed[-1] == "2 more; type more to hear them"
     assert "job-0 started" in rows.more().splitlines()[-1]
-    assert rows.more() == "there is no more"
+    assert rows.more() == "no more output"
 
 
 def test_services_are_told_with_their_reasons() -> None:

@@ -570,7 +570,7 @@ def test_folders_that_others_can_write_to_are_told_and_mended(home: Home, qd: Qd
         folder.chmod(0o777)
     reported = [c["text"] for c in qd.json("doctor")["checks"] if c["what"] == "folder"]
     assert [text.partition(":")[0] for text in reported] == [str(folder) for folder in folders]
-    assert qd("init", "--mesh", "alpha") == 0 and qd.err.count("this is corrected") == 3
+    assert qd("init", "--mesh", "alpha") == 0 and qd.err.count("permissions fixed") == 3
     assert {folder.stat().st_mode & 0o777 for folder in folders} == {0o755}
     assert not [c for c in qd.json("doctor")["checks"] if c["what"] == "folder"]
 

@@ -136,7 +136,7 @@ def test_impossible_append_is_one_line_and_sends_nothing(holder: ChainHolder, qd
     large.write_bytes(bytes(APPEND_MAX_BYTES + 1))
     for words, printed in (
         (["log", str(large)], f"larger than {APPEND_MAX_BYTES} bytes"),
-        (["log", str(tmp_path / "none")], "name a file that you can read"),
+        (["log", str(tmp_path / "none")], "specify a readable file"),
         (["admin", str(large)], "not the name of a chain"),
     ):
         assert qd("append", *words) == 2

@@ -62,27 +62,27 @@ def run_confined(nursery: Nursery, folders: tuple[Path, Path], code: str) -> str
 @pytest.mark.parametrize(
     ("code", "why"),
     [
-        ("subprocess.run(['true'])", "starts no program"),
-        ("os.system('true')", "starts no program"),
-        ("os.execv('/bin/true', ['true'])", "starts no program"),
-        ("os.posix_spawn('/bin/true', ['true'], {})", "starts no program"),
-        ("os.fork()", "starts no program"),
-        ("Path(private, 'file').read_text()", "reads nothing there"),
-        ("os.chdir(private); open('file')", "reads nothing there"),
-        ("open(other + '/../private/file')", "reads nothing there"),
-        ("Path(other, 'file').write_text('x')", "writes no file"),
-        ("os.open(other + '/new', os.O_CREAT | os.O_WRONLY)", "writes no file"),
-        ("os.remove(other + '/file')", "changes no file"),
-        ("os.rename(other + '/file', other + '/new')", "changes no file"),
-        ("socket.socket().connect(('127.0.0.1', 9))", "asks its agent alone"),
-        ("socket.socket(socket.AF_UNIX).connect(other + '/another')", "asks its agent alone"),
-        ("socket.socket().bind(('127.0.0.1', 0))", "asks its agent alone"),
+        ("subprocess.run(['true'])", "can't start programs"),
+        ("os.system('true')", "can't start programs"),
+        ("os.execv('/bin/true', ['true'])", "can't start programs"),
+        ("os.posix_spawn('/bin/true', ['true'], {})", "can't start programs"),
+        ("os.fork()", "can't start programs"),
+        ("Path(private, 'file').read_text()", "can't read this path"),
+        ("os.chdir(private); open('file')", "can't read this path"),
+        ("open(other + '/../private/file')", "can't read this path"),
+        ("Path(other, 'file').write_text('x')", "can't write files"),
+        ("os.open(other + '/new', os.O_CREAT | os.O_WRONLY)", "can't write files"),
+        ("os.remove(other + '/file')", "can't change files"),
+        ("os.rename(other + '/file', other + '/new')", "can't change files"),
+        ("socket.socket().connect(('127.0.0.1', 9))", "can only connect to its agent"),
+        ("socket.socket(socket.AF_UNIX).connect(other + '/another')", "can only connect to its agent"),
+        ("socket.socket().bind(('127.0.0.1', 0))", "can only connect to its agent"),
     ],
 )
 def test_confined_process_is_refused(
     nursery: Nursery, folders: tuple[Path, Path], code: str, why: str
 ) -> None:
-    assert run_confined(nursery, folders, code) == f"refused: a visitor's console {why}"
+    assert run_confined(nursery, folders, code) == f"refused: a console over ssh {why}"
 
 
 def test_confined_process_reads_its_code_and_reaches_the_ssh_agent(

@@ -43,8 +43,8 @@ def test_wait_is_for_the_daemon_and_ends_in_time(agent: CannedAgent, qd: Qd) -> 
     [result] = qd.json("stop", f"{NODE}/web", "--wait", "stopped")
     assert result["wait"]["reached"] is True
     assert qd("start", f"{NODE}/web", "--wait", "running", "--timeout", "300ms") == 5
-    assert qd("start", f"{NODE}/web", "--wait", "alive") == 2 and "a state of nodes" in one_line(qd.err)
-    assert qd("drain", NODE, "--wait", "stopped") == 2 and "a state of daemons" in one_line(qd.err)
+    assert qd("start", f"{NODE}/web", "--wait", "alive") == 2 and "is a node state" in one_line(qd.err)
+    assert qd("drain", NODE, "--wait", "stopped") == 2 and "is a daemon state" in one_line(qd.err)
 
 
 def test_node_of_an_earlier_build_is_told_as_such(agent: CannedAgent, qd: Qd) -> None:
@@ -109,7 +109,7 @@ def test_unknown_word_gets_the_nearest_service_or_node(hosts: list[dict[str, Any
 
 
 def test_healthy_fleet_is_told_by_the_number_of_its_services(hosts: list[dict[str, Any]], qd: Qd) -> None:
-    assert qd("services") == 0 and qd.out == "all 4 services run; --all lists them\n"
+    assert qd("services") == 0 and qd.out == "all 4 services are running; --all lists them\n"
     hosts[0]["state"] = "stopped"
     assert qd("services") == 0 and qd.out.startswith("no service has failed: 3 running; --all lists")
     hosts[0]["state"] = "failed"

@@ -95,7 +95,7 @@ def test_node_that_filters_leave_out_is_named_if_nothing_else_matches(
     seen: TwoMeshes, qd: Qd, name: str
 ) -> None:
     assert qd("drain", f"name:{name}") == 2 and seen.ops == []
-    assert "no node is selected; filters leave out" in one_line(qd.err) and f"to select {name}," in qd.err
+    assert "no node is selected; filters exclude" in one_line(qd.err) and f"select {name} by name" in qd.err
 
 
 def test_top_lists_processes_of_the_nodes_that_a_filter_selects(seen: TwoMeshes, qd: Qd) -> None:

@@ -22,7 +22,7 @@ ODD = "caf\udce9"
 )
 def test_argument_that_is_not_utf8_is_refused_in_one_line(qd: Qd, words: tuple[str, ...]) -> None:
     assert qd(*words) == 2
-    assert "caf\\xe9: not UTF-8, and nodes take only text" in one_line(qd.err)
+    assert "caf\\xe9: not UTF-8, and nodes accept only text" in one_line(qd.err)
 
 
 def test_missing_local_file_is_named_with_its_byte(qd: Qd) -> None:
@@ -54,4 +54,4 @@ def test_error_of_the_command_line_itself_shows_its_byte(qd: Qd) -> None:
 )
 def test_undo_that_is_written_for_a_shell_gets_a_warning(qd: Qd, undo: str, operator: str | None) -> None:
     assert qd("run", "n1", "--undo", undo, "--", "true") == 2
-    assert (f"`{operator}` is only an argument" in qd.err) if operator else ("no shell" not in qd.err)
+    assert (f"`{operator}` is only an argument" in qd.err) if operator else ("without a shell" not in qd.err)
