@@ -63,7 +63,7 @@ class Figure(NamedTuple):
 
 _STEPS = {"share": 5, "celsius": 10}
 _STEPS_TO_DOUBLE = {"load": 14, "bytes_s": 7}
-_WAITED = "share of the last 10 s in which a program waited for"
+_WAITED = "share of the last 10 s in which a process waited for"
 
 FIGURES = (
     Figure("load", "load", "load", "load average of the last minute", "load1"),
@@ -72,10 +72,10 @@ FIGURES = (
     Figure("pressure.mem", "share", "memory pressure", f"{_WAITED} memory", "pressure_memory_ratio"),
     Figure("pressure.io", "share", "disk pressure", f"{_WAITED} a disk", "pressure_io_ratio"),
     Figure("temperature", "celsius", "temperature", "temperature of the processor in °C", "temperature_celsius"),
-    Figure("net_in_bytes_s", "bytes_s", "network in", "bytes a second from the network", "network_in_bytes_per_second"),
-    Figure("net_out_bytes_s", "bytes_s", "network out", "bytes a second to the network", "network_out_bytes_per_second"),
-    Figure("read_bytes_s", "bytes_s", "disk read", "bytes a second read from drives", "disk_read_bytes_per_second"),
-    Figure("write_bytes_s", "bytes_s", "disk written", "bytes a second written to drives", "disk_written_bytes_per_second"),
+    Figure("net_in_bytes_s", "bytes_s", "network in", "bytes received per second", "network_in_bytes_per_second"),
+    Figure("net_out_bytes_s", "bytes_s", "network out", "bytes sent per second", "network_out_bytes_per_second"),
+    Figure("read_bytes_s", "bytes_s", "disk read", "bytes per second read from disk", "disk_read_bytes_per_second"),
+    Figure("write_bytes_s", "bytes_s", "disk written", "bytes per second written to disk", "disk_written_bytes_per_second"),
 )  # fmt: skip
 """Records of the history have them in this order, so only append."""
 FIELDS = tuple(figure.field for figure in FIGURES)

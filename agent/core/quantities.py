@@ -30,7 +30,7 @@ def duration_ms(value: str | int | float, longest_ms: int | None = YEAR_MS) -> i
     ms = round(Decimal(found[1]) * UNIT_MS[found[2] or "s"])
     if longest_ms is not None and ms > longest_ms:
         longest = "a year" if longest_ms == YEAR_MS else duration_text(longest_ms)
-        raise ValueError(f"longer than {longest}; give a shorter one")
+        raise ValueError(f"longer than {longest}; use a shorter duration")
     return ms
 
 
@@ -57,7 +57,7 @@ def parse_keep_bytes(value: int | str) -> int:
     """Parses the retained size of a chain, in bytes. Raises ValueError if it is invalid or out of range."""
     size = parse_size(value)
     if not KEEP_BYTES_MIN <= size <= KEEP_BYTES_MAX:
-        raise ValueError("out of range; give 1M at least, and 1024T at most")
+        raise ValueError("out of range; use 1M to 1024T")
     return size
 
 
@@ -65,7 +65,7 @@ def parse_keep_ms(value: str | int | float) -> int:
     """Parses the retention time of records, in milliseconds. Raises ValueError if it is invalid or out of range."""
     age = duration_ms(value, None)
     if not KEEP_MS_MIN <= age <= KEEP_MS_MAX:
-        raise ValueError("out of range; give 1m at least, and 3650d at most")
+        raise ValueError("out of range; use 1m to 3650d")
     return age
 
 

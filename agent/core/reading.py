@@ -57,7 +57,7 @@ class Reading(Generic[T]):
             yield
         except (Refused, Unreachable, OSError) as error:
             refuses = isinstance(error, Refused) or isinstance(error.__cause__, ConnectionRefusedError)
-            reason = str(error) or f"{self.source}: no answer in time"
+            reason = str(error) or f"{self.source}: no response in time"
             self.fail(reason, is_absent=refuses and self.read_at == NEVER)
 
     async def refresh(self, read: Callable[[], Awaitable[None]], wait_s: float) -> None:
@@ -98,12 +98,12 @@ class Reading(Generic[T]):
         if self.ago_ms is None:
             return []
         since_ms = round((self.clock() - (self.failed_at if self.reason else self.late_at)) * 1000)
-        reason = self.reason or f"{self.source}: no answer in time"
+        reason = self.reason or f"{self.source}: no response in time"
         return [Unread(self.source, reason, since_ms, self.age_ms, self.is_absent)]
 
 
 def stuck(source: str, ended_at: float, limit_s: float) -> list[Unread]:
     """Returns an entry for regular work whose last round ended more than `limit_s` ago, by the monotonic clock."""
     late_ms = round((time.monotonic() - ended_at - limit_s) * 1000) if ended_at != NEVER else 0
-    reason = f"{source}: the agent's look at them has not ended for {span_text(late_ms + limit_s * 1000)}"
+    reason = f"{source}: the agent has not completed a poll for {span_text(late_ms + limit_s * 1000)}"
     return [Unread(source, reason, late_ms)] if late_ms > 0 else []

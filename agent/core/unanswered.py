@@ -88,9 +88,9 @@ class Unanswered:
         nodes = sorted(self.silent.difference(meshes))
         lines = []
         if meshes:
-            lines.append(f"no answer from {', '.join(meshes)}")
+            lines.append(f"no response from {', '.join(meshes)}")
         if nodes:
-            lines.append(f"no answer from {counted(len(nodes), 'node')}: {', '.join(nodes)}")
+            lines.append(f"no response from {counted(len(nodes), 'node')}: {', '.join(nodes)}")
         by_cause: dict[str, list[str]] = {}
         for name, why in sorted(self.refused.items()):
             by_cause.setdefault(f"{why.sentence} ({why.code})", []).append(name)

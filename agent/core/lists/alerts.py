@@ -32,13 +32,13 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     id: Annotated[str, Doc("its id, for `qd ack`", kind="word")]
     name: Annotated[str, Doc("its name in the spec")]
     mesh: Mesh = None
-    node: Annotated[str | None, Doc("the node that it is about; null: none")] = None
-    subject: Annotated[
-        str | None, Doc("the node, service, mesh or chain that it is about", "operate", _quotes)
-    ] = None
+    node: Annotated[str | None, Doc("the affected node; null: none")] = None
+    subject: Annotated[str | None, Doc("the affected node, service, mesh or chain", "operate", _quotes)] = (
+        None
+    )
     text: Annotated[str | None, Doc("what is wrong", "operate", _quotes)] = None
-    state: Annotated[str, Doc("a pending one hasn't lasted long enough yet", words=STATES)]
-    since_ms: Annotated[int | None, Doc("time since it began, or since it was over")] = None
+    state: Annotated[str, Doc("a pending alert hasn't lasted long enough yet", words=STATES)]
+    since_ms: Annotated[int | None, Doc("time since the alert started or resolved")] = None
     told_at_ms: Annotated[int | None, Doc("last notification; null: none yet")] = None
     by: Annotated[str | None, Doc("the node that sent the notification")] = None
     node_id: NodeId = None
@@ -47,17 +47,17 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
         tuple[str, ...] | None, Doc("the receivers that have accepted its last notification; null: not known")
     ] = None
     count: Annotated[int | None, Doc("how often it fired recently")] = None
-    reason: Annotated[str | None, Doc("why a message about it wasn't sent, or who acknowledged it")] = None
+    reason: Annotated[str | None, Doc("why no notification was sent, or who acknowledged the alert")] = None
     operator: Annotated[str | None, Doc("who has acked or silenced it; null: no operator")] = None
-    operator_ms: Annotated[int | None, Doc("time since an operator did that")] = None
-    note: Annotated[str | None, Doc("why, in the operator's words")] = None
+    operator_ms: Annotated[int | None, Doc("time since the ack or silence")] = None
+    note: Annotated[str | None, Doc("the operator's comment")] = None
     silence: Annotated[str | None, Doc("the filter of the silence that mutes it; null: none")] = None
     until_ms: Annotated[int | None, Doc("end of that silence", kind="time")] = None
-    title: Annotated[str | None, Doc("the title of its message")] = None
-    builtin: Annotated[bool, Doc("true for a built-in alert, also one that the spec changes")] = False
-    quotes: Annotated[bool | None, Doc("true if it may quote a command line, as one about a job does")] = None
-    not_sent: Annotated[str | None, Doc("the receivers that it waits for, and why; null: none")] = None
-    held_until: Annotated[str | None, Doc("what ends the wait that `reason` names")] = None
+    title: Annotated[str | None, Doc("the title of its notification")] = None
+    builtin: Annotated[bool, Doc("true for a built-in alert, even if the spec changes it")] = False
+    quotes: Annotated[bool | None, Doc("true if it may quote a command line, as job alerts do")] = None
+    not_sent: Annotated[str | None, Doc("the receivers not yet notified, and why; null: none")] = None
+    held_until: Annotated[str | None, Doc("what ends the delay described in `reason`")] = None
     severity: Annotated[str | None, Doc("how urgent it is, for routes", words=(CRITICAL, WARNING))] = None
     upcoming: Annotated[
         tuple[Upcoming, ...], Doc("notifications that routes delay, each with `to`, `at_ms` and `escalation`")
@@ -65,5 +65,5 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
 
 
 ALERTS = ListSpec(
-    "alerts", ListedAlert, "alerts: what fires, since when, and who was notified", asks="nobody"
+    "alerts", ListedAlert, "alerts: what is firing, since when, and who was notified", asks="nobody"
 )

@@ -32,9 +32,9 @@ class ListedChain(Listed, frozen=True, kw_only=True):
     size: Annotated[int | None, Doc("its size", kind="size")] = None
     hash: Annotated[str | None, Doc("SHA-256 of a stored file", kind="word")] = None
     stabilising_ms: Annotated[int, Doc("time until copies are moved again")] = 0
-    pulls: Annotated[tuple[ChainPull, ...], Doc("copies that are being made: `node`, `done`, `total`")] = ()
-    records: Annotated[int | None, Doc("number of a chain's records")] = None
-    missing: Annotated[int | None, Doc("number of a chain's records that its holders lack")] = None
+    pulls: Annotated[tuple[ChainPull, ...], Doc("copies in progress: `node`, `done`, `total`")] = ()
+    records: Annotated[int | None, Doc("number of records in a chain")] = None
+    missing: Annotated[int | None, Doc("number of records missing from a chain's copies")] = None
 
 
 def is_system_chain(kind: str, name: str) -> bool:

@@ -21,7 +21,7 @@ def _quotes(row: Row) -> bool:
 
 
 class ListedChange(Listed, frozen=True, kw_only=True):
-    at_ms: Annotated[int, Doc("when, by the clock of its node")]
+    at_ms: Annotated[int, Doc("time of the change, by the node's clock")]
     node: Annotated[str | None, Doc("the node whose host changed")] = None
     mesh: Mesh = None
     kind: Annotated[str, Doc("what changed", words=KINDS)]
@@ -30,8 +30,8 @@ class ListedChange(Listed, frozen=True, kw_only=True):
     ]
     before: Annotated[str | None, Doc("the state before; null: it is new")] = msgspec.field(name="from")
     to: Annotated[str | None, Doc("the state afterwards; null: it is gone")]
-    by: Annotated[str | None, Doc("the operator, for what came through Quarterdeck")] = None
-    text: Annotated[str | None, Doc("the change in words", "operate", _quotes)]
+    by: Annotated[str | None, Doc("the operator, for changes made through Quarterdeck")] = None
+    text: Annotated[str | None, Doc("description of the change", "operate", _quotes)]
     node_id: NodeId
     op: Annotated[str | None, Doc("for a command: `run`, `drain`, `undo` …", kind="word")] = None
 

@@ -163,11 +163,12 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     state: Annotated[str, Doc("its [verdict](checks.md#states)", words=STATES)]
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     reason: Annotated[str | None, Doc("from where it fails, and how")] = None
-    cert_expires_at_ms: Annotated[int | None, Doc("the earliest end in its chain of certificates")] = None
+    cert_expires_at_ms: Annotated[int | None, Doc("the earliest expiry in its certificate chain")] = None
     uptime: Annotated[
         float | None,
         Doc(
-            "the share of the last 30 days in which it was not down, of the time with a verdict", kind="share"
+            "the share of the last 30 days in which it was not down, excluding time without a verdict",
+            kind="share",
         ),
     ] = None
     results: Annotated[
@@ -177,8 +178,8 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
             "and for a command `state` and `since_ms`"
         ),
     ] = msgspec.field(default_factory=list)
-    took_ms: Annotated[float | None, Doc("the median time of its good results")] = None
-    cert_left_ms: Annotated[int | None, Doc("time until its certificate ends; negative after that")] = None
+    took_ms: Annotated[float | None, Doc("the median duration of successful probes")] = None
+    cert_left_ms: Annotated[int | None, Doc("time until its certificate expires; negative after that")] = None
     expiring: Annotated[
         bool, Doc("true if a certificate has less than 14 days left, and less than a sixth of its lifetime")
     ] = False
@@ -191,36 +192,36 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     hosts: Annotated[
         list[CheckHost], Doc("an array of the hosts that it belongs to: `node`, `node_id`, `absent`")
     ] = msgspec.field(default_factory=list)
-    every_ms: Annotated[int | None, Doc("time between two probes of a host")] = None
+    every_ms: Annotated[int | None, Doc("the probe interval on each host")] = None
     fault: Annotated[
         Fault | None,
         Doc(
-            "if it is down at the `step` `connect` or `tls`: that, the `address`, its `on`, and the first `checks` of that "
+            "if it fails at `connect` or `tls`: the `step`, the `address`, its `on`, and the first `checks` of that "
             "address with their `count`"
         ),
     ] = None
-    on: Annotated[str | None, Doc("the hosts that may probe it, as the spec has them")] = None
+    on: Annotated[str | None, Doc("the hosts that may probe it, as selected in the spec")] = None
     answer: Annotated[
-        str | None, Doc("if it is down, but can be reached: how that shows", words=(ANSWERED, REFUSED))
+        str | None, Doc("if it is down but reachable: how the target responds", words=(ANSWERED, REFUSED))
     ] = None
-    answer_ms: Annotated[int | None, Doc("time for which it has shown so")] = None
+    answer_ms: Annotated[int | None, Doc("how long the target has responded that way")] = None
     up_ms: Annotated[int | None, Doc("if it is down: time since a probe last succeeded")] = None
     group: Annotated[
         str | None,
         Doc("what it shares with other checks: the id of its host, its origin, or the `name` server"),
     ] = None
-    group_size: Annotated[int | None, Doc("number of the checks that share it")] = None
+    group_size: Annotated[int | None, Doc("number of checks in that group")] = None
     away: Annotated[
-        list[CheckHost], Doc("if no host can probe it now: an array of those that could, and are away")
+        list[CheckHost], Doc("if no host can probe it now: an array of the eligible hosts that are offline")
     ] = msgspec.field(default_factory=list)
     lost: Annotated[
         bool | None,
         Doc("true if it had a verdict or is a command, is `unknown` now, and no planned work explains that"),
     ] = None
     cert_name: Annotated[
-        str | None, Doc("the certificate that ends first, if it is one of an authority, or behind a redirect")
+        str | None, Doc("the certificate that expires first, if it is a CA certificate or behind a redirect")
     ] = None
-    failures: Annotated[int | None, Doc("failures in a row until a host counts as failing")] = None
+    failures: Annotated[int | None, Doc("consecutive failures before a host counts as failing")] = None
     paused: Annotated[bool, Doc("true during its `pause`")] = False
     last_lines: Annotated[list[str] | None, Doc("the last output of a heartbeat's job", "operate")] = None
     history: Annotated[
@@ -231,7 +232,8 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
         ),
     ] = None
     in_doubt: Annotated[
-        bool, Doc("true if it is no longer down only because hosts that failed are away; its alert continues")
+        bool,
+        Doc("true if it is no longer down only because the failing hosts are offline; its alert continues"),
     ] = False
     last_failure: Annotated[
         LastFailure | None,

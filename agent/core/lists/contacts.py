@@ -18,12 +18,12 @@ class ListedContact(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     service: Annotated[str, Doc("the scheme of its URL, such as `ntfy`", kind="word")]
     builtin: Annotated[bool, Doc("true if it gets the built-in alerts")]
-    ping_ms: Annotated[int | None, Doc("time between two requests of its URL; null: it gets messages")] = None
+    ping_ms: Annotated[int | None, Doc("the ping interval; null: it gets notifications")] = None
     report: Annotated[str | None, Doc("the schedule of its reports; null: it gets none")] = None
     report_timezone: Annotated[str | None, Doc("the time zone of that schedule")] = None
     by: Annotated[str, Doc("who added it")]
     at_ms: Annotated[int, Doc("when it was added")]
-    last_sent_at_ms: Annotated[int | None, Doc("when it last accepted a message, test or ping")] = None
+    last_sent_at_ms: Annotated[int | None, Doc("when it last accepted a notification, test or ping")] = None
     last_error: Annotated[
         str | None, Doc("why the last attempt failed; null if it didn't", role="operate")
     ] = None
@@ -71,8 +71,8 @@ class AlertGap(msgspec.Struct, frozen=True):
 
 
 _SENTENCES = {
-    "no_contact": "nobody would be notified of trouble; add a contact: `qd contacts add NAME URL`",
-    "no_sender": "nobody would be notified of trouble: no host can send alerts; `qd doctor` and `qd contacts test` say why",
-    "one_sender": "only one host can send alerts, and not of its own failure; "
+    "no_contact": "no contact would be notified of problems; add one: `qd contacts add NAME URL`",
+    "no_sender": "no contact would be notified of problems: no host can send alerts; see `qd doctor` and `qd contacts test`",
+    "one_sender": "only one host can send alerts, but not if it fails itself; "
     "add a host, or `qd contacts add NAME URL --ping 1m`",
 }

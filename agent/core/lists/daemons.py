@@ -50,16 +50,16 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     node: Annotated[str | None, Doc("the node that runs it, or should run it")] = None
     mesh: Mesh = None
     state: Annotated[str | None, Doc("its state; null: no live node has it", words=STATES)] = None
-    health: Annotated[str | None, Doc("by its check or its report; null: it has neither", words=HEALTHS)] = (
-        None
-    )
-    reason: Annotated[str | None, Doc("why it is in its state, or not healthy")] = None
-    saturation: Annotated[float | None, Doc("its load as it reports it", kind="share")] = None
+    health: Annotated[
+        str | None, Doc("result of its health check or own report; null: it has neither", words=HEALTHS)
+    ] = None
+    reason: Annotated[str | None, Doc("the reason for its state or health")] = None
+    saturation: Annotated[float | None, Doc("its self-reported load", kind="share")] = None
     restarts: Annotated[int | None, Doc("how often it was restarted after a crash")] = None
     until_ms: Annotated[int | None, Doc("time until it is started again after a crash")] = None
     pid: Annotated[int | None, Doc("its process id")] = None
     age_ms: Annotated[int | None, Doc("time in this state")] = None
-    errors_per_min: Annotated[float | None, Doc("errors a minute in its log; null: not counted")] = None
+    errors_per_min: Annotated[float | None, Doc("errors per minute in its log; null: not counted")] = None
     last_error: Annotated[
         str | None, Doc("the newest error in its log, if it logs more errors than anything else", "operate")
     ] = None
@@ -72,16 +72,18 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     resources: Annotated[
         ReservedResources | None, Doc("what the spec reserves: `cpu` in cores, `memory` in bytes")
     ] = None
-    last_state: Annotated[str | None, Doc("if its node is dead: the last state that is known")] = None
+    last_state: Annotated[str | None, Doc("if its node is dead: the last known state")] = None
     wanted: Annotated[int | None, Doc("if too few nodes run it: how many should")] = None
     placed: Annotated[int | None, Doc("if too few nodes run it: how many do")] = None
     obstacle: Annotated[str | None, Doc("likewise: what keeps other nodes from running it")] = None
-    absent_nodes: Annotated[list[str] | None, Doc("likewise: ids of the nodes for it that are away")] = None
+    absent_nodes: Annotated[list[str] | None, Doc("likewise: ids of the matching nodes that are offline")] = (
+        None
+    )
     barred_nodes: Annotated[list[str] | None, Doc("likewise: ids of the nodes that can't run it now")] = None
     held_for: Annotated[
         str | None,
         Doc(
-            "if that is no failure: a `drain`, its `start`, another `daemon`, or its work is `done`",
+            "if that is not a failure: a `drain`, its `start`, another `daemon`, or its work is `done`",
             kind="word",
         ),
     ] = None

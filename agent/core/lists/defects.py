@@ -25,7 +25,7 @@ def defect_problems(row: ListedDefect) -> Iterator[Problem]:
 DEFECTS = ListSpec(
     "defects",
     ListedDefect,
-    "what agents find wrong with their own files, chains and spec",
+    "problems that agents find in their own files, chains and spec",
     identity=("mesh", "node_id", "subject", "reason"),
     other_meshes=None,
     watch=Watch(defect_problems, noun="parts", every_s=30),

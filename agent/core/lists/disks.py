@@ -51,13 +51,13 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     mount: Annotated[
         str,
-        Doc("the main folder at which it is mounted; of a pool or dataset without one, its name"),
+        Doc("its main mount point; for a pool or dataset without one, its name"),
     ]
     device: Annotated[str | None, Doc("its device, its pool, or its server and folder")] = None
     fstype: Annotated[str | None, Doc("its type, such as `ext4`", kind="word")] = None
     size_bytes: Annotated[int | None, Doc("its size")] = None
-    free_bytes: Annotated[int | None, Doc("space that is left, without what is kept for root")] = None
-    used: Annotated[float | None, Doc("its space in use, as `df` counts", kind="share")] = None
+    free_bytes: Annotated[int | None, Doc("free space, excluding the space reserved for root")] = None
+    used: Annotated[float | None, Doc("used space, as reported by `df`", kind="share")] = None
     inodes_used: Annotated[
         float | None, Doc("its inodes in use, or the metadata of a thin pool; null: no limit", kind="share")
     ] = None
@@ -70,10 +70,11 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
     machine: Machine = None
     ago_ms: Ago = None
     errors: Annotated[
-        int | None, Doc("errors of an ext4 since its last check, or of an XFS since it was mounted")
+        int | None, Doc("file system errors since the last check (ext4) or since mounting (XFS)")
     ] = None
     dataset_id: Annotated[
-        str | None, Doc("of a dataset of ZFS with a row of its own: the same on its host and in a guest")
+        str | None,
+        Doc("for a ZFS dataset with its own row: an id that is the same on the host and in a guest"),
     ] = None
 
 
@@ -144,16 +145,16 @@ DISKS = ListSpec(
 
 class ListedEntry(Listed, frozen=True, kw_only=True):
     node: Node = None
-    path: Annotated[str, Doc("its path; of a deleted file the one that it had")]
-    size_bytes: Annotated[int | None, Doc("space that it takes on the disk, with all that is in it")] = None
+    path: Annotated[str, Doc("its path; for a deleted file, its former path")]
+    size_bytes: Annotated[int | None, Doc("disk usage, including all contents")] = None
     kind: Annotated[
         str | None, Doc("what it is; `deleted`: a file that is deleted, but still open", words=ENTRY_KINDS)
     ] = None
-    files: Annotated[int | None, Doc("of a folder: the number of files and folders in it")] = None
+    files: Annotated[int | None, Doc("for a folder: the number of files and folders in it")] = None
     mostly: Annotated[str | None, Doc("the deepest folder in it that takes most of this space")] = None
-    held_by: Annotated[str | None, Doc("of a deleted file: a process that has it open")] = None
-    partial: Annotated[bool | None, Doc("true if not all of it was counted, so that it may be larger")] = None
-    folder: Annotated[str | None, Doc("the path that was asked for")] = None
+    held_by: Annotated[str | None, Doc("for a deleted file: a process that has it open")] = None
+    partial: Annotated[bool | None, Doc("true if the scan was incomplete, so it may be larger")] = None
+    folder: Annotated[str | None, Doc("the requested path")] = None
     node_id: NodeId = None
     mesh: Mesh = None
     container: Annotated[str | None, Doc("the container that owns `mostly` or, without that, `path`")] = None

@@ -50,7 +50,7 @@ def _hide_exception_message(row: Row) -> Row:
 
 
 class ListedFailure(Listed, frozen=True, kw_only=True):
-    at_ms: Annotated[int, Doc("when, by the clock of its node")]
+    at_ms: Annotated[int, Doc("time of the failure, by the node's clock")]
     age_ms: Annotated[int | None, Doc("how long ago")] = None
     node: Annotated[str | None, Doc("the node where it failed")] = None
     mesh: Mesh = None
@@ -61,17 +61,17 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
     action: Annotated[str | None, Doc("what the node tried to do", kind="word")] = None
     target: Annotated[str | None, Doc("the service, file or node concerned", "operate", _quotes)] = None
     reason: Annotated[str | None, Doc("why", "operate", _quotes)] = None
-    retry_after_ms: Annotated[int | None, Doc("the pause before the next attempt")] = None
+    retry_after_ms: Annotated[int | None, Doc("the delay before the next attempt")] = None
     from_replica: Annotated[str | None, Doc("if its node is dead: the node whose copy reported it")] = None
     until_ms: Annotated[int | None, Doc("time until it is allowed again")] = None
     node_id: NodeId = None
     changed: Annotated[
-        str | None, Doc("the nearest change of the host before it: perhaps the cause", "operate")
+        str | None, Doc("the closest preceding change on the host: a possible cause", "operate")
     ] = None
     down_ms: Annotated[
-        int | None, Doc("of a `boot`: about how long the host was down, if its clock is right")
+        int | None, Doc("for a `boot`: about how long the host was down, if its clock is right")
     ] = None
-    first_up: Annotated[bool | None, Doc("of a `boot`: true if no other host had been up for longer")] = None
+    first_up: Annotated[bool | None, Doc("for a `boot`: true if no other host had been up for longer")] = None
 
 
 class AnyFailure(ListedFailure, frozen=True, kw_only=True):

@@ -23,7 +23,7 @@ class ListedHardware(Listed, frozen=True, kw_only=True):
     kind: Annotated[str, Doc("what it is", words=KINDS)]
     name: Annotated[str, Doc("the device of a drive; the name of an array, a pool or a sensor")]
     state: Annotated[str, Doc("the verdict", words=STATES)]
-    reason: Annotated[str | None, Doc("why, or what else is known of it")] = None
+    reason: Annotated[str | None, Doc("the reason for its state, or other details")] = None
     temperature: Annotated[float | None, Doc("its temperature in °C")] = None
     age_ms: Annotated[int | None, Doc("time since it was read")] = None
     model: Annotated[str | None, Doc("model of a drive, or level of an array")] = None
@@ -32,19 +32,17 @@ class ListedHardware(Listed, frozen=True, kw_only=True):
     node_id: NodeId = None
     machine: Machine = None
     ago_ms: Ago = None
-    faults: Annotated[tuple[str, ...], Doc("the ways in which it is bad, such as `2 members lost`")] = ()
-    lapse: Annotated[str | None, Doc("set if its errors count no longer, only because time has passed")] = (
-        None
-    )
-    first_name: Annotated[str | None, Doc("of an array that a boot has renamed: its name before")] = None
-    read_only_at: Annotated[str | None, Doc("of a btrfs that errors have made read-only: its folder")] = None
+    faults: Annotated[tuple[str, ...], Doc("its faults, such as `2 members lost`")] = ()
+    lapse: Annotated[str | None, Doc("set if its errors no longer count only because of their age")] = None
+    first_name: Annotated[str | None, Doc("for an array renamed at boot: its previous name")] = None
+    read_only_at: Annotated[str | None, Doc("for a btrfs that errors made read-only: its mount point")] = None
 
 
 def device_problems(device: ListedHardware) -> Iterator[Problem]:
     """All nodes of one machine have one alert. A boot may rename things, so a drive goes by its serial number, and an
     array by the first name that its UUID had."""
     name, state = f"{'RAID array' if device.kind == 'raid' else device.kind} {device.name}", device.state
-    verdict = {"warning": "has a warning", "unknown": "can't be judged"}.get(state, f"is {state}")
+    verdict = {"warning": "has a warning", "unknown": "is in an unknown state"}.get(state, f"is {state}")
     serial = device.serial if device.kind == "drive" else None
     which = ", serial ".join(filter(None, (device.model, serial)))
     identity = f"{serial} {device.model or ''}" if serial else name
@@ -76,7 +74,7 @@ def device_problems(device: ListedHardware) -> Iterator[Problem]:
 HARDWARE = ListSpec(
     "hardware",
     ListedHardware,
-    "drives, RAID arrays, pools and sensors of each host, trouble first",
+    "drives, RAID arrays, pools and sensors of each host, problems first",
     identity=("node_id", "kind", "name"),
     other_meshes="observe",
     refresh_s=READ_LIMIT_S,

@@ -41,9 +41,9 @@ WINDOW_CLOSED = "the window had closed"
 HOSTS = (
     "an array, in the order of the job: `node`, `node_id`, `batch`, `stage` (`begin`, `drain`, `run`, `reboot`, "
     "`check`, `done`, `failed`; null: not started), `result`, `status`, `reason`, `drained`, `rebooted`, `failed`, "
-    "`began_at_ms`, `took_ms`, `turn_ms` (time at work so far, without downloads and waits), `overdue` (true if that is too "
-    "long), `output` (the last lines of its command, as one text; null below the role `admin`), "
-    "`upgraded` (the number of packages in its upgrade), `packages` (the first of them, as one text), "
+    "`began_at_ms`, `took_ms`, `turn_ms` (active time so far, without downloads and waits), `overdue` (true if that is too "
+    "long), `output` (the last lines of its command, as one string; null below the role `admin`), "
+    "`upgraded` (the number of packages in its upgrade), `packages` (the first of them, as one string), "
     "`restarted` (the number of units that it restarted because they ran replaced code), `retries` (number of retries)"
 )
 
@@ -82,26 +82,26 @@ class ListedJob(Listed, frozen=True, kw_only=True):
     total: Annotated[int, Doc("number of its hosts")]
     failed: Annotated[int, Doc("number of hosts that failed")]
     started_at_ms: Annotated[int, Doc("when it was started")]
-    until_ms: Annotated[int | None, Doc("after this it starts no further host", kind="time")] = None
+    until_ms: Annotated[int | None, Doc("no more hosts are started after this time", kind="time")] = None
     no_majority: Annotated[bool, Doc("true if it is paused because too few nodes can be reached")] = False
     command: Annotated[str | None, Doc("what each host runs; null: nothing", "operate")] = None
     reason: Annotated[
         str | None,
-        Doc("why it is paused, waits, is overdue or has failed; when it is done, the hosts that it left out"),
+        Doc("why it is paused, waiting, overdue or failed; when it is done, the skipped hosts"),
     ] = None
     hosts: Annotated[list[JobHost], Doc(HOSTS, for_admins=("output",))]
-    window: Annotated[str | None, Doc("the `[[patch]]` entry for which the hosts began it")] = None
-    left_out: Annotated[dict[str, str] | None, Doc("hosts of that entry that have no turn: name → why")] = (
+    window: Annotated[str | None, Doc("the `[[patch]]` entry that started it")] = None
+    left_out: Annotated[dict[str, str] | None, Doc("hosts of that entry that are skipped: name → reason")] = (
         None
     )
-    ended_at_ms: Annotated[int | None, Doc("when it was done")] = None
-    age_ms: Annotated[int | None, Doc("time since it was done")] = None
+    ended_at_ms: Annotated[int | None, Doc("when it finished")] = None
+    age_ms: Annotated[int | None, Doc("time since it finished")] = None
     missed: Annotated[
-        bool | None, Doc("true for a window that closed before it could begin; `reason` says why")
+        bool | None, Doc("true for a window that closed before the job could start; `reason` says why")
     ] = None
     newly_unread: Annotated[
         tuple[str, ...] | None,
-        Doc("sources of packages that this window could not fetch, and the window before could"),
+        Doc("package sources that could be fetched in the previous window, but not in this one"),
     ] = None
 
 
@@ -298,7 +298,7 @@ def _report_line(host: JobHost) -> str:
 JOBS = ListSpec(
     "jobs",
     ListedJob,
-    "jobs: commands, upgrades and reboots that go from host to host",
+    "jobs: rolling commands, upgrades and reboots",
     asks="nobody",
     other_meshes=None,
     for_alerts=True,

@@ -42,7 +42,7 @@ class Doc(NamedTuple):
 Node = Annotated[str | None, Doc("the node that reports it")]
 NodeId = Annotated[str | None, Doc("the id of its node", kind="word")]
 Machine = Annotated[str | None, Doc("the same for all nodes of a mesh that share a machine", kind="word")]
-Ago = Annotated[int | None, Doc("if its source gives no answer now: the age of this row")]
+Ago = Annotated[int | None, Doc("if its source isn't responding: the age of this row")]
 Mesh = Annotated[str | None, Doc("its mesh", kind="word")]
 
 
@@ -81,7 +81,7 @@ class ListField(NamedTuple):
         what, semicolon, more = self.about.partition("; ")
         words = f": {', '.join(f'`{word}`' for word in self.words)}" if self.words else ""
         null = "null, if it quotes a command line," if self.only else "null"
-        null = f'of a contact only "{self.instead}"' if self.instead else null
+        null = f'for a contact, only "{self.instead}"' if self.instead else null
         role = f"; {null} below the role `{self.role}`" if self.role != "observe" else ""
         return f"{what}{unit}{words}{semicolon}{more}{role}"
 

@@ -47,7 +47,7 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
 OPERATORS = ListSpec(
     "operators",
     ListedOperator,
-    "the keys that may command a mesh, and those that were revoked",
+    "the operator keys of a mesh, including revoked ones",
     identity=("mesh", "fingerprint"),
     asks="nobody",
     other_meshes=None,

@@ -12,20 +12,20 @@ STATES = ("waiting", "done", "lapsed", "withdrawn")
 class ListedOrder(Listed, frozen=True, kw_only=True):
     id: Annotated[str, Doc("its id, for `qd orders withdraw ID`", kind="word")]
     op: Annotated[str, Doc("the command: `cordon`, `drain`, `maintenance_enter`, `update` …", kind="word")]
-    node: Annotated[str, Doc("the node that it is for")]
+    node: Annotated[str, Doc("the target node")]
     by: Annotated[str, Doc("who signed it")]
-    made_at_ms: Annotated[int, Doc("when it was given")]
-    until_ms: Annotated[int, Doc("until when the node has to be back", kind="time")]
+    made_at_ms: Annotated[int, Doc("when it was queued")]
+    until_ms: Annotated[int, Doc("deadline for the node to return", kind="time")]
     state: Annotated[str, Doc("it lapses if the node is too late, or refuses", words=STATES)]
     node_id: NodeId = None
     mesh: Mesh = None
-    reason: Annotated[str | None, Doc("what the node said, or who withdrew it")] = None
+    reason: Annotated[str | None, Doc("the node's response, or who withdrew it")] = None
 
 
 ORDERS = ListSpec(
     "orders",
     ListedOrder,
-    "commands that wait for hosts that are away, and those that were carried out",
+    "commands queued for offline hosts, including completed ones",
     identity=("id",),
     asks="nobody",
     other_meshes=None,

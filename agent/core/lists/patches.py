@@ -46,11 +46,11 @@ class ListedPatches(Listed, frozen=True, kw_only=True):
     manager: Annotated[str | None, Doc("its package manager, such as `apt` or `dnf`", kind="word")] = None
     pending: Annotated[int | None, Doc("number of packages that have an upgrade; null: not known")] = None
     security: Annotated[
-        int | None, Doc("number of these upgrades that fix security faults; null: not known")
+        int | None, Doc("number of these upgrades that are security fixes; null: not known")
     ] = None
     reboot_needed: Annotated[bool | None, Doc("true if the host needs a reboot; null: not known")] = None
     reboot_reason: Annotated[str | None, Doc("why it needs one")] = None
-    lists_age_ms: Annotated[int | None, Doc("time since its lists of packages were fetched")] = None
+    lists_age_ms: Annotated[int | None, Doc("time since its package lists were fetched")] = None
     reason: Annotated[
         str | None, Doc("why the numbers aren't known, or which lists could not be fetched")
     ] = None
@@ -67,7 +67,7 @@ class ListedPatches(Listed, frozen=True, kw_only=True):
         tuple[str, ...] | None, Doc("packages that a full upgrade would remove, so that it fails")
     ] = None
     old_kernels: Annotated[
-        tuple[str, ...] | None, Doc("packages of old kernels that go before a new kernel comes")
+        tuple[str, ...] | None, Doc("old kernel packages that are removed before a new kernel is installed")
     ] = None
     restart_needed: Annotated[
         list[str] | None,
@@ -78,7 +78,7 @@ class ListedPatches(Listed, frozen=True, kw_only=True):
     would_restart: Annotated[tuple[str, ...] | None, Doc("those of these units that `qd patch` restarts")] = (
         None
     )
-    busy: Annotated[bool, Doc("true while the host still fetches or reads its lists")] = False
+    busy: Annotated[bool, Doc("true while the host is fetching or reading its package lists")] = False
     node_id: NodeId = None
     restart_forecast: Annotated[
         list[PlannedRestart] | None,

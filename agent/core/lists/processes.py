@@ -34,12 +34,12 @@ PROCESSES = ListSpec(
     identity=("host", "boot", "pid"),
     role="operate",
     command="top",
-    rest=f"a filter or `qd top --limit` looks at the {LIMIT_MAX} busiest",
+    rest=f"a filter or `qd top --limit` covers the {LIMIT_MAX} busiest",
 )
 
 
 class ListedUsage(ListedProcess, frozen=True, kw_only=True):
-    at_ms: Annotated[int, Doc("the end of that minute, by the clock of its node")]
+    at_ms: Annotated[int, Doc("the end of that minute, by the node's clock")]
 
 
 USAGE = ListSpec(

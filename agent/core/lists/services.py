@@ -18,7 +18,7 @@ STATES = ("failed", "restarting", "stopping", "starting", "running", "stopped")
 KINDS = ("daemon", "unit", "container")
 
 Host = Annotated[str | None, Doc("hostname of the machine that it runs on")]
-Boot = Annotated[str | None, Doc("id of that machine's last start, the same for all agents there")]
+Boot = Annotated[str | None, Doc("id of that machine's last boot, the same for all agents there")]
 Root = Annotated[bool | None, Doc("true if that agent runs as root, so that it can act on all services")]
 Cpu = Annotated[float | None, Doc("its share of the host's CPU", kind="share")]
 
@@ -32,7 +32,7 @@ class ListedService(Listed, frozen=True, kw_only=True):
     ]
     kind: Annotated[str, Doc("what it is", words=KINDS)]
     state: Annotated[str | None, Doc("its state", words=STATES)] = None
-    reason: Annotated[str | None, Doc("how it ended, or why it is not healthy")] = None
+    reason: Annotated[str | None, Doc("how it exited, or why it is unhealthy")] = None
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     pid: Annotated[int | None, Doc("id of its main process")] = None
     cpu: Cpu = None
@@ -53,7 +53,7 @@ class ListedService(Listed, frozen=True, kw_only=True):
     ago_ms: Ago = None
     ports: Annotated[list[int] | None, Doc("ports that it publishes, or on which a check found it")] = None
     log_line: Annotated[
-        str | None, Doc("for a container that has crashed: the line of its log that says why", "operate")
+        str | None, Doc("for a container that has crashed: the log line that shows the cause", "operate")
     ] = None
     dependents: Annotated[
         list[str] | None, Doc("running containers that use the network or PID namespace of this container")
@@ -67,16 +67,16 @@ class ListedService(Listed, frozen=True, kw_only=True):
         Doc("a container's ports, such as `80/tcp`, with the address at which its host reaches each"),
     ] = None
     start_order: Annotated[
-        int | None, Doc("a container's turn when its project starts, from 0; null for one of `compose run`")
+        int | None, Doc("a container's position in its project's start order, from 0; null for `compose run`")
     ] = None
     depends_on: Annotated[list[str] | None, Doc("containers of its Compose project that it needs")] = None
     needed_by: Annotated[list[str] | None, Doc("for a container with a problem: those that need it")] = None
     indirect_ports: Annotated[list[int] | None, Doc("ports that the containers in `needed_by` publish")] = (
         None
     )
-    unhealthy_ms: Annotated[int | None, Doc("time for which a container's health check has failed")] = None
+    unhealthy_ms: Annotated[int | None, Doc("how long a container's health check has been failing")] = None
     recovering: Annotated[bool, Doc("true if it was in a crash loop, and the next crash is overdue")] = False
-    note: Annotated[str | None, Doc("a remark that raises no alert, such as a failed reload")] = None
+    note: Annotated[str | None, Doc("a note that raises no alert, such as a failed reload")] = None
     last_run: Annotated[
         str | None,
         Doc("for a timer job with a recent failure: how its last run ended", words=("failed", "succeeded")),
@@ -87,7 +87,7 @@ SERVICES = ListSpec(
     "services",
     ListedService,
     "daemons, systemd units and containers on each host",
-    rest="without --all those in trouble are listed, and they come first",
+    rest="without --all, services with problems are listed first",
     watch=Watch(service_problems, row=AnyService, is_shown=False),
 )
 

@@ -15,7 +15,7 @@ class Suggestion(Listed, frozen=True, kw_only=True):
     service: Annotated[str, Doc("the daemon, unit or container that listens")]
     port: Annotated[int, Doc("its port on the host")]
     url: Annotated[str, Doc("the address to check from this host")]
-    status: Annotated[int | None, Doc("the HTTP status that the check has to name")] = None
+    status: Annotated[int | None, Doc("the HTTP status that the check must expect")] = None
     note: Annotated[str, Doc("advice for the reader")] = ""
     off: Annotated[str, Doc("the reason why the check would not be up; empty if it is")] = ""
     server_name: Annotated[str, Doc("the virtual host to request; empty for the default site")] = ""

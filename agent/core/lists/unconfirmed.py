@@ -9,7 +9,7 @@ from agent.core.ops.exec_args import WayIn
 
 
 class ListedUnconfirmed(Listed, frozen=True, kw_only=True):
-    node: Annotated[str | None, Doc("the node on which it waits")] = None
+    node: Annotated[str | None, Doc("the node on which the change is pending")] = None
     node_id: NodeId = None
     mesh: Mesh = None
     id: Annotated[str, Doc("id of the change, the same on all hosts of one command", kind="word")]
@@ -20,14 +20,15 @@ class ListedUnconfirmed(Listed, frozen=True, kw_only=True):
     age_ms: Annotated[int | None, Doc("time since it was made")] = None
     left_ms: Annotated[int | None, Doc("time until it is undone")] = None
     ways_in: Annotated[
-        list[WayIn] | None, Doc("new connections that the operator's machine got before: service, host, port")
+        list[WayIn] | None,
+        Doc("connections that the operator's machine could open before the change: service, host, port"),
     ] = None
 
 
 UNCONFIRMED = ListSpec(
     "unconfirmed",
     ListedUnconfirmed,
-    "changes that are undone unless somebody confirms them",
+    "changes that are undone unless they are confirmed",
     identity=("node_id", "id", "op", "what", "age_ms"),
     asks="nodes",
     other_meshes=None,

@@ -46,19 +46,21 @@ def _hide_exception_messages(row: Row) -> Row:
 
 class ListedUnwatched(Listed, frozen=True, kw_only=True):
     node: Annotated[
-        str | None, Doc("the host on which it can't be seen; null for a contact, URL check or heartbeat")
+        str | None, Doc("the host with the monitoring gap; null for a contact, URL check or heartbeat")
     ] = None
     mesh: Mesh = None
     subject: Annotated[str, Doc("its name, also for the setting `ignore_unwatched`")]
-    reason: Annotated[str, Doc("why it can't be seen", "operate", _is_contact, instead=DELIVERY_FAILED)] = ""
-    since_ms: Annotated[int | None, Doc("time for which it hasn't been seen")] = None
+    reason: Annotated[
+        str, Doc("why it can't be monitored", "operate", _is_contact, instead=DELIVERY_FAILED)
+    ] = ""
+    since_ms: Annotated[int | None, Doc("duration of the gap")] = None
     lost: Annotated[bool, Doc("true if it was watched before")] = False
     kind: Annotated[str, Doc("what it is; a `source` is what an agent reads on its host", words=KINDS)] = (
         SOURCE
     )
     state: Annotated[str, Doc("only alerts ask for the rows that are not `unwatched`", words=STATES)] = UNSEEN
     explained: Annotated[bool, Doc("true if another alert reports the cause, such as a dead host")] = False
-    others: Annotated[tuple[str, ...], Doc("what else its host lost at about the same time")] = ()
+    others: Annotated[tuple[str, ...], Doc("other gaps on the host that began at about the same time")] = ()
     node_id: NodeId = None
 
 
@@ -103,7 +105,7 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
 UNWATCHED = ListSpec(
     "unwatched",
     ListedUnwatched,
-    "what can't be seen now, so that a quiet phone says nothing about it",
+    "monitoring gaps: what can't be monitored now, and so can't alert",
     identity=("mesh", "node_id", "kind", "subject"),
     other_meshes="observe",
     redact=_hide_exception_messages,

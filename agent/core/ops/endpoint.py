@@ -90,9 +90,9 @@ def redirect_target(source: Endpoint, location: bytes) -> Endpoint | None:
 def check_header_name(name: str) -> None:
     """Raises LocalError unless a check may send a header of this name."""
     if not re.fullmatch(r"[-!#$%&'*+.^_`|~0-9a-zA-Z]{1,100}", name):
-        raise LocalError(f"{name[:40]!a} can't be the name of a header; write one such as Authorization")
+        raise LocalError(f"{name[:40]!a} is not a valid header name; use one such as Authorization")
     if name.lower() in OWN_HEADERS:
-        raise LocalError(f"a check sets the header {name} by itself; leave it out")
+        raise LocalError(f"a check sets the header {name} automatically; leave it out")
 
 
 def means_own_host(host: str) -> bool:
@@ -142,7 +142,7 @@ def _split(url: str, forms: str) -> tuple[SplitResult, int | None]:
     except ValueError:
         bare = place.count(":") > 1 and "[" not in place
         hint = "put an IPv6 address in brackets, as in [::1]:443" if bare else forms
-        raise LocalError(f"no host with a port from 1 to 65535; {hint}") from None
+        raise LocalError(f"expected a host and a port from 1 to 65535; {hint}") from None
     return parts, parts.port
 
 
@@ -185,10 +185,10 @@ def _ascii_host(host: str, forms: str) -> str:
         except UnicodeError:
             pass
     if len(encoded.rstrip(".")) > HOST_MAX or not re.fullmatch(_NAME, encoded):
-        raise LocalError(f"no host can have the name {host}; {forms}")
+        raise LocalError(f"invalid host name {host}; {forms}")
     if re.fullmatch(r"(\d+\.){3}\d+", encoded) and not _is_address(encoded):
         raise LocalError(
-            f"no host can have the address {host}; write four numbers from 0 to 255, without zeros in front"
+            f"invalid IP address {host}; write four numbers from 0 to 255, without leading zeros"
         )
     return encoded
 

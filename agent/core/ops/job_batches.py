@@ -18,11 +18,11 @@ def batch_size(text: str, hosts: int) -> int:
     """Returns the number of hosts that `2` or `20%` allows at the same time, at least 1. Raises ValueError."""
     digits = text.removesuffix("%")
     if not digits.isascii() or not digits.isdigit() or not int(digits):
-        raise ValueError("use a number such as 2, or a share such as 20%")
+        raise ValueError("use a number such as 2, or a percentage such as 20%")
     if digits == text:
         return int(text)
     if int(digits) > 100:
-        raise ValueError("a share is at most 100%")
+        raise ValueError("a percentage can't exceed 100%")
     return max(1, hosts * int(digits) // 100)
 
 

@@ -344,7 +344,7 @@ VERBS: dict[str, Verb] = {
     "maintenance_exit": Verb("exit_maintenance", "operate", "take", "took", "{node} out of maintenance",
         title="Take {n} out of maintenance", by_engine=True, planned=True, can_wait=True),
     "order": Verb("order_node", "operate", "leave", "left", "a command for a host that is away", OrderArgs,
-        title="Leave a command for {n}", mesh_wide=True),
+        title="Queue a command for {n}", mesh_wide=True),
     "withdraw_order": Verb("withdraw_order", "operate", "withdraw", "withdrew", "a command for a host", OrderRef,
         title="Withdraw {n}", mesh_wide=True),
     "tag": Verb("set_tags", "operate", "change", "changed", "the tags of {node}", Tags,
@@ -556,7 +556,7 @@ def decode_op(message: bytes) -> Op:
     if isinstance(args, SetState) and (args.reason or args.for_ms) and not VERBS[verb].explained:
         raise Refused("malformed", f"{verb} takes no reason and no planned time")
     if isinstance(args, OrderArgs) and not (args.op in VERBS and VERBS[args.op].can_wait):
-        raise Refused("malformed", f"{verb}: {args.op[:32]!a} can't wait for a host")
+        raise Refused("malformed", f"{verb}: {args.op[:32]!a} can't be queued for a host")
     return Op(decoded, verb, args)
 
 

@@ -178,7 +178,7 @@ def _split_options(line: str) -> tuple[str, str]:
             quoted = not quoted
         at += 1
     if quoted:
-        raise VoidLine("a quote that isn't closed")
+        raise VoidLine("unclosed quote")
     return line[:at], line[at:].strip(" \t")
 
 
@@ -187,13 +187,13 @@ def _options(text: str) -> Iterable[tuple[str, str | None]]:
     while at <= len(text):
         match = re.compile(r'([A-Za-z0-9-]+)(?:(=)("((?:\\"|[^"])*)")?)?').match(text, at)
         if match is None or (match[2] and match[3] is None):
-            raise VoidLine(f"options that can't be read at {text[at : at + 24]!r}")
+            raise VoidLine(f"can't parse the options at {text[at : at + 24]!r}")
         yield match[1], match[4].replace('\\"', '"') if match[2] else None
         at = match.end()
         if at == len(text):
             return
         if text[at] != ",":
-            raise VoidLine(f"options that can't be read at {text[at : at + 24]!r}")
+            raise VoidLine(f"can't parse the options at {text[at : at + 24]!r}")
         at += 1
 
 
@@ -522,16 +522,16 @@ class Operators:
         try:
             info = self.path.stat()
             if not stat.S_ISREG(info.st_mode):
-                self._refuse_all(f"{self.path}: not a regular file; no operator can command this node")
+                self._refuse_all(f"{self.path}: not a regular file; no operator can control this node")
             elif _version(info) != self._version:
                 self._read()
         except FileNotFoundError:
             self._refuse_all(
-                f"{self.path}: missing, so no operator can command this node; create it with `qd init`"
+                f"{self.path}: missing, so no operator can control this node; create it with `qd init`"
             )
             self._missing = True
         except OSError as error:
-            self._refuse_all(f"{self.path}: {error.strerror}; no operator can command this node")
+            self._refuse_all(f"{self.path}: {error.strerror}; no operator can control this node")
 
     def _read(self) -> None:
         with self.path.open("rb") as file:
@@ -546,7 +546,7 @@ class Operators:
                 wrong = f"larger than {FILE_MAX_BYTES} bytes"
             text = "" if wrong else decode_text(file.read(FILE_MAX_BYTES + 1), "replace")
         if wrong:
-            self._refuse_all(f"{self.path}: {wrong}; no operator in it can command this node")
+            self._refuse_all(f"{self.path}: {wrong}; no operator in it can control this node")
         else:
             self._lines, found = parse_operators(text)
             self._problems = [f"{self.path} {problem}" for problem in found]

@@ -95,7 +95,7 @@ def load(
     `on_command_line` names the options given as flags, because click also puts environment variables into `flags`."""
     values = resolve(AGENT_OPTIONS, flags, config_dir, environ)
     if values["mesh"] is None:
-        raise LocalError("mesh: none given; name one with --mesh, QD_MESH or `mesh` in config.toml")
+        raise LocalError("mesh: not specified; set it with --mesh, QD_MESH or `mesh` in config.toml")
     values["tag"] = dict(values["tag"])
     sources = _sources(flags, config_dir, os.environ if environ is None else environ, on_command_line)
     settings = Settings(**values, words=_command_words(flags), sources=sources)
@@ -161,7 +161,7 @@ def _check_tags(settings: Settings) -> None:
         size = len(msgspec.msgpack.encode(settings.tag))
         raise LocalError(
             f"tag: {size} bytes of tags, and the member record has room for {max(0, size - excess)}; "
-            "give fewer or shorter ones"
+            "use fewer or shorter tags"
         )
 
 
@@ -224,7 +224,7 @@ def read_file(path: Path) -> dict[str, Any]:
     except FileNotFoundError:
         return {}
     except OSError as error:
-        raise LocalError(f"{path}: {error.strerror}; make it a file that you can read") from error
+        raise LocalError(f"{path}: {error.strerror}; it must be a readable file") from error
     except (ValueError, LocalError) as error:
         raise LocalError(f"{path}: {error}") from error
     legal = {option.name: option for option in (*AGENT_OPTIONS, *CLIENT_OPTIONS)}
@@ -267,7 +267,7 @@ def _read(option: Option, value: Any, where: str) -> Any:
         raise LocalError(f'{where}: not a list; write it as ["…", "…"]')
     items = tuple(_read_one(option, item, where) for item in value)
     if len(items) > option.limit:
-        raise LocalError(f"{where}: {len(items)} of them; {option.limit} at most")
+        raise LocalError(f"{where}: {len(items)} items; the limit is {option.limit}")
     return items
 
 

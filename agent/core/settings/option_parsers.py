@@ -33,7 +33,7 @@ def back_within(value: Any) -> int | None:
         return None
     ms = duration_ms(value)
     if ms < BACK_WITHIN_MIN_MS:
-        raise ValueError("too short; give at least 5s, or never")
+        raise ValueError("too short; use at least 5s, or never")
     return ms
 
 
@@ -136,7 +136,7 @@ def host(value: Any) -> str:
     word = text(value)
     if _HOST.fullmatch(word) or (":" in word and _IPV6.fullmatch(word)):
         return word
-    raise ValueError("not a host name or address; give it without a port")
+    raise ValueError("not a host name or address; specify it without a port")
 
 
 def bind(value: Any) -> str:
@@ -184,9 +184,9 @@ def command(value: Any) -> tuple[str, ...]:
     try:
         words = shlex.split(value) if isinstance(value, str) else [text(word) for word in value]
     except (TypeError, ValueError) as error:
-        raise ValueError(f"not a command ({error}); give one line, or a list of words") from error
+        raise ValueError(f"not a command ({error}); use a string or a list of arguments") from error
     if not words:
-        raise ValueError("an empty command; give one line, or a list of words")
+        raise ValueError("empty command; use a string or a list of arguments")
     return tuple(words)
 
 

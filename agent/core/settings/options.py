@@ -289,7 +289,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         "drive_types",
         parse.drive_type,
         "Device type (smartctl -d) for a disk whose SMART data can't be read otherwise, such as /dev/sdb=sat. "
-        "Identify the disk by its name or its model in `qd hardware`. Give one for each drive behind a RAID "
+        "Identify the disk by its name or its model in `qd hardware`. Specify one for each drive behind a RAID "
         "controller: /dev/sda=cciss,0.",
         many=True,
         metavar="DISK=TYPE",
@@ -308,7 +308,9 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         "host can reach them.",
         metavar="[HOST:]PORT",
     ),
-    Option("stdin_goodbye", parse.boolean, "Leave the mesh when stdin ends.", False, flag=True, hidden=True),
+    Option(
+        "stdin_goodbye", parse.boolean, "Leave the mesh when stdin is closed.", False, flag=True, hidden=True
+    ),
     Option(
         "machine",
         parse.text,
@@ -411,7 +413,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
     ),
     Option("show", parse.boolean, "Print the active spec, and change nothing.", False, flag=True),
     Option("limit", parse.integer(0, 10_000), "Print only the last N.", metavar="N", short=("-n",)),
-    Option("all", parse.boolean, "Print everything, also what is left out by default.", False, flag=True),
+    Option("all", parse.boolean, "Print everything, including what is hidden by default.", False, flag=True),
     Option(
         "ssh_option",
         parse.text,
@@ -454,13 +456,11 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
 
 SECTIONS: dict[str, tuple[Option, ...]] = {
     "console": (
-        Option(
-            "keys", parse.keys, "Keys that you want to change: the name of an action, and its new key.", {}
-        ),
+        Option("keys", parse.keys, "Custom key bindings: the name of an action, and its new key.", {}),
         Option(
             "glyphs",
             parse.choice("unicode", "ascii"),
-            "ascii for terminals that draw the console's signs too wide.",
+            "ascii for terminals that draw the console's symbols too wide.",
             "unicode",
         ),
         Option("bell", parse.boolean, "Ring the terminal's bell when a new alert fires.", False),

@@ -94,7 +94,7 @@ def test_what_a_line_takes_from_a_visitor_is_taken(options: str, without: set[st
         ('environment="QD_ROLE=admin",environment="QD_ROLE=observe"', "appears twice"),
         ('from="10.0.0.1",from="10.0.0.2"', "appears twice"),
         ("environment", "needs a value"),
-        ("from=10.0.0.1", "can't be read"),
+        ("from=10.0.0.1", "can't parse the options"),
         ('from="10.0.0.1', "quote that isn't closed"),
         ('from=""', "not an address"),
         ('from="*.example.com"', "host names are not supported"),
@@ -108,9 +108,9 @@ def test_what_a_line_takes_from_a_visitor_is_taken(options: str, without: set[st
         ('cert-authority,principals=","', "principals= is empty"),
         ('cert-authority="yes"', "takes no value"),
         ("verify-required", "needs a security key"),
-        ('environment="QD_ROLE=admin",', "can't be read"),
-        (',environment="QD_ROLE=admin"', "can't be read"),
-        ('environment="QD_ROLE=admin"x', "can't be read"),
+        ('environment="QD_ROLE=admin",', "can't parse the options"),
+        (',environment="QD_ROLE=admin"', "can't parse the options"),
+        ('environment="QD_ROLE=admin"x', "can't parse the options"),
     ],
 )
 def test_line_with_an_option_not_enforced_or_not_readable_is_void_and_named(options: str, why: str) -> None:

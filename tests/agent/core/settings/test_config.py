@@ -48,7 +48,7 @@ def test_settings_nothing_given_has_the_documented_defaults() -> None:
 
 
 def test_settings_without_a_mesh_are_refused_with_a_hint() -> None:
-    with pytest.raises(LocalError, match="mesh: none given; name one with --mesh, QD_MESH or"):
+    with pytest.raises(LocalError, match="mesh: not specified; set it with --mesh, QD_MESH or"):
         load({}, None, {})
 
 
@@ -93,7 +93,7 @@ def tags(sizes: list[int]) -> tuple[str, ...]:
 
 def test_settings_tags_the_member_record_has_no_room_for_are_refused_with_their_size() -> None:
     with pytest.raises(
-        LocalError, match=r"^tag: 1123 bytes of tags, .* has room for \d{3}; give fewer or shorter ones$"
+        LocalError, match=r"^tag: 1123 bytes of tags, .* has room for \d{3}; use fewer or shorter tags$"
     ):
         load({"mesh": "a", "bind": "127.0.0.1", "tag": tags([62] * 16)}, None, {})
 
@@ -175,7 +175,7 @@ def test_settings_absent_file_is_an_empty_one(tmp_path: Path) -> None:
         ("kind = 'Gate Way'", "not a kind"),
         ("no_mdns = 'maybe'", "neither yes nor no"),
         ("suspicion_ms = 1.5", "not a whole number"),
-        ("update_command = ''", "an empty command"),
+        ("update_command = ''", "empty command"),
         ("""update_command = "a 'b" """, "not a command"),
         ("tag = ['novalue']", "not a tag"),
     ],
@@ -190,7 +190,7 @@ def test_file_with_a_mistake_is_refused_in_one_line_that_names_it(
 
 def test_file_that_cannot_be_read_is_refused_by_name(tmp_path: Path) -> None:
     (tmp_path / "config.toml").mkdir()
-    with pytest.raises(LocalError, match=r"config\.toml: Is a directory; make it a file"):
+    with pytest.raises(LocalError, match=r"config\.toml: Is a directory; it must be a readable file"):
         load({"mesh": "a"}, tmp_path, {})
 
 
@@ -281,7 +281,7 @@ def test_back_within_is_a_duration_or_never(text: str | None, seconds: int | Non
 
 
 def test_back_within_below_its_minimum_is_refused() -> None:
-    with pytest.raises(LocalError, match=r"^--back-within '4s': too short; give at least 5s, or never$"):
+    with pytest.raises(LocalError, match=r"^--back-within '4s': too short; use at least 5s, or never$"):
         load({"mesh": "a", "back_within": "4s"}, None, {})
 
 
