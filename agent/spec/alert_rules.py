@@ -129,7 +129,7 @@ def check_alert(alert: AlertSpec, *, when: bool) -> None:
     name = alert.name
     if not name.strip() or not name.isprintable() or name != name.strip():
         raise LocalError(
-            "alert: `name`: not a name; use printable characters, with no space at its start or end"
+            "alert: `name`: invalid name; use printable characters, without leading or trailing spaces"
         )
     what = f"alert {name}"
     for key, given in (("for", alert.for_), ("again", alert.again)):
@@ -140,9 +140,9 @@ def check_alert(alert: AlertSpec, *, when: bool) -> None:
         except ValueError as error:
             raise LocalError(f"{what}: `{key}`: {error}") from error
         if key == "for" and ms > MAX_FOR_MS:
-            raise LocalError(f"{what}: `for`: longer than a week; give a shorter one")
+            raise LocalError(f"{what}: `for`: longer than a week; use a shorter duration")
         if key == "again" and ms < MIN_AGAIN_MS:
-            raise LocalError(f"{what}: `again`: less than a second; give a longer one, or leave it out")
+            raise LocalError(f"{what}: `again`: less than a second; use a longer duration, or leave it out")
     for to in alert.to or ():
         try:
             check_receiver(to)
@@ -150,7 +150,7 @@ def check_alert(alert: AlertSpec, *, when: bool) -> None:
             raise LocalError(f"{what}: `to`: {error}") from error
     if alert.run and (not alert.run[0] or ("/" in alert.run[0] and not alert.run[0].startswith("/"))):
         raise LocalError(
-            f"{what}: `run`: {printable(alert.run[0])!r} is relative; write the program from / on, or its name alone"
+            f"{what}: `run`: {printable(alert.run[0])!r} is relative; use an absolute path, or only the program's name"
         )
     if when and alert.when is not None:
         _check_when(what, alert.when)
@@ -161,7 +161,7 @@ def check_receiver(to: str) -> None:
     if not is_url(to):
         if not CONTACT.fullmatch(to):
             raise LocalError(
-                f"{printable(to)!r} is not a contact; name one of `qd contacts`, or write json://HOST/PATH"
+                f"{printable(to)!r} is not a contact; use one from `qd contacts`, or write json://HOST/PATH"
             )
         return
     advice = "store the URL with `qd contacts add NAME URL`, and write NAME here"
@@ -177,7 +177,7 @@ def check_receiver(to: str) -> None:
         legal = ", ".join(f"{scheme}://" for scheme in SCHEMES)
         raise LocalError(f"only {legal} URLs are allowed in a spec; {advice}")
     if not parts.hostname or not to.isascii() or not to.isprintable() or " " in to:
-        raise LocalError("not a whole URL; write it as json://HOST:PORT/PATH")
+        raise LocalError("incomplete URL; write it as json://HOST:PORT/PATH")
 
 
 def _check_when(what: str, when: str) -> None:

@@ -104,7 +104,7 @@ def check_complete(alert: AlertSpec) -> None:
     """Raises LocalError for an alert that has no `when` and can't take one from a built-in alert."""
     if alert.when is None and alert.name not in BUILTIN and (alert.enabled or alert.name != JOB_ALERT.name):
         raise LocalError(
-            f"alert {alert.name}: no `when`; give it one, or the name of a built-in alert: {', '.join(BUILTIN)}"
+            f"alert {alert.name}: no `when`; add one, or use the name of a built-in alert: {', '.join(BUILTIN)}"
         )
 
 

@@ -122,16 +122,16 @@ def check_rules(check: CheckSpec) -> Iterator[tuple[str, Callable[[], object]]]:
     endpoint = parse_check_url(check.url)
     for key in given_keys(check, _KINDS_OF_KEY):
         if endpoint.scheme not in _KINDS_OF_KEY[key]:
-            yield key, partial(_refuse, f"means nothing for {endpoint.scheme}://")
+            yield key, partial(_refuse, f"doesn't apply to {endpoint.scheme}://")
     yield "contains", partial(_check_contains, endpoint, check.contains)
     yield "tls_name", partial(_check_tls_name, check.tls_name)
     yield "secrets", partial(_check_names, check.secrets)
     yield "headers", partial(_check_headers, check)
     yield "body", partial(_check_body, check.body or "")
     for key in given_keys(check, ("contains", "absent", "body")) if check.method == "HEAD" else ():
-        yield key, partial(_refuse, "with HEAD neither the request nor the answer has a body")
+        yield key, partial(_refuse, "with HEAD neither the request nor the response has a body")
     if check.absent is not None and check.absent in (check.contains or ""):
-        yield "absent", partial(_refuse, "it is part of `contains`, so no answer could be good")
+        yield "absent", partial(_refuse, "it is part of `contains`, so no response could pass")
 
 
 def given_keys(check: CheckSpec, keys: Iterable[str]) -> list[str]:
@@ -146,8 +146,8 @@ def _refuse(why: str) -> None:
 def _one_kind(check: CheckSpec) -> None:
     kinds = given_keys(check, KEYS_OF_KIND)
     if len(kinds) != 1:
-        found = f"given beside `{kinds[1]}`" if kinds else "missing"
-        raise ValueError(f"{found}; give exactly one of url, heartbeat and command")
+        found = f"conflicts with `{kinds[1]}`" if kinds else "missing"
+        raise ValueError(f"{found}; specify exactly one of url, heartbeat and command")
 
 
 def _check_kind_has(check: CheckSpec, key: str) -> None:
@@ -161,14 +161,16 @@ def _check_command(check: CheckSpec) -> None:
     if not program.strip():
         raise ValueError('the program is empty; write command = ["/path/to/program", "argument"]')
     if " -" in program or (" " in program and not program.startswith("/")):
-        raise ValueError('no shell splits the arguments; write command = ["/path/to/program", "-w", "10"]')
+        raise ValueError(
+            'arguments are not split by a shell; write command = ["/path/to/program", "-w", "10"]'
+        )
     if "/" in program and not program.startswith("/"):
-        raise ValueError("the program has a relative path; give its full path on the hosts")
+        raise ValueError("the program has a relative path; use its absolute path on the hosts")
 
 
 def _at_least(ms: int, least_ms: int) -> None:
     if ms < least_ms:
-        raise ValueError(f"too short; give {duration_text(least_ms)} at least")
+        raise ValueError(f"too short; use at least {duration_text(least_ms)}")
 
 
 def _check_url(url: str) -> None:
@@ -197,12 +199,12 @@ def _check_pause(pause: Pause) -> None:
 
 def _check_tls_name(name: str | None) -> None:
     if name is not None and not re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", name, re.ASCII):
-        raise ValueError('not a host name in ASCII; write tls_name = "shop.example.org"')
+        raise ValueError('not an ASCII host name; write tls_name = "shop.example.org"')
 
 
 def _check_body(body: str) -> None:
     if (size := len(body.encode())) > BODY_MAX_BYTES:
-        raise ValueError(f"{size} bytes; give {BODY_MAX_BYTES} at most")
+        raise ValueError(f"{size} bytes; the limit is {BODY_MAX_BYTES}")
 
 
 def _check_heartbeat(check: CheckSpec) -> None:
@@ -217,7 +219,9 @@ def _check_contains(endpoint: Endpoint, contains: str | None) -> None:
         try:
             ipaddress.ip_address(contains)
         except ValueError:
-            raise ValueError("no address; for dns:// give one of the addresses of the name") from None
+            raise ValueError(
+                "not an IP address; for dns:// use an address that the name resolves to"
+            ) from None
 
 
 def _check_headers(check: CheckSpec) -> None:
@@ -227,9 +231,9 @@ def _check_headers(check: CheckSpec) -> None:
             cure = f'write secrets = {{ {name} = "NAME" }}, and `qd secrets set NAME`'
             raise ValueError(f"every node could read {name} here; {cure}")
         if name.lower() in map(str.lower, check.secrets):
-            raise ValueError(f"{name} is in `secrets`, too; keep one of them")
+            raise ValueError(f"{name} is also in `secrets`; keep one of them")
         if not is_header_value(value.encode()) or len(value.encode()) > HEADER_MAX_BYTES:
-            raise ValueError(f"{name} can't be sent; give it one line of {HEADER_MAX_BYTES} bytes at most")
+            raise ValueError(f"{name} can't be sent; use one line of at most {HEADER_MAX_BYTES} bytes")
 
 
 def _check_names(names: Collection[str], allowed: str = "") -> None:

@@ -17,7 +17,7 @@ def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[Matched] = ())
         if nodes and check.on.strip() and not any(map(read_selector(check.on).matches, nodes)):
             yield f'check {check.name}: no host matches on = "{check.on}"; `qd nodes` lists them'
         if check.pause is not None and not (check.pause.timezone or check.timezone):
-            yield f'check {check.name}: its `pause` is read in UTC; give it a zone, such as timezone = "Europe/Berlin"'
+            yield f'check {check.name}: its `pause` is read in UTC; add a time zone, such as timezone = "Europe/Berlin"'
         if check.url is not None:
             yield from (f"check {check.name}: {why}" for why in _of_url(check, hosts))
 
@@ -39,7 +39,7 @@ def _of_url(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
     host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
     if (means_own_host(host) or host in ("0.0.0.0", "::")) and not check.on.strip():
         line = f'on = "node={hosts[0] if hosts else "NAME"}"'
-        yield f"{host} is another machine on each host that probes; name the one that you mean, as in {line}"
+        yield f"{host} is a different machine on each probing host; select one host, as in {line}"
     if check.url and masked_url(check.url) != check.url:
         yield "its URL seems to contain a key, which every role can read in the spec; send it as a header with `secrets`"
     if check.body and check.method is None:
@@ -47,4 +47,4 @@ def _of_url(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
     if check.secrets and not endpoint.uses_tls:
         yield "its `secrets` are sent unencrypted over http://; use https://"
     elif check.secrets and not check.verify:
-        yield "with `verify = false` its `secrets` go to any server that answers at that address"
+        yield "with `verify = false` its `secrets` go to any server that responds at that address"

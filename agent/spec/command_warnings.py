@@ -15,7 +15,7 @@ STARTS_CONTAINER = re.compile(
 def command_warnings(spec: FleetSpec) -> list[str]:
     """Returns a line for each daemon that starts a container. The agent would stop and watch only the engine's client."""
     return [
-        f"daemon {daemon.name}: `{found[1]} {found[2]}` is only a client, so the container can run on while the daemon "
+        f"daemon {daemon.name}: `{found[1]} {found[2]}` is only a client, so the container may stay up while the daemon "
         f'is shown as stopped; create the container once, and write `container = "NAME"` in place of `command`, or '
         '`unit = "NAME.service"` for one that systemd runs'
         for daemon in spec.daemon

@@ -148,7 +148,7 @@ class SpecDiff(msgspec.Struct, frozen=True):
             if entry.table == "daemon" and entry.what != "removed":
                 where = f" on {_listed(self.placed.get(entry.name, ()))}"
                 if entry.name in self.counted:
-                    where = ", where it is"
+                    where = ", where it exists"
                 if entry.what == "added" and entry.name in self.needs:
                     where += f", needs {needs_text(self.needs[entry.name])}"
             lines.append(f"{mark} {entry.table} {entry.name}{where}")
@@ -164,7 +164,7 @@ class SpecDiff(msgspec.Struct, frozen=True):
                     ("stops", node.stops),
                     ("restarts", node.restarts),
                     ("adopts, where they exist,", node.adopts),
-                    ("leaves as it is", node.leaves),
+                    ("leaves unchanged", node.leaves),
                 )
                 if names
             ]

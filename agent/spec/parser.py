@@ -128,7 +128,7 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
     if not in_force:
         if not tables:
             raise LocalError(
-                "it has no table, so all daemons would be stopped; if you want that, write `daemon = []`"
+                "the spec has no tables, so all daemons would be stopped; if you want that, write `daemon = []`"
             )
         _check_newer_rules(spec, text)
     return spec
@@ -139,7 +139,7 @@ def _check_newer_rules(spec: FleetSpec, text: str) -> None:
     for number, daemon in enumerate(spec.daemon, 1):
         if daemon.cwd is not None and not daemon.cwd.startswith("/"):
             message = (
-                f"daemon {daemon.name}: `cwd`: {printable(daemon.cwd)!r} is relative; write it from / on"
+                f"daemon {daemon.name}: `cwd`: {printable(daemon.cwd)!r} is relative; use an absolute path"
             )
             raise LocalError(with_line(message, text, "daemon", number))
     chain_names = {chain.name for chain in spec.chain}
@@ -165,7 +165,7 @@ def read_resources(given: Any) -> Resources | None:
     if given is None or given == {}:
         return None
     if not isinstance(given, dict):
-        raise LocalError('requirements: no dictionary; return {"cpu": 0.5, "memory": "512M"}, or {}')
+        raise LocalError('requirements: not a dictionary; return {"cpu": 0.5, "memory": "512M"}, or {}')
     found = _convert({str(key): value for key, value in given.items()}, Resources, "requirements")
     return None if found == Resources() else found
 
@@ -179,13 +179,13 @@ def _tables(text: str) -> dict[str, Any]:
                 from agent.spec.key_hints import table_hint  # late: only for errors
 
                 hint = table_hint(name, TABLES, is_table=is_table_list or isinstance(entries, dict))
-                raise LocalError(f"spec: no table `{printable(name)}`; {hint}")
+                raise LocalError(f"spec: unknown table `{printable(name)}`; {hint}")
             if not is_table_list:
                 raise LocalError(f"{name}: not a list of tables; write [[{name}]] above each one")
         limit = LOWER_ENTRY_LIMITS.get(name, ENTRIES_MAX)
         if len(entries) > limit:
             raise LocalError(
-                with_line(f"{name}: {len(entries)} of them; {limit} at most", text, name, limit + 1)
+                with_line(f"{name}: {len(entries)} entries; the limit is {limit}", text, name, limit + 1)
             )
     return tables
 
@@ -208,7 +208,7 @@ def _entries(
                 f"{table} {printable(name)}" if isinstance(name, str) and name else f"{table} number {number}"
             )
             if name is None:
-                raise LocalError(f"{what}: no `name`; give it one")
+                raise LocalError(f"{what}: no `name`; add one")
             parsed = _convert(entry, form, what)
             if found.setdefault(name, parsed) is not parsed:
                 raise _WrongKey(f"{what}: `name` appears twice; rename one of them", "name")
@@ -262,7 +262,7 @@ def _check_keys(entry: Mapping[str, Any], form: type[msgspec.Struct], what: str,
             from agent.spec.key_hints import key_hint  # late: only for errors
 
             hint = key_hint(key, form, prefix, TABLES)
-            raise _WrongKey(f"{what}: no key `{prefix}{printable(key)}`; {hint}", prefix[:-1] or key)
+            raise _WrongKey(f"{what}: unknown key `{prefix}{printable(key)}`; {hint}", prefix[:-1] or key)
 
 
 def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
@@ -270,7 +270,9 @@ def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
     given = [f"`{key}`" for key in PROGRAM_KEYS if getattr(daemon, key) not in (None, [])]
     if len(given) != 1:
         message = f"{', '.join(given[:-1])} and {given[-1]}" if given else "nothing to run"
-        raise LocalError(f"{what}: {message}; give exactly one of command, entry_point, unit and container")
+        raise LocalError(
+            f"{what}: {message}; specify exactly one of command, entry_point, unit and container"
+        )
     if daemon.adopts is not None:
         daemon = _check_adopted(what, daemon)
     if daemon.count is not None and daemon.all:
@@ -281,7 +283,7 @@ def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
         value = getattr(daemon, key)
         if value is not None and (not value or "\0" in value or len(value) > 4096):
             raise LocalError(
-                f"{what}: `{key}`: empty, too long, or with a NUL in it; leave it out or correct it"
+                f"{what}: `{key}`: empty, too long, or contains a NUL; leave it out or correct it"
             )
     _check_variables(what, daemon)
     _check_signal(what, "stop_signal", daemon.stop_signal)
@@ -290,12 +292,12 @@ def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
         if isinstance(hook, str):
             _check_signal(what, f"control.{key}", hook)
         elif hook == []:
-            raise LocalError(f"{what}: `control.{key}`: an empty command; leave it out")
+            raise LocalError(f"{what}: `control.{key}`: empty command; leave it out")
     for key, number in _float_settings(daemon):
         if number != number:
-            raise LocalError(f"{what}: `{key}`: not a number; give seconds")
+            raise LocalError(f"{what}: `{key}`: not a number; specify seconds")
     if daemon.resources == Resources():
-        raise LocalError(f"{what}: `resources`: neither `cpu` nor `memory`; give one, or leave it out")
+        raise LocalError(f"{what}: `resources`: neither `cpu` nor `memory`; specify one, or leave it out")
     if daemon.health is None:
         return daemon
     return msgspec.structs.replace(daemon, health=_check_health(what, daemon.health))
@@ -308,10 +310,10 @@ def _check_variables(what: str, daemon: DaemonSpec) -> None:
         for variable in variables:
             if not variable or "=" in variable or "\0" in variable:
                 raise LocalError(
-                    f"{what}: `{key}`: {printable(variable)!r} is not a valid name of a variable; correct it"
+                    f"{what}: `{key}`: {printable(variable)!r} is not a valid variable name; correct it"
                 )
     for variable in sorted(daemon.env.keys() & daemon.secrets.keys()):
-        raise LocalError(f"{what}: `secrets`: {printable(variable)} is in `env`, too; keep one of them")
+        raise LocalError(f"{what}: `secrets`: {printable(variable)} is also in `env`; keep one of them")
 
 
 def _check_adopted(what: str, daemon: DaemonSpec) -> DaemonSpec:
@@ -326,12 +328,11 @@ def _check_adopted(what: str, daemon: DaemonSpec) -> DaemonSpec:
         name = unit_name(daemon.unit)
         if not _UNIT.fullmatch(name) or name.endswith("@.service") or _OTHER_UNIT.search(daemon.unit):
             why = (
-                "not a service of systemd; write it as nginx.service, an instance as "
-                "postgresql@15-main.service"
+                "not a systemd service; write it as nginx.service, an instance as postgresql@15-main.service"
             )
             if daemon.unit.endswith((".timer", ".socket", ".path")):
                 service = f"{printable(daemon.unit.rpartition('.')[0])}.service"
-                why = f"not a service of systemd; name the service that it starts, mostly {service}"
+                why = f"not a systemd service; name the service that it starts, usually {service}"
             raise LocalError(f"{what}: `unit`: {printable(daemon.unit)!r} is {why}")
         if is_protected([name]):
             raise LocalError(
@@ -341,7 +342,7 @@ def _check_adopted(what: str, daemon: DaemonSpec) -> DaemonSpec:
     elif not _CONTAINER.fullmatch(daemon.container or ""):
         message = printable(daemon.container or "")
         raise LocalError(
-            f"{what}: `container`: {message!r} is not a container's name; `qd services --all` shows them"
+            f"{what}: `container`: {message!r} is not a container name; `qd services --all` shows them"
         )
     return daemon if daemon.count is not None else msgspec.structs.replace(daemon, all=True)
 
@@ -357,7 +358,7 @@ def _check_programs(what: str, daemon: DaemonSpec) -> None:
 
 def _check_chain(chain: ChainSpec, what: str) -> None:
     if chain.name in RESERVED:
-        raise _WrongKey(f"{what}: every mesh has one of that name; rename yours", "name")
+        raise _WrongKey(f"{what}: the name is reserved; choose another", "name")
     _checked(what, "keep_bytes", lambda: parse_keep_bytes(chain.keep_bytes))
     if (age := chain.keep_for) is not None:
         _checked(what, "keep_for", lambda: parse_keep_ms(age))
@@ -403,14 +404,16 @@ def _check_tokens(checks: Iterable[CheckSpec], text: str) -> None:
     for number, check in enumerate(checks, 1):
         if check.token and (owner := owners.setdefault(check.token, check.name)) != check.name:
             where = f"line {line_of(text, 'check', number, 'token')}: check {check.name}"
-            raise LocalError(f"{where}: `token`: check {owner} has it, too; give each a secret of its own")
+            raise LocalError(
+                f"{where}: `token`: check {owner} also uses it; use a separate secret for each check"
+            )
 
 
 def _check_health(what: str, health: HealthCheck) -> HealthCheck:
     kinds = [key for key in ("exec", "tcp", "http") if getattr(health, key) is not None]
     if len(kinds) != 1:
         message = " and ".join(f"`{kind}`" for kind in kinds) if kinds else "none of `exec`, `tcp` and `http`"
-        raise LocalError(f"{what}: `health`: {message}; give exactly one of exec, tcp and http")
+        raise LocalError(f"{what}: `health`: {message}; specify exactly one of exec, tcp and http")
     if health.tcp is not None:
         tcp = health.tcp
         addr = _checked(what, "health.tcp", lambda: host_port(f"{LOOPBACK}:{tcp}" if tcp.isdigit() else tcp))
@@ -464,7 +467,7 @@ def _check_order(daemons: Iterable[DaemonSpec], text: str) -> None:
     except CycleError as error:
         circle = list(reversed(error.args[1]))
         shown = circle if len(circle) <= 8 else [*circle[:6], "…", circle[-1]]
-        message = f"daemon {' → '.join(shown)}: `after`: each waits for the next one in a circle; remove one `after`"
+        message = f"daemon {' → '.join(shown)}: `after`: circular dependency; remove one `after`"
         number = list(after).index(circle[0]) + 1
         raise LocalError(with_line(message, text, "daemon", number)) from error
 

@@ -15,13 +15,13 @@ from agent.spec.spec_file import PatchSpec
 from discovery.wording import some_names
 
 WINDOW_MAX_MS = 7 * UNIT_MS["d"]
-REBOOTS = {"needed": "each reboots if it needs to", "always": "each reboots", "never": "none reboots"}
+REBOOTS = {"needed": "hosts reboot if needed", "always": "hosts always reboot", "never": "hosts never reboot"}
 
 
 def window_ms(entry: PatchSpec) -> int:
     """Returns the length of an entry's windows. Raises ValueError."""
     if (length := duration_ms(entry.window, WINDOW_MAX_MS)) < 1000:
-        raise ValueError('too short for any host to begin; give a time such as "3h"')
+        raise ValueError('too short for any host to start; use a duration such as "3h"')
     return length
 
 

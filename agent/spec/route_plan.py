@@ -98,7 +98,7 @@ def _findings(old: AlertRule, new: AlertRule, subject: _Subject, now_ms: int) ->
     immediate = [timing for timings in after.values() for timing in timings if not timing.after_ms]
     gaps = _gaps_text(_hours_of(immediate), frozenset({None}), now_ms) if immediate else ""
     if gaps:
-        yield f"nobody covers {gaps}, so these alerts wait"
+        yield f"no contact covers {gaps}, so these alerts wait"
 
 
 def _delay_ms(timings: Collection[Timing]) -> int:
@@ -157,4 +157,4 @@ def _ineffective_routes(spec: FleetSpec, rules: Mapping[str, AlertRule], mesh: M
             elif rules[name].routing is None:
                 yield f"route {number}: alert {name} has its own `to`, so no route applies; remove that `to`"
             elif route.after and name in EVENT_ALERTS:
-                yield f"route {number}: {name} is an event, which never escalates; give it a route without `after`"
+                yield f"route {number}: {name} is an event, which never escalates; add a route without `after`"

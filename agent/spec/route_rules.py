@@ -37,9 +37,9 @@ def unknown_contact(routes: Sequence[RouteSpec], contacts: Container[str]) -> st
         for to in route.to:
             if not is_url(to) and to not in contacts:
                 return (
-                    f"route {number}: `to`: the mesh has no contact {to} that takes messages "
+                    f"route {number}: `to`: the mesh has no contact {to} that receives notifications "
                     "(a contact file doesn't count, because only its host could send); "
-                    f"run `qd contacts add {to} URL`, or name one of `qd contacts`"
+                    f"run `qd contacts add {to} URL`, or use one from `qd contacts`"
                 )
     return ""
 
@@ -51,7 +51,7 @@ def _check_alert_name(name: str, alerts: Sequence[AlertSpec]) -> None:
     from difflib import get_close_matches  # late: only for an error
 
     similar = get_close_matches(name, known, n=1)
-    fix = f"did you mean {similar[0]!r}?" if similar else "name one of `qd alerts --rules`"
+    fix = f"did you mean {similar[0]!r}?" if similar else "use one from `qd alerts --rules`"
     raise ValueError(f"no alert {printable(name)!r}; {fix}")
 
 
@@ -64,5 +64,5 @@ def _check_hours(hours: str, timezone: str | None) -> None:
 def _check_after(after: str | float) -> None:
     if not MIN_AFTER_MS <= duration_ms(after) <= MAX_FOR_MS:
         raise ValueError(
-            'not between a second and a week; write it as "15m", or leave it out to notify at once'
+            'not between a second and a week; write it as "15m", or leave it out to notify immediately'
         )

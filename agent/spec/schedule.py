@@ -39,7 +39,7 @@ def check_schedule(schedule: str) -> None:
     from cronsim import CronSimError
 
     if schedule.strip() == "@reboot":
-        raise ValueError(f"@reboot names no time; {EXAMPLE}")
+        raise ValueError(f"@reboot is not a time; {EXAMPLE}")
     try:
         first = next_time(schedule, "UTC", 0)
     except CronSimError as error:
@@ -81,7 +81,7 @@ def check_timezone(name: str) -> None:
             raise KeyError(name)
         _zone(name)
     except (KeyError, ValueError, OSError) as error:
-        raise ValueError(f'no time zone {name[:64]!r}; write it as "Europe/Berlin" or "UTC"') from error
+        raise ValueError(f'unknown time zone {name[:64]!r}; write it as "Europe/Berlin" or "UTC"') from error
 
 
 def next_time(schedule: str, timezone: str, after_ms: int) -> int | None:

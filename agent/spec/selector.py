@@ -201,5 +201,5 @@ def _term(text: str) -> tuple[str, str]:
         raise LocalError(f"{text!r} is not a term; write it as kind=compute, tag.zone=a or node=web-1,web-2")
     if key not in ("kind", "node") and not (key.startswith("tag.") and len(key) > 4):
         near = f"tag.{key}" if key else "kind"
-        raise LocalError(f"no key {key!r}; use kind, node or tag.KEY (did you mean {near}={value}?)")
+        raise LocalError(f"unknown key {key!r}; use kind, node or tag.KEY (did you mean {near}={value}?)")
     return key, value

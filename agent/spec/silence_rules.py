@@ -28,7 +28,7 @@ def window_ms(entry: SilenceSpec) -> int:
     """Returns the length of the entry's windows. Raises ValueError."""
     length_ms = duration_ms(entry.for_, WINDOW_MAX_MS)
     if length_ms < 1000:
-        raise ValueError('too short; give a duration such as "2h"')
+        raise ValueError('too short; use a duration such as "2h"')
     return length_ms
 
 

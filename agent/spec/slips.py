@@ -85,7 +85,7 @@ def _slips_in_when(when: str) -> Iterator[tuple[str, bool]]:
             if cure := JOINING_WORDS.get(term.value.lower()):
                 yield f"{searched}; {cure}", True
             elif _UNIT.fullmatch(term.value.lower()) and (is_figure or _FIGURE.fullmatch(before.value)):
-                yield f"{searched}; write the unit without a blank, as in 10G, 30d or 5m", True
+                yield f"{searched}; write the unit without a space, as in 10G, 30d or 5m", True
         elif kind == "duration" and _lacks_unit(term.value):
             yield f"{term.column}: {_in_seconds(term.value)}", False
         elif kind == "number" and term.column in SIZE_COLUMNS and _lacks_unit(term.value):

@@ -25,22 +25,22 @@ Names = Annotated[list[Annotated[str, Meta(min_length=1, max_length=64)]], Meta(
 
 
 class HealthCheck(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Finds out whether a daemon is healthy. Give exactly one of `exec`, `tcp` and `http`."""
+    """Checks whether a daemon is healthy. Specify exactly one of `exec`, `tcp` and `http`."""
 
     exec: Annotated[list[Argument], Meta(min_length=1, max_length=64)] | None = None
-    """A command that ends with exit status 0 while the daemon is healthy."""
+    """A command that exits with status 0 while the daemon is healthy."""
     tcp: str | None = None
-    """`HOST:PORT` that accepts a connection. A port alone is on the node itself."""
+    """`HOST:PORT` that accepts a connection. A port without a host refers to the node itself."""
     http: str | None = None
-    """A URL that answers 2xx or 3xx: `http://` or `https://`, without a login."""
+    """A URL that responds with 2xx or 3xx: `http://` or `https://`, without a login."""
     interval_s: Annotated[float, Meta(ge=0.1, le=3600)] = 10.0
     """Time between checks."""
     timeout_s: Annotated[float, Meta(ge=0.1, le=300)] = 5.0
-    """Time limit of a check."""
+    """Timeout for a check."""
 
 
 Hook = str | list[Argument]
-"""A signal's name (`SIGUSR1`), or a command."""
+"""A signal name (`SIGUSR1`), or a command."""
 
 
 class ControlHooks(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -48,18 +48,18 @@ class ControlHooks(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     QD_GRACE_MS and QD_LEVEL, and the process id in QD_PID."""
 
     drain_start: Hook | None = None
-    """When the node is drained. A signal's name, or a command that finds the time left in `QD_GRACE_MS`."""
+    """When the node is drained. A signal name, or a command that finds the time left in `QD_GRACE_MS`."""
     drain_finish: Hook | None = None
-    """When the drain is lifted or has failed: a signal's name, or a command."""
+    """When the drain is lifted or has failed: a signal name, or a command."""
     backpressure_on: Hook | None = None
-    """When the node is overloaded and the daemon has to take less work: a signal's name, or a command. `QD_LEVEL` says
+    """When the node is overloaded and the daemon has to take less work: a signal name, or a command. `QD_LEVEL` says
     how much less, from 0 to 1."""
     backpressure_off: Hook | None = None
-    """When the overload is over: a signal's name, or a command."""
+    """When the overload is over: a signal name, or a command."""
 
 
 class Resources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """CPU and memory that are reserved for a daemon on the node where it is placed. They don't limit it. Give at least
+    """CPU and memory that are reserved for a daemon on the node where it is placed. They don't limit it. Specify at least
     one."""
 
     cpu: Annotated[float, Meta(ge=0.001, le=100_000)] | None = None
@@ -73,19 +73,19 @@ class Resources(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One `[[daemon]]`: a program, and the nodes that run it. Give one of `command`, `entry_point`, `unit` and
+    """One `[[daemon]]`: a program, and the nodes that run it. Specify one of `command`, `entry_point`, `unit` and
     `container`."""
 
     name: Name
-    """The name in the mesh: small letters, digits, `.`, `_` and `-`, at most 64."""
+    """The name in the mesh: lowercase letters, digits, `.`, `_` and `-`, at most 64."""
     command: Annotated[list[Argument], Meta(max_length=256)] = []
-    """The program and its arguments. No shell reads them."""
+    """The program and its arguments. They are not passed through a shell."""
     entry_point: str | None = None
-    """A Python class that runs as a program of its own: the name of its entry point in the group
+    """A Python class that runs as a separate process: the name of its entry point in the group
     `quarterdeck.daemons`."""
     unit: str | None = None
     """A systemd service (`nginx.service`) to watch, start and stop wherever it exists. It keeps running when the agent
-    ends or this entry is removed."""
+    exits or this entry is removed."""
     container: str | None = None
     """A Docker or Podman container, handled like a unit."""
     on: str = ""
@@ -103,7 +103,7 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     cwd: str | None = None
     """The working directory, an absolute path. Default: the agent's own."""
     user: str | None = None
-    """The user that it runs as. Any other user than the agent's needs an agent run by root. Default: the agent's."""
+    """The user that it runs as. Switching users requires an agent that runs as root. Default: the agent's."""
     stop_signal: Annotated[str, Meta(max_length=16)] = "SIGTERM"
     """The signal that stops it."""
     grace_s: Seconds = 30.0
@@ -124,10 +124,10 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     restart_on_update: bool = True
     """`false`: it keeps running while the agent is updated."""
     copy_log: bool = True
-    """`false`: the lines that it writes stay on their host. By default two other nodes keep the last 256 KiB, to be read
+    """`false`: its log stays on its host. By default two other nodes keep the last 256 KiB, to be read
     when the host is dead."""
     snapshot: Literal["host"] | None = None
-    """`"host"`: its [snapshots](daemon-protocol.md#snapshots) stay on their host. By default the last one goes along when a
+    """`"host"`: its [snapshots](daemon-protocol.md#snapshots) stay on their host. By default the last one is copied when a
     daemon with `count = 1` moves to another host."""
     control: ControlHooks = ControlHooks()
     """Signals or commands that tell a program without the SDK about drains and overload."""
@@ -174,10 +174,10 @@ class ChainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     replicas: Replicas = 3
     """Number of nodes that keep it."""
     keep_bytes: int | str = "64M"
-    """Size that each node keeps, in bytes or with K, M, G, T of 1,024; at least `"1M"`. The oldest records go
+    """Size that each node keeps, in bytes or with K, M, G, T of 1,024; at least `"1M"`. The oldest records are deleted
     first."""
     keep_for: str | int | None = None
-    """Age up to which records are kept: `"90m"`, `"12h"`, `"7d"`, or seconds. Default: any age."""
+    """Retention period for records: `"90m"`, `"12h"`, `"7d"`, or seconds. Default: any age."""
 
     @property
     def keep(self) -> tuple[int, int | None]:
@@ -209,17 +209,17 @@ class AlertSpec(
     name: Annotated[str, Meta(min_length=1, max_length=64)]
     """The name in notifications."""
     when: Annotated[str, Meta(min_length=1, max_length=1024)] | None = None
-    """A view with a filter, as in the console. Each row that it shows is one alert. Only a built-in alert needs none."""
+    """A view with a filter, as in the console. Each row that it shows is one alert. Optional for a built-in alert."""
     for_: str | int | float | None = None
-    """Time that a row has to be there before anybody is notified: `"30s"`, or seconds; at most a week. Default: 0."""
+    """How long a row must match before the alert fires: `"30s"`, or seconds; at most a week. Default: 0."""
     to: Annotated[list[Annotated[str, Meta(min_length=1, max_length=2048)]], Meta(max_length=16)] | None = (
         None
     )
     """Contacts to notify, by name, and URLs without a login. `[]` shows the alert and sends nothing."""
     run: Annotated[list[Argument], Meta(max_length=64)] | None = None
-    """A program on the nodes that send, with its arguments. It reads the alert as one line of JSON."""
+    """A program to run on the sending node, with its arguments. It reads the alert as one line of JSON."""
     again: str | int | float | None = None
-    """Time after which a lasting alert is sent again: `"4h"`, or seconds. Default: never."""
+    """Interval at which the notification is repeated while the alert fires: `"4h"`, or seconds. Default: never."""
     enabled: bool = True
     """`false` turns the alert off."""
     severity: Severity | None = None
@@ -227,7 +227,7 @@ class AlertSpec(
 
 
 class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One `[[patch]]`: a [window](patches.md#patch-windows) in which hosts do by themselves what `qd patch` does."""
+    """One `[[patch]]`: a [window](patches.md#patch-windows) in which hosts patch themselves, as with `qd patch`."""
 
     name: Name
     """The name in `qd jobs` and in the report."""
@@ -238,17 +238,17 @@ class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     on: str
     """The hosts, as a selector: `kind=compute,tag.zone=a`, or `node=*` for all. Never consoles and workstations."""
     window: str | int | float = "3h"
-    """Time after which no further host begins; at most a week."""
+    """Length of the window, after which no more hosts start; at most a week."""
     security: bool = False
     """`true`: only security fixes are installed."""
     reboot: Literal["needed", "always", "never"] = "needed"
     """When a host reboots after its upgrade."""
     batch: int | str = 1
-    """Number of hosts at the same time, or their share: `"20%"`."""
+    """Number or percentage of hosts to patch at the same time: `"20%"`."""
     apart: str | None = None
-    """A tag, such as `"tag.rack"`: hosts with the same value are never taken at the same time."""
+    """A tag, such as `"tag.rack"`: hosts with the same value are never patched at the same time."""
     settle: str | int | float = "20s"
-    """Time for which each service that was started has to run before the next host begins."""
+    """How long each started service must run before the next host begins."""
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"for_": "for"}):
@@ -263,22 +263,22 @@ class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One `[[check]]`: an address that several hosts probe, a job that has to report, or a command that hosts run. Give
+    """One `[[check]]`: an address that several hosts probe, a job that has to report, or a command that hosts run. Specify
     one of `url`, `heartbeat` and `command`. See [Checks](checks.md)."""
 
     name: Name
-    """The name in `qd checks` and in messages."""
+    """The name in `qd checks` and in notifications."""
     url: str | None = None
     """`https://…`, `http://…`, `tcp://HOST:PORT`, `tls://HOST:PORT`, `dns://[SERVER/]NAME` or `ping://HOST`, without a
     login."""
     contains: Annotated[str, Meta(min_length=1, max_length=4096)] | None = None
-    """A text that has to be in the first MiB of the answer; for `dns://` one of the addresses."""
+    """Text that must appear in the first MiB of the response; for `dns://` one of the addresses."""
     absent: Annotated[str, Meta(min_length=1, max_length=4096)] | None = None
-    """A text that must not be in the first MiB of the answer."""
+    """Text that must not appear in the first MiB of the response."""
     status: (
         Annotated[list[Annotated[int, Meta(ge=100, le=599)] | str], Meta(min_length=1, max_length=500)] | None
     ) = None
-    """The good HTTP statuses, and ranges of them: `["200-299", 401]`. Default: 200 to 399."""
+    """The accepted HTTP statuses, and ranges of them: `["200-299", 401]`. Default: 200 to 399."""
     method: Literal["GET", "HEAD", "POST", "PUT"] | None = None
     """The method of the request. Default: `"GET"`."""
     body: str | None = None
@@ -287,13 +287,13 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Headers of the request, which every node can read: `{ Accept = "text/html" }`. `Authorization` and `Cookie` belong in
     `secrets`."""
     redirects: Annotated[int, Meta(ge=0, le=REDIRECTS_MAX)] | None = None
-    """Number of redirects that are followed, up to 10. With 0 the first answer is judged. Default: 5."""
+    """Number of redirects that are followed, up to 10. With 0 the first response is evaluated. Default: 5."""
     failures: Annotated[int, Meta(ge=1, le=1000)] | None = None
-    """Failures in a row until a host counts as failing. Default: 2."""
+    """Consecutive failures before a host counts as failing. Default: 2."""
     every: str | int | float | None = None
-    """Time between two probes of a host, from `"2s"`. Default: `"1m"`."""
+    """Probe interval on each host, at least `"2s"`. Default: `"1m"`."""
     timeout: str | int | float | None = None
-    """Time limit of a probe. Default: `"10s"`, or `every` if that is shorter."""
+    """Timeout for a probe. Default: `"10s"`, or `every` if that is shorter."""
     on: str = ""
     """The hosts that may probe, have to report a heartbeat, or run `command`, as a selector: `tag.site=outside`. Empty: any
     host. Required with `command`."""
@@ -307,9 +307,9 @@ class CheckSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     tls_name: Annotated[str, Meta(min_length=1, max_length=253)] | None = None
     """The server name for the TLS handshake (SNI), which the certificate must match. Default: the URL's host."""
     heartbeat: str | int | float | None = None
-    """When a job is due: as in a crontab (`"0 3 * * *"`), or a duration from `"5s"`, such as `"1d"`."""
+    """When a job is due: as in a crontab (`"0 3 * * *"`), or a duration of at least `"5s"`, such as `"1d"`."""
     grace: str | int | float | None = None
-    """Time after it was due within which a good run has to end. Default: `"1h"`."""
+    """Grace period: how long after the due time a successful run must finish. Default: `"1h"`."""
     timezone: str | None = None
     """The time zone of the schedule, such as `"Europe/Berlin"`. Default: that of the host that reported last; with
     `token` UTC."""
@@ -349,7 +349,7 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     never_restart: Patterns = []
     """Units that patching never restarts: `["vault"]`."""
     back_within: str | int | float | None = None
-    """Time for which a host may be gone after a shutdown before it counts as dead, from `"5s"`, or `"never"`."""
+    """How long a host may stay offline after a shutdown before it counts as dead: at least `"5s"`, or `"never"`."""
     disk_full: Annotated[float, Meta(ge=1, le=100)] | None = None
     """Percent of space at which a file system is `full`. Replaces the built-in space rule."""
 

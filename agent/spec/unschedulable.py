@@ -110,7 +110,7 @@ def _left_out(selector: Selector, matching: list[KnownNode], view: list[KnownNod
     names = sorted(node.name for node in others if selector.matches(node))
     if matching or not names:
         return ""
-    return f"; specs leave out operators' own machines; to use {names[0]}, write node={names[0]}"
+    return f"; specs exclude workstations; to use {names[0]}, write node={names[0]}"
 
 
 def _barred(matching: Iterable[KnownNode]) -> list[KnownNode]:

@@ -18,11 +18,11 @@ _REQUIRED = {
 }
 _CHECK_FORMS = {
     "status": "not a list of HTTP statuses; write status = [200, 401]",
-    "method": 'not a method that a check can use; write "GET", "HEAD", "POST" or "PUT"',
-    "headers": 'not 32 or fewer headers with values in quotes; write headers = { Accept = "text/html" }',
+    "method": 'unsupported method; write "GET", "HEAD", "POST" or "PUT"',
+    "headers": 'expected at most 32 headers with quoted values; write headers = { Accept = "text/html" }',
     "good": "not a list of exit statuses from 0 to 255; write good = [0, 24]",
     "token": 'not the name of a secret; write token = "nas-ping", and `qd secrets set nas-ping`',
-    "pause": 'not a schedule with a length; write pause = { schedule = "0 4 * * *", for = "30m", timezone = "UTC" }',
+    "pause": 'expected a schedule and a duration; write pause = { schedule = "0 4 * * *", for = "30m", timezone = "UTC" }',
 }
 _WORDS = {"array": "a list", "object": "a table", "str": "text", "int": "a whole number", "float": "a number"}
 
@@ -49,9 +49,7 @@ def error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> st
         message += "; write it without quotes"
     first = re.split(r"[.\[]", key.removeprefix("health."), maxsplit=1)[0]
     if key == "name" and "regex" in message:
-        message = (
-            "not a name; use small letters, digits, '.', '_' and '-', 64 at most, a letter or digit first"
-        )
+        message = "invalid name; use lowercase letters, digits, '.', '_' and '-', 64 at most, a letter or digit first"
     elif key.startswith("env["):
         message += '; write each value in quotes: env = { PORT = "80" }'
     elif first == "secrets":
@@ -59,7 +57,9 @@ def error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> st
             first,
             ("Authorization", "token") if form is CheckSpec else ("DB_PASSWORD", "db"),
         )
-        message = f'not the names of secrets; write secrets = {{ {name} = "{secret}" }}, and `qd secrets set {secret}`'
+        message = (
+            f'expected secret names; write secrets = {{ {name} = "{secret}" }}, and `qd secrets set {secret}`'
+        )
     elif first in _CHECK_FORMS:
         key = first
         message = _CHECK_FORMS[first]
@@ -78,7 +78,7 @@ def error_text(error: msgspec.ValidationError, form: type[msgspec.Struct]) -> st
     elif key == "resources":
         message += '; write resources = { cpu = 0.5, memory = "512M" }'
     elif "expected a list of length >= 1" in message:
-        message = "an empty list; give at least one item"
+        message = "empty list; add at least one item"
     elif "expected a list, got" in message:
         message += f'; write {first} = ["…", "…"]'
     return f"`{key}`: {message}" if key else message

@@ -58,11 +58,11 @@ def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) 
         (URL + 'on = "site"', 8, "`on`"),
         (URL + 'grace = "1h"', 8, "only for a check with a `heartbeat`"),
         (URL + 'secrets = { Host = "name" }', 8, "sets the header Host by itself"),
-        (URL + 'secrets = { Authorization = "Bearer hunter2" }', 8, "not the names of secrets"),
-        ('url = "tcp://db:1"\ncontains = "ok"', 8, "means nothing for tcp://"),
-        ('url = "dns://shop.example"\ncontains = "ok"', 8, "no address"),
+        (URL + 'secrets = { Authorization = "Bearer hunter2" }', 8, "expected secret names"),
+        ('url = "tcp://db:1"\ncontains = "ok"', 8, "doesn't apply to tcp://"),
+        ('url = "dns://shop.example"\ncontains = "ok"', 8, "not an IP address"),
         ('heartbeat = "0 25 * * *"', 7, "as in a crontab"),
-        ('heartbeat = "@reboot"', 7, "@reboot names no time"),
+        ('heartbeat = "@reboot"', 7, "@reboot is not a time"),
         (URL + 'on = "web-1 web-2"', 8, "node=web-1,web-2"),
         ('heartbeat = "4s"', 7, "5s at least"),
         ('heartbeat = "1d"\ntimezone = "Mars/Base"', 8, "no time zone"),
@@ -70,25 +70,25 @@ def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) 
         (URL + 'on = "web-2"', 8, 'on = "node=web-2"'),
         (URL + 'status = ["299-200"]', 8, "ascending ranges"),
         (URL + 'user = "nobody"', 8, "only for a check with a `command`"),
-        (URL + 'command = ["true"]', 7, "given beside `command`"),
+        (URL + 'command = ["true"]', 7, "conflicts with `command`"),
         ('command = ["true"]\non = ""', 8, "select the hosts"),
-        ('command = ["/bin/check -w 1"]\non = "node=a"', 7, "no shell"),
-        ('command = ["./check"]\non = "node=a"', 7, "full path"),
+        ('command = ["/bin/check -w 1"]\non = "node=a"', 7, "not split by a shell"),
+        ('command = ["./check"]\non = "node=a"', 7, "absolute path"),
         ('command = ["true"]\non = "node=a"\ncount = 1', 9, "only for a check with a `url`"),
         (URL + 'method = "DELETE"', 8, '"GET", "HEAD", "POST" or "PUT"'),
         (URL + f'method = "PUT"\nbody = "{"ü" * 4097}"', 9, "8194 bytes"),
         (URL + 'method = "HEAD"\nabsent = "x"', 9, "with HEAD"),
-        (URL + 'contains = "not ok"\nabsent = "ok"', 9, "no answer could be good"),
+        (URL + 'contains = "not ok"\nabsent = "ok"', 9, "no response could pass"),
         (URL + 'headers = { authorization = "hunter2" }', 8, "write secrets = { authorization ="),
         (URL + 'headers = { Cookie = "hunter2" }', 8, "every node could read"),
         (URL + 'headers = { X-A = "a\\nb" }', 8, "one line"),
         (URL + "headers = { X-A = 1 }", 8, "values in quotes"),
-        (URL + 'headers = { Content-Length = "1" }', 8, "by itself"),
-        (URL + 'headers = { X-A = "1" }\nsecrets = { x-a = "a" }', 8, "in `secrets`, too"),
+        (URL + 'headers = { Content-Length = "1" }', 8, "automatically"),
+        (URL + 'headers = { X-A = "1" }\nsecrets = { x-a = "a" }', 8, "also in `secrets`"),
         (URL + "redirects = 11", 8, "<= 10"),
         (URL + "failures = 0", 8, ">= 1"),
         (URL + "retries = 3", 8, "did you mean `failures`"),
-        ('url = "tcp://db:1"\nredirects = 0', 8, "means nothing for tcp://"),
+        ('url = "tcp://db:1"\nredirects = 0', 8, "doesn't apply to tcp://"),
         (URL + 'pause = "0 4 * * *"', 8, "write pause = {"),
         (URL + 'pause = { schedule = "0 4 * * *" }', 8, "write pause = {"),
         (URL + 'pause = { schedule = "0 4 * * *", duration = "1h" }', 8, "did you mean `pause.for`"),
@@ -111,7 +111,7 @@ def test_wrong_check_is_refused_with_its_line(keys: str, line: int, words: str) 
 
 
 def test_two_heartbeats_cannot_share_a_token() -> None:
-    with pytest.raises(LocalError, match=r"^line 8: check b: `token`: check a has it, too"):
+    with pytest.raises(LocalError, match=r"^line 8: check b: `token`: check a also uses it"):
         read_spec("".join(f'[[check]]\nname = "{name}"\nheartbeat = "1d"\ntoken = "t"\n' for name in "ab"))
 
 

@@ -116,30 +116,33 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
 @pytest.mark.parametrize(
     ("text", "printed"),
     [
-        (daemon('cmd = ["x"]', "web"), "daemon web: no key `cmd`; did you mean `command`?"),
-        (daemon("depends_on = []"), "daemon a: no key `depends_on`; did you mean `after`?"),
-        (daemon("grace = 3"), "daemon a: no key `grace`; did you mean `grace_s`?"),
-        (daemon("health = { tpc = 1 }"), "daemon a: no key `health.tpc`; did you mean `health.tcp`?"),
+        (daemon('cmd = ["x"]', "web"), "daemon web: unknown key `cmd`; did you mean `command`?"),
+        (daemon("depends_on = []"), "daemon a: unknown key `depends_on`; did you mean `after`?"),
+        (daemon("grace = 3"), "daemon a: unknown key `grace`; did you mean `grace_s`?"),
+        (daemon("health = { tpc = 1 }"), "daemon a: unknown key `health.tpc`; did you mean `health.tcp`?"),
         (
             daemon("control = { drain = 'SIGHUP' }"),
-            "daemon a: no key `control.drain`; did you mean `control.drain",
+            "daemon a: unknown key `control.drain`; did you mean `control.drain",
         ),
-        ("[[chain]]\nname='c'\ncount=3", "chain c: no key `count`; it belongs in [[daemon]] or [[check]]"),
-        ("[[demon]]\nname='x'", "spec: no table `demon`; did you mean `[[daemon]]`?"),
+        (
+            "[[chain]]\nname='c'\ncount=3",
+            "chain c: unknown key `count`; it belongs in [[daemon]] or [[check]]",
+        ),
+        ("[[demon]]\nname='x'", "spec: unknown table `demon`; did you mean `[[daemon]]`?"),
         ("[daemon]\nname='x'", "daemon: not a list of tables; write [[daemon]]"),
         ("daemon = [3]", "daemon: not a list of tables"),
-        ("[[daemon]]\ncommand=['x']", "daemon number 1: no `name`; give it one"),
-        ("[[daemon]]\nname=''\ncommand=['x']", "daemon number 1: `name`: not a name; use"),
-        ("[[daemon]]\nname='Web'\ncommand=['x']", "daemon Web: `name`: not a name; use small letters"),
+        ("[[daemon]]\ncommand=['x']", "daemon number 1: no `name`; add one"),
+        ("[[daemon]]\nname=''\ncommand=['x']", "daemon number 1: `name`: invalid name; use"),
+        ("[[daemon]]\nname='Web'\ncommand=['x']", "daemon Web: `name`: invalid name; use lowercase letters"),
         ("[[daemon]]\nname=3", "daemon number 1: `name`: expected text, got a whole number"),
         (daemon("") + daemon(""), "daemon a: `name` appears twice; rename one of them"),
         (
             "[[daemon]]\nname='a'",
-            "daemon a: nothing to run; give exactly one of command, entry_point, unit and container",
+            "daemon a: nothing to run; specify exactly one of command, entry_point, unit and container",
         ),
         (
             daemon("entry_point='b'"),
-            "daemon a: `command` and `entry_point`; give exactly one of command, entry_point, unit "
+            "daemon a: `command` and `entry_point`; specify exactly one of command, entry_point, unit "
             "and container",
         ),
         (
@@ -161,14 +164,14 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
         (daemon("after=['b']"), "daemon a: `after`: no daemon b; name another"),
         (
             daemon("after=['a']"),
-            "daemon a → a: `after`: each waits for the next one in a circle; remove one `after`",
+            "daemon a → a: `after`: circular dependency; remove one `after`",
         ),
         (
             daemon("after=['b']") + daemon("after=['a']", "b"),
-            "daemon a → b → a: `after`: each waits for the next one in a circle",
+            "daemon a → b → a: `after`: circular dependency",
         ),
-        (daemon("health={}"), "daemon a: `health`: none of `exec`, `tcp` and `http`; give exactly one"),
-        (daemon("health={tcp=1,exec=['x']}"), "daemon a: `health`: `exec` and `tcp`; give exactly one"),
+        (daemon("health={}"), "daemon a: `health`: none of `exec`, `tcp` and `http`; specify exactly one"),
+        (daemon("health={tcp=1,exec=['x']}"), "daemon a: `health`: `exec` and `tcp`; specify exactly one"),
         (daemon("health={tcp=70000}"), "daemon a: `health.tcp`: not a port; use 1 to 65535"),
         (daemon("health={tcp='localhost'}"), "daemon a: `health.tcp`: no port; write it as HOST:PORT"),
         (
@@ -187,12 +190,15 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
         ),
         (daemon("readiness='http'"), "daemon a: `readiness`: invalid enum value 'http'; use exec, sd_notify"),
         (daemon("env={A=1}"), "daemon a: `env[...]`: expected text, got a whole number"),
-        (daemon("env={'A=B'='1'}"), "daemon a: `env`: 'A=B' is not a valid name of a variable"),
+        (daemon("env={'A=B'='1'}"), "daemon a: `env`: 'A=B' is not a valid variable name"),
         (daemon("cwd=''"), "daemon a: `cwd`: empty"),
-        (daemon("cwd='srv'"), "daemon a: `cwd`: 'srv' is relative; write it from / on"),
-        (daemon("resources={}"), "daemon a: `resources`: neither `cpu` nor `memory`; give one, or leave"),
-        (daemon("resources={mem=1}"), "daemon a: no key `resources.mem`; did you mean `resources.memory`?"),
-        (daemon("requests={cpu=1}"), "daemon a: no key `requests`; did you mean `resources`?"),
+        (daemon("cwd='srv'"), "daemon a: `cwd`: 'srv' is relative; use an absolute path"),
+        (daemon("resources={}"), "daemon a: `resources`: neither `cpu` nor `memory`; specify one, or leave"),
+        (
+            daemon("resources={mem=1}"),
+            "daemon a: unknown key `resources.mem`; did you mean `resources.memory`?",
+        ),
+        (daemon("requests={cpu=1}"), "daemon a: unknown key `requests`; did you mean `resources`?"),
         (daemon("resources='512M'"), "daemon a: `resources`: expected a table, got text; write reso"),
         (
             daemon("resources={cpu='1'}"),
@@ -217,30 +223,33 @@ def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
             "[[chain]]\nname='c'\nkeep_bytes='64 MB'",
             "chain c: `keep_bytes`: '64 MB' is not a size; write it as 512K, 64M or 2G",
         ),
-        ("[[chain]]\nname='c'\nkeep_bytes='9K'", "chain c: `keep_bytes`: out of range; give 1M at least"),
+        ("[[chain]]\nname='c'\nkeep_bytes='9K'", "chain c: `keep_bytes`: out of range; use 1M to"),
         ("[[chain]]\nname='c'\nkeep_bytes=1.5", "chain c: `keep_bytes`: expected "),
         (
             "[[chain]]\nname='c'\nkeep_for='7 days'",
             "chain c: `keep_for`: not a duration; write it as 250ms, 30s, 5m, 2h or 7d",
         ),
-        ("[[chain]]\nname='c'\nkeep_for='5s'", "chain c: `keep_for`: out of range; give 1m at least"),
-        ("[[chain]]\nname='c'\nmax_age='5d'", "chain c: no key `max_age`; did you mean `keep_for`?"),
+        ("[[chain]]\nname='c'\nkeep_for='5s'", "chain c: `keep_for`: out of range; use 1m to"),
+        ("[[chain]]\nname='c'\nmax_age='5d'", "chain c: unknown key `max_age`; did you mean `keep_for`?"),
         ("[[daemon]]\nname = web", "line 2: "),
         ("x=" + "[" * 100_000, "not TOML:"),
         (
             "#" * (SPEC_MAX_BYTES + 1),
             f"spec: {SPEC_MAX_BYTES + 1} bytes; at most {SPEC_MAX_BYTES} are allowed",
         ),
-        ("", "it has no table"),
+        ("", "the spec has no tables"),
         (
             "[[daemon]]\nname='a'\ncommand=['x']\ncount='2'",
             "daemon a: `count`: expected a whole number, got text; write it without quotes",
         ),
-        ("# all of it\n", "it has no table"),
+        ("# all of it\n", "the spec has no tables"),
         ("[[daemon]]\nname='a'\ncommand=['']", "daemon a: `command`: its first item is empty"),
         ("[[daemon]]\nname='a'\nNAME='b'", "daemon number 1: `name` appears twice"),
         ("# \ud800", "spec: it contains an incomplete character"),
-        ("[[daemon]]\n" * (ENTRIES_MAX + 1), f"daemon: {ENTRIES_MAX + 1} of them; {ENTRIES_MAX} at most"),
+        (
+            "[[daemon]]\n" * (ENTRIES_MAX + 1),
+            f"daemon: {ENTRIES_MAX + 1} entries; the limit is {ENTRIES_MAX}",
+        ),
     ],
 )
 def test_invalid_spec_gives_one_line_with_entry_key_and_cure(text: str, printed: str) -> None:
@@ -400,14 +409,14 @@ def test_unit_and_container_without_a_count_run_on_all_nodes(text: str, adopts: 
 @pytest.mark.parametrize(
     ("text", "printed"),
     [
-        ("unit = 'x.timer'", "not a service of systemd; name the service that it starts, mostly x.service"),
-        ("unit = 'getty@'", "not a service of systemd"),
-        ("unit = ''", "not a service of systemd"),
+        ("unit = 'x.timer'", "not a systemd service; name the service that it starts, usually x.service"),
+        ("unit = 'getty@'", "not a systemd service"),
+        ("unit = ''", "not a systemd service"),
         ("unit = 'debug-shell'", "opens a shell"),
-        ("container = 'a/b'", "not a container's name"),
+        ("container = 'a/b'", "not a container name"),
         ("unit = 'nginx'\ngrace_s = 3", "`grace_s`: systemd manages this for a unit"),
         ("container = 'box'\nenv = { A = '1' }", "`env`: its engine manages this for a container"),
-        ("unit = 'nginx'\ncommand = ['x']", "`command` and `unit`; give exactly one"),
+        ("unit = 'nginx'\ncommand = ['x']", "`command` and `unit`; specify exactly one"),
     ],
 )
 def test_invalid_unit_or_container_is_refused_with_the_reason(text: str, printed: str) -> None:

@@ -21,7 +21,7 @@ def alert(when: str) -> str:
     ("text", "cause"),
     [
         (alert("disks free<10 GB"), "`GB` would be searched for"),
-        (alert("disks free < 10 G"), "without a blank"),
+        (alert("disks free < 10 G"), "without a space"),
         (alert("checks cert_left<30 days"), "`days`"),
         (alert("cpu>90 %"), "`%`"),
         (alert("disks state:full or state:hanging"), "with commas"),
