@@ -44,7 +44,7 @@ class NodeFolder:
         self._events_file = self.path / "events.json"
         identity_file = self.path / "identity_ed25519"
         fresh = self.fresh = not identity_file.exists()
-        cure = f"restore it from a copy, or give the node a new one with `qd rekey {self.path.name}`"
+        cure = f"restore it from a backup, or create a new key with `qd rekey {self.path.name}`"
         self.identity = (
             make_identity(identity_file, f"node of {settings.mesh}")
             if fresh
@@ -92,7 +92,7 @@ class NodeFolder:
                 lock = os.fdopen(open_lock(path / "lock"))
             except OSError as error:
                 raise LocalError(
-                    f"state {path}: {error.strerror}; make it a directory that you can write to"
+                    f"state {path}: {error.strerror}; it must be a writable directory"
                 ) from error
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -120,7 +120,7 @@ class NodeFolder:
         fault = self.journal.read_only
         if not fault and self.journal.failing and (found := self._disk_fault(0)) and not found.endswith(FULL):
             fault = found
-        return fault and f"{fault}, so commands are refused; repair that of {self.path}"
+        return fault and f"{fault}, so commands are refused; repair the disk that holds {self.path}"
 
     def is_writable_again(self) -> bool:
         """Returns True if the folder was opened read-only, and a new start could write."""

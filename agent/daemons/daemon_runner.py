@@ -201,7 +201,7 @@ class DaemonRunner:
             try:
                 sock.bind(self._control_address)
             except OSError as error:
-                print(f"no controls: {error.strerror}", file=sys.stderr)
+                print(f"can't open the control socket: {error.strerror}", file=sys.stderr)
                 yield
                 return
             self._control_socket = sock
@@ -249,7 +249,7 @@ class DaemonRunner:
             if state and state != self._last_snapshot:
                 if len(state) > SNAPSHOT_MAX_BYTES:
                     raise ValueError(
-                        f"{len(state):,} bytes are more than {SNAPSHOT_MAX_BYTES:,}; make it smaller"
+                        f"{len(state):,} bytes exceed the limit of {SNAPSHOT_MAX_BYTES:,}; make it smaller"
                     )
                 write_file(self._snapshot_file, state, durable=True)
                 self._last_snapshot = state
@@ -257,6 +257,6 @@ class DaemonRunner:
                 self._notify(self._snapshot_report)
         except Exception as error:
             reason = " ".join(f"{type(error).__name__}: {error}".split())[:REASON_MAX]
-            print(f"snapshot not kept: {reason}", file=sys.stderr)
+            print(f"snapshot not saved: {reason}", file=sys.stderr)
             self._snapshot_report = f"X_QD_SNAPSHOT={reason}"
             self._notify(self._snapshot_report)

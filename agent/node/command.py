@@ -59,7 +59,7 @@ Example:
     "--self-check",
     is_flag=True,
     hidden=True,
-    help="Load everything that a start needs, print the build and exit.",
+    help="Load everything needed to start, print the build and exit.",
 )
 @click.pass_context
 def agent(context: click.Context, /, self_check: bool, **flags: Any) -> None:
@@ -206,7 +206,7 @@ def main() -> None:
     except Exception as error:
         message = mask_message(str(error))
         print(
-            f"qd: agent: {type(error).__name__}: {message}; this is a defect, please report it",
+            f"qd: agent: {type(error).__name__}: {message}; this is a bug, please report it",
             file=sys.stderr,
         )
         sys.exit(FAILED)

@@ -45,7 +45,7 @@ def make_data_service(
     async def link_to(node: int) -> Link:
         member = swim.members.get(node)
         if member is None or not member.present:
-            raise Unreachable(f"{id_text(node)}: no member that lives")
+            raise Unreachable(f"{id_text(node)}: not a live member")
         link, _ = await router.link_to(member)
         return link
 

@@ -140,7 +140,7 @@ def status_line(parts: Parts) -> str:
     others = sum(member.present for member in parts.gossip.swim.members.values())
     state = parts.workload.engine.loop.life.state.word
     if (awaited := parts.network.advertised.awaited) is not None:
-        return f"{context.name} of mesh {context.mesh}: waits for the address of its setting bind, {awaited}"
+        return f"{context.name} of mesh {context.mesh}: waiting for its bind address, {awaited}"
     return f"{context.name} of mesh {context.mesh}: {state}; sees {counted(others, 'other')}"
 
 

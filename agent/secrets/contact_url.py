@@ -33,13 +33,15 @@ def url_problem(url: str, *, ping: bool = False) -> str:
     if (found := _URL.fullmatch(url)) is None:
         return "not a URL; write it as SERVICE://…, such as ntfys://ntfy.sh/TOPIC"
     if not url.isprintable():
-        return "the URL has a line end or another control character; give one URL on one line"
+        return "the URL contains a newline or another control character; specify one URL on one line"
     scheme = found["scheme"].lower()
     if ping and scheme not in PING_SCHEMES:
-        return "--ping needs an http:// or https:// URL; leave it out for a service that gets messages"
+        return (
+            "--ping needs an http:// or https:// URL; leave it out for a service that receives notifications"
+        )
     if marks := _unescaped(scheme, found["authority"], found["rest"]):
         escapes = " and ".join(f"{ESCAPES[mark]} for {'a space' if mark == ' ' else mark}" for mark in marks)
-        return f"the user or password in the URL has a character that ends it too early; write {escapes}"
+        return f"the user or password in the URL has a character that must be escaped; write {escapes}"
     if (ping or is_plain_json(url)) and not _has_host(url):
         return f"its URL is invalid; write it as {scheme}://HOST:PORT/PATH"
     return ""

@@ -67,12 +67,14 @@ class SecretStore:
         """Keeps a value. Raises RemoteError if this node can't read it, and Refused `max_role` or `busy`. After an
         OSError the value is in memory alone, so that a host with a full disk can still send alerts."""
         if not self.holder:
-            raise Refused("max_role", "this node is given no secrets or contacts")
+            raise Refused("max_role", "this node doesn't receive secrets or contacts")
         self._load()
         remember_secret(unseal(envelope, self._identity))
         if (digest := digest_of(envelope)) not in self._named:
             if len(self._early_until) >= EARLY_MAX:
-                raise Refused("busy", "too many values wait for their commands; try again in two minutes")
+                raise Refused(
+                    "busy", "too many values are waiting for their commands; try again in two minutes"
+                )
             self._early_until[digest] = self._now_s() + EARLY_S
         self._envelopes[digest], self._disk_differs = envelope, True
         self._save()
@@ -99,7 +101,7 @@ class SecretStore:
         if name not in self.secrets:
             return f"secret {name} is missing; set it with `qd secrets set {name}`"
         if not self.has(self.secrets[name]):
-            return f"secret {name} is missing on this host; no host that has it has answered yet"
+            return f"secret {name} is missing on this host; no host that has it has responded yet"
         return ""
 
     def lacking(self) -> set[str]:

@@ -159,10 +159,10 @@ def test_class_stopped_while_it_is_loaded_does_not_start(
 @pytest.mark.parametrize(
     ("returned", "error"),
     [
-        ({"mem": 1}, "requirements: no key `mem`; did you mean `memory`?"),
+        ({"mem": 1}, "requirements: unknown key `mem`; did you mean `memory`?"),
         ({"memory": "lots"}, "requirements: `memory`: 'lots' is not a size; write it as 512K, 64M"),
         ({"cpu": -1}, "requirements: `cpu`: expected a number >= 0.001"),
-        (["cpu"], "requirements: no dictionary; return {"),
+        (["cpu"], "requirements: not a dictionary; return {"),
     ],
 )
 def test_class_with_wrong_requirements_is_reported_as_crash_with_reason(
