@@ -39,7 +39,7 @@ def split_position(position: str) -> tuple[str, int]:
     """Returns the cursor of a message in a journal, and the number of the line in it. RemoteError if it is neither."""
     cursor, _, line = position.partition("#")
     if not cursor or not line.isdecimal() or len(position) > POSITION_MAX_CHARS:
-        raise RemoteError(f"{position[:64]!r}: not the place of a line")
+        raise RemoteError(f"{position[:64]!r}: not a log position")
     return cursor, int(line)
 
 
@@ -77,7 +77,7 @@ class LogQuery(msgspec.Struct, frozen=True):
             if isinstance(position, str):
                 split_position(position)
             elif position is not None and position < 0:
-                raise RemoteError(f"{key}: the number of a line expected")
+                raise RemoteError(f"{key}: a line number expected")
         level = request.get("level", "")
         if level not in ("", *LEVELS):
             raise RemoteError(f"level: one of {', '.join(LEVELS)} expected")
@@ -121,7 +121,7 @@ class LogQuery(msgspec.Struct, frozen=True):
         """Returns `from_line` and `to_line` for a log whose lines have numbers. RemoteError for places in a journal."""
         first, end = self.from_line or 0, self.to_line
         if isinstance(first, str) or isinstance(end, str):
-            raise RemoteError("this log has other lines now; open it again")
+            raise RemoteError("the source of this log has changed; open it again")
         return first, end
 
     @property

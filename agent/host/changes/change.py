@@ -74,10 +74,10 @@ def text_of(change: Change) -> str:
         case "clock":
             return f"clock set from {before} to {after}"
         case "package" if before is None or after is None or before == after:
-            how = "removed" if after is None else "installed again" if before == after else "installed"
+            how = "removed" if after is None else "reinstalled" if before == after else "installed"
             return f"{subject} {after or before} {how}"
         case "address" | "disk" if before is None or after is None:
-            return f"{subject} {'came' if before is None else 'went'}, {after or before}"
+            return f"{subject} {'added' if before is None else 'removed'}, {after or before}"
         case "unit" if (after or before or "").startswith(ENABLED):
             return (
                 f"{subject} {after}"

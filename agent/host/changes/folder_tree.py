@@ -162,7 +162,7 @@ class FolderTree:
                 waiting.extendleft(reversed(inner))
             if listing.is_too_large:
                 self._cut[folder] = (
-                    f"it has over {ENTRIES_MAX:,} entries, so changes of its files aren't noted"
+                    f"it has over {ENTRIES_MAX:,} entries, so changes to its files aren't tracked"
                 )
                 known.setdefault(key, b"")
                 continue
@@ -176,11 +176,11 @@ class FolderTree:
 
     def _why_left_out(self, folder: str, *, is_surplus: bool) -> str:
         if is_surplus:
-            return f"changes in some of its folders aren't noted, because {FOLDERS_MAX:,} others are watched"
+            return f"changes in some subfolders aren't tracked, because {FOLDERS_MAX:,} others are watched"
         if all(
             folder[len(root) :].count("/") > DEPTH_MAX for root in self._roots if is_inside(folder, (root,))
         ):
-            return f"changes in its folders aren't noted, because these are over {DEPTH_MAX} levels deep"
+            return f"changes in its subfolders aren't tracked, because they are over {DEPTH_MAX} levels deep"
         return ""
 
     def _shares(self) -> set[str]:

@@ -47,9 +47,9 @@ def hint_text(row: RelatedChange, before_ms: int) -> str:
     well = row.well_on
     ill = row.ill_on
     if well:
-        text += f"; also on {_list(well)}, which {'is' if len(well) == 1 else 'are'} well"
+        text += f"; also on {_list(well)}, which {'is' if len(well) == 1 else 'are'} healthy"
     if ill:
-        text += f"; also on {_list(ill)}, which {'has' if len(ill) == 1 else 'have'} trouble, too"
+        text += f"; also on {_list(ill)}, which {'has' if len(ill) == 1 else 'have'} problems too"
     return text
 
 

@@ -84,8 +84,8 @@ def judge(
     elif space is None:
         state, reason = HANGING, look.problem
     elif has_turned:
-        why = "was writable before" if memory.writable_in == boot else "fstab wants it writable"
-        state, reason = READ_ONLY, f"{why}; see `dmesg` for errors of its disk"
+        why = "was writable before" if memory.writable_in == boot else "writable according to fstab"
+        state, reason = READ_ONLY, f"{why}; see `dmesg` for disk errors"
     elif is_read_only:
         state, reason = OK, "mounted read-only"
     else:
@@ -131,7 +131,7 @@ def _by_space(space: Space, short: Shortage, full_in_s: float | None, kind: str)
     if short.space:
         return FULL, used
     if full_in_s is not None and full_in_s <= DAY_S:
-        return FILLING, f"full in {span_text(full_in_s * 1000)} at its pace, {free}"
+        return FILLING, f"full in {span_text(full_in_s * 1000)} at this rate, {free}"
     return OK, ""
 
 

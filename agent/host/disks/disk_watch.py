@@ -120,7 +120,7 @@ class DiskWatch:
         if is_first or (not query.brief and time.monotonic() - self._looked_at > FRESH_S):
             await asyncio.wait([self._look_soon()], timeout=FIRST_WAIT_S if is_first else ANSWER_WAIT_S)
         if self._looked_at == float("-inf"):
-            raise Refused("busy", "the file systems have not answered yet; try again")
+            raise Refused("busy", "the file systems have not responded yet; try again")
         now_ms = wall_ms()
         listed = [each for each in self.disks if each.row.state != OK or each.row.errors or not query.brief]
         machine = self._machine() if listed else None

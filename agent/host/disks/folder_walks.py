@@ -71,7 +71,7 @@ class FolderWalks:
 
     def _check(self, path: str) -> None:
         if not path.startswith("/") or "\0" in path:
-            raise Refused(NO_FOLDER, f"{path!r}: not a whole path; begin it with /")
+            raise Refused(NO_FOLDER, f"{path!r}: not an absolute path; start it with /")
         above = [each.row for each in self._disks.disks if Path(path).is_relative_to(each.row.mount)]
         if above and (disk := max(above, key=lambda row: len(row.mount))).state == HANGING:
             raise Refused(NO_FOLDER, f"{disk.mount}: {disk.reason}; check its mount")
@@ -79,7 +79,7 @@ class FolderWalks:
     async def _new_sizes(self, path: str, most: int) -> Sizes:
         if self._running >= WALKS_MAX:
             raise Refused(
-                "busy", f"{WALKS_MAX} other folders are being added up; try again in {WALK_LIMIT_S} s"
+                "busy", f"{WALKS_MAX} other folders are being scanned; try again in {WALK_LIMIT_S} s"
             )
         self._running += 1
         try:
@@ -124,11 +124,9 @@ async def _walk(path: str, most: int) -> Sizes:
 def _notes(sizes: Sizes) -> list[str]:
     notes = []
     if sizes.stopped_early:
-        notes.append(
-            f"stopped early, after {WALK_LIMIT_S} s: sizes with > are larger; ask for a folder further down"
-        )
+        notes.append(f"stopped early, after {WALK_LIMIT_S} s: sizes with > are larger; specify a subfolder")
     if sizes.unreadable:
         notes.append(f"{counted(sizes.unreadable, 'folder')} could not be read: sizes with > are larger")
     if sizes.rest:
-        notes.append(f"and {sizes.rest:,} smaller, {size_text(sizes.rest_bytes)} in all")
+        notes.append(f"and {sizes.rest:,} smaller, {size_text(sizes.rest_bytes)} in total")
     return notes

@@ -46,7 +46,7 @@ def read_arrays(root: Path, known: dict[str, KnownArray], counts: MemberCounts) 
             wanted = min(wanted, max(most, working + head.count("(F)")))
         state, reasons = _judge(head, details, (wanted, working) if slots else None)
         if work is not None:
-            reasons.append(f"{_WORK_WORDS[work[1]]}, {work[2]} %" if work[2] else f"a {work[1]} waits")
+            reasons.append(f"{_WORK_WORDS[work[1]]}, {work[2]} %" if work[2] else f"{work[1]} pending")
         array = Device(
             "raid",
             name,
@@ -84,7 +84,7 @@ def _judge(head: str, details: str, slots: tuple[int, int] | None) -> tuple[Verd
     if word != "active" or (slots is None and re.search(r"\braid(1|4|5|6|10)\b", head)):
         return "unknown", ["its lines in /proc/mdstat can't be read"]
     if slots is not None and slots[1] < slots[0]:
-        return "failing", [f"degraded: {slots[1]} of {slots[0]} members work", *named]
+        return "failing", [f"degraded: {slots[1]} of {slots[0]} members working", *named]
     if failed:  # without slots it has no redundancy
         return ("warning", [f"complete, but {named[0]}"]) if slots else ("failing", named)
     return "ok", []

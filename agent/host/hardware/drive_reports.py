@@ -137,7 +137,7 @@ class SmartReport(Struct):
     @property
     def error(self) -> str:
         if any(_UNANSWERED in m.string for m in self.smartctl.messages):
-            return "it doesn't answer the question for its power mode"
+            return "the drive doesn't report its power mode"
         return next((m.string for m in self.smartctl.messages if m.severity == "error"), "")[:TEXT_CHARS]
 
     @property
@@ -249,7 +249,7 @@ def _judge(drive: Drive, now_ms: int) -> _Judgement:
     if warnings or unreadable:
         return _Judgement("warning", [*warnings, *steady])
     if drive.passed is None:
-        why = "gives no verdict: SMART is off, or its controller or enclosure doesn't pass it on"
+        why = "no health status: SMART is off, or its controller or enclosure doesn't pass it on"
         return _Judgement("unknown", [why, *steady])
     return _Judgement("ok", steady)
 

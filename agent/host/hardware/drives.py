@@ -30,12 +30,12 @@ LEFT_ALONE_MS = 6 * 3_600_000
 MISSED_MS, REMEMBERED_MS = 7 * DAY_MS, 30 * DAY_MS
 """Time for which a drive that has gone keeps its row, unless a new one comes; and for which its counts outlast that."""
 GONE = "gone: smartctl no longer finds it"
-GONE_OR_RENAMED = "gone, or not yet asked under a new name"
-NOT_ASKED = "not asked since it has this name, so that it can sleep"
+GONE_OR_RENAMED = "gone, or not yet queried under a new name"
+NOT_ASKED = "not queried since it got this name, so that it can sleep"
 NO_SMARTCTL = "smartctl is not on the agent's PATH; install smartmontools"
-NO_RIGHTS = "the agent's user may not ask it (permission denied); an agent that runs as root may"
-NOT_FOUND = "smartctl doesn't know how to ask it; `drive_types` in config.toml can say so"
-MEMORY_CARD = "a memory card says nothing of its health, so only errors in the kernel's log count"
+NO_RIGHTS = "the agent's user can't query the drive (permission denied); run the agent as root"
+NOT_FOUND = "smartctl can't detect the device type; set `drive_types` in config.toml"
+MEMORY_CARD = "a memory card doesn't report its health, so only errors in the kernel's log count"
 _DENIED = re.compile("Permission denied|not permitted", re.IGNORECASE)
 
 
@@ -75,7 +75,7 @@ def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware
     answers = [
         future.result()
         if future in done
-        else _Answer(Device("drive", name, "unknown", "no answer in time", at_ms=now_ms))
+        else _Answer(Device("drive", name, "unknown", "no response in time", at_ms=now_ms))
         for name, future in asked.items()
     ]
     skipped = sorted(real.keys() - {each.name for each in found})
@@ -188,7 +188,7 @@ def _read_drive(found: Found, request: HardwareRequest, now_ms: int) -> _Answer:
             return _Answer(unasked("asleep, and not woken"))
         if block.is_usb and disk.name not in request.busy:
             return _Answer(
-                unasked("a USB disk is asked only while in use, so that it can sleep"), waits_for=disk.name
+                unasked("a USB disk is queried only while in use, so that it can sleep"), waits_for=disk.name
             )
         if (
             request.drives == "used"

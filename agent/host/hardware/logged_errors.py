@@ -34,7 +34,7 @@ def judged(device: Device, errors: LoggedErrors, now_ms: int) -> Device:
         text, device = NO_NEW_ERRORS, replace(device, state=state, lapse=NO_NEW_ERRORS)
     elif errors.is_failing:
         text, device = (
-            f"the kernel logs errors again and again: {errors.what}",
+            f"the kernel logs repeated errors: {errors.what}",
             replace(device, state="failing"),
         )
     else:

@@ -49,7 +49,7 @@ class MemberCounts:
         reasons = [
             whole.reason,
             grown and f"{some_names(grown)} within a week",
-            old and f"from before: {some_names(old)}" + f" (`{clear}` forgets them)" * bool(clear),
+            old and f"older errors: {some_names(old)}" + (f" (`{clear}` clears them)" if clear else ""),
             lapse,
         ]
         state = "warning" if whole.state == "ok" and (grown or (old and clear)) else whole.state

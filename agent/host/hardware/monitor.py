@@ -205,7 +205,7 @@ class HardwareMonitor:
                 reading = self._asked = self._tasks.spawn(self._read("used" if is_due else "none"))
             await asyncio.wait([reading], timeout=READ_LIMIT_S if query.refresh else ANSWER_S)
             if not reading.done() and (query.refresh or self._hardware.tried_at == NEVER):
-                unread.append(Unread("hardware", "its hardware is still being read; ask again"))
+                unread.append(Unread("hardware", "its hardware is still being read; try again"))
         now_ms, machine = wall_ms(), self._machine()
         rows = [
             ListedHardware(

@@ -33,5 +33,5 @@ def output_of(*words: str) -> Output:
         text, errors = process.communicate(timeout=PROGRAM_LIMIT_S)
     except subprocess.TimeoutExpired:
         process.kill()
-        raise Unreadable(f"{words[0]} gave no answer within {PROGRAM_LIMIT_S:g} s") from None
+        raise Unreadable(f"{words[0]} did not respond within {PROGRAM_LIMIT_S:g} s") from None
     return Output(process.returncode, text, errors)

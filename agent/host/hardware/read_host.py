@@ -107,7 +107,7 @@ def read_host(request: HardwareRequest) -> Hardware:
         )
         for (kind, name), future in asked.items()
         for device in (
-            future.result() if future in done else [Device(kind, name, "unknown", "no answer in time")]
+            future.result() if future in done else [Device(kind, name, "unknown", "no response in time")]
         )
     ]
     is_whole = all(each.state != "unknown" for each in others)

@@ -40,7 +40,7 @@ def read_volume_groups(root: Path) -> Iterator[Device]:
         gone = {each.name for at in volumes.values() for each in _slaves(at) if not each.exists()}
         bare = diskless & volumes.keys()
         if status is None and not (gone or bare):
-            yield Device("pool", group, "unknown", "`dmsetup status` gave no answer", model="lvm")
+            yield Device("pool", group, "unknown", "`dmsetup status` did not respond", model="lvm")
             continue
         hurt = [name for name in volumes if dead.get(name)]
         reasons = [f"it lacks {some_names(sorted(gone)) or 'a disk'}"] * bool(gone or bare)

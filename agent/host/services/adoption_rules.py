@@ -16,8 +16,10 @@ from agent.host.services.timer_jobs import TimerJob
 
 STOPPED_ON_HOST = "stopped on its host, not by Quarterdeck; `qd start` starts it"
 FINISHED = "finished its work and exited"
-UNMET = "{0} does not hold on this host"
-TIMER_OFF = "its timer is stopped, so it never runs; `systemctl enable --now {0}` on its host starts that"
+UNMET = "{0} is not met on this host"
+TIMER_OFF = (
+    "its timer is stopped, so it never runs; `systemctl enable --now {0}` on its host starts the timer"
+)
 MASKED = "{0} is masked on its host; `systemctl unmask {0}` there lets it start"
 UP_STATES = frozenset({"running", "stopping"})
 Signal = Literal["starting", "started", "crashed", "exited_cleanly", "released"]

@@ -127,7 +127,7 @@ class ContainerControl:
         if verb == "stop" and state in ("stopped", "failed"):
             return "done", "stopped", f"{name} was not running"
         if verb == "stop" and state == "stopping":
-            return "accepted", state, f"{name} is stopping already"
+            return "accepted", state, f"{name} is already stopping"
         note = await self._restart_note(container) if verb == "stop" else None
         command = self._send_once(verb, container)
         await asyncio.wait({command}, timeout=COMMAND_TIMEOUT_S)

@@ -29,7 +29,7 @@ async def read_container_log(
     """
     name = container.name
     if mapping(mapping(container.details.get("HostConfig")).get("LogConfig")).get("Type") == "none":
-        raise Refused("unsupported", f"{name}: its log driver is none, so its output is kept nowhere")
+        raise Refused("unsupported", f"{name}: its log driver is none, so its output is not stored")
     tty = container.has_tty
     log_sent = False
     while True:

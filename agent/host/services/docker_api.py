@@ -80,11 +80,11 @@ class DockerApi:
             async for part in body:
                 whole += part
                 if len(whole) > BODY_MAX_BYTES:
-                    raise Unreachable(f"{self.name}: its answer is too long")
+                    raise Unreachable(f"{self.name}: the response is too long")
         try:
             return host_json(whole) if whole.strip() else None
         except ValueError as error:
-            raise Unreachable(f"{self.name}: its answer is not JSON") from error
+            raise Unreachable(f"{self.name}: the response is not JSON") from error
 
     async def events(
         self, since_s: int | None = None, **filters: list[str]
@@ -189,7 +189,7 @@ class DockerApi:
             yield status, headers, _read_body(reader, parser)
         except (h11.RemoteProtocolError, OSError) as error:
             raise Unreachable(
-                f"{self.name}: the connection closed during its answer", maybe_arrived=True
+                f"{self.name}: the connection closed during the response", maybe_arrived=True
             ) from error
         finally:
             writer.close()
@@ -213,7 +213,7 @@ async def _read_head(reader: asyncio.StreamReader, parser: h11.Connection) -> tu
             _, is_closed = parser.trailing_data
             if is_closed:  # truncated, so the engine may have carried out the request
                 raise
-            raise Unreachable("containers: the program at this socket does not answer in HTTP") from error
+            raise Unreachable("containers: the program at this socket does not speak HTTP") from error
         if isinstance(event, h11.Response):
             headers = {name.decode(): value.decode("latin-1") for name, value in event.headers}
             return event.status_code, headers

@@ -114,13 +114,13 @@ def denied_access(socket: Path) -> str:
     if not group_grants_access:
         return f"{problem}; an agent that runs as root shows them"
     user = user_of(os.geteuid())
-    return f"{problem}; `usermod -aG {group} {user}` and a restart of the agent let it (as powerful as root)"
+    return f"{problem}; run `usermod -aG {group} {user}` (equivalent to root access) and restart the agent"
 
 
 def status_command(socket: Path) -> str:
     """Returns a hint that names the `systemctl status` command for diagnosing an unresponsive engine."""
     manager = "systemctl --user" if socket.is_relative_to("/run/user") else "systemctl"
-    return f"`{manager} status {'podman.socket' if 'podman' in str(socket) else 'docker'}` tells why"
+    return f"`{manager} status {'podman.socket' if 'podman' in str(socket) else 'docker'}` shows why"
 
 
 def _configured_socket(configured: str) -> EngineSockets:
@@ -133,7 +133,7 @@ def _configured_socket(configured: str) -> EngineSockets:
     try:
         if path.resolve(strict=True).is_socket():
             return EngineSockets([path.resolve()], [])
-        reason = "that is no socket"
+        reason = "not a socket"
     except OSError as error:
         reason = (error.strerror or "it can't be read").lower()
     return EngineSockets(

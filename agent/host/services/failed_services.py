@@ -102,7 +102,7 @@ class FailedServices:
     def unread(self) -> list[Unread]:
         """Returns the systemd instances and container engines that didn't respond to the last poll."""
         if self._services is None:
-            return [Unread("services", "its services are still being read; ask again")]
+            return [Unread("services", "its services are still being read; try again")]
         return self._host_services.unread() if self.is_reporter() else []
 
     async def rows(self, *, brief: bool = False) -> list[ServiceFailure]:

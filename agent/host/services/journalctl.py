@@ -27,7 +27,7 @@ ENTRY_MAX_BYTES = 1 << 20
 LINE_MAX_CHARS = 1 << 16
 """Length at which a log line is truncated. Exceeds journald's own limit for a line of program output."""
 JOURNAL_FOLDERS = (Path("/var/log/journal"), Path("/run/log/journal"))
-TOO_LONG = "… a message of more than 1 MiB is left out; journalctl on the host shows it"
+TOO_LONG = "… a message of more than 1 MiB is omitted; journalctl on the host shows it"
 NO_JOURNAL = (
     "its host keeps no journal; set Storage=persistent in /etc/systemd/journald.conf there, and restart "
     "systemd-journald"

@@ -53,7 +53,7 @@ async def read_listeners(services: HostServices) -> tuple[list[Listener], list[s
     notes = [
         *(each.text for each in unread),
         *_left_out(list(map(str, unowned)), reason),
-        *_left_out(ephemeral, "in the kernel's range for random ports; check a fixed one by hand"),
+        *_left_out(ephemeral, "in the ephemeral port range; if a port is fixed, add its check manually"),
     ]
     return found, notes
 
@@ -62,7 +62,7 @@ def _left_out(ports: Sequence[str], reason: str) -> list[str]:
     if not ports:
         return []
     noun = "ports" if len(ports) > 1 else "port"
-    return [f"left out {noun} {some_names(ports, 10)}: {reason}"]
+    return [f"skipped {noun} {some_names(ports, 10)}: {reason}"]
 
 
 def find_listeners(

@@ -180,7 +180,7 @@ def find_service(text: str, units: Collection[str], containers: Collection[str],
     if found:
         raise Refused(
             "ambiguous",
-            f"{node}/{name}: a unit and a container; say {node}/unit:{name} or {node}/container:{name}",
+            f"{node}/{name}: both a unit and a container; use {node}/unit:{name} or {node}/container:{name}",
         )
     expected = {"unit": "unit", "container": "container"}.get(kind, "daemon, unit or container")
     raise Refused(
@@ -204,7 +204,7 @@ def check_not_protected(names: Collection[str], own: str | None, node: str) -> N
         )
     if (name := is_protected(names)) is not None:
         explanation = (
-            f"{name} ends the host or opens a shell; it can't be started or stopped with Quarterdeck"
+            f"{name} shuts down the host or opens a shell; it can't be started or stopped with Quarterdeck"
         )
         raise Refused("off_limits", f"{node}: {explanation}")
 

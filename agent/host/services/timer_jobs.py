@@ -60,11 +60,11 @@ class TimerJob(NamedTuple):
         """Summarises the job's last and next run, such as `ran 3h ago, due in 21h`."""
         from agent.core.formatting import age  # imported here because an agent needs the views only for this
 
-        ran = "did not run yet"
+        ran = "has not run yet"
         if self.began_ms is not None:
             ago = age(now_ms - self.began_ms)
             if self.is_running:
-                ran = f"runs for {ago}"
+                ran = f"running for {ago}"
             elif self.failure:
                 ran = f"failed {ago} ago"
             else:

@@ -43,7 +43,7 @@ STOP_CHECK_S = 1.0
 """Interval of polling a service that is still stopping after JOB_TIMEOUT_S."""
 JOB_METHODS = {"start": "StartUnit", "stop": "StopUnit", "restart": "RestartUnit"}
 JOB_RESULTS = {
-    "canceled": "another command came in between",
+    "canceled": "cancelled by another command",
     "dependency": "a unit that it needs did not start",
     "timeout": "it took too long",
 }
@@ -69,7 +69,7 @@ async def find_unit(name: str) -> tuple[Bus, str] | None:
             if not bus.own or isinstance(error.__cause__, TimeoutError):
                 errors.append(str(error))
     if errors:
-        raise not_looked_up(name, [*errors, "`systemctl status dbus` on its host tells why"])
+        raise not_looked_up(name, [*errors, "`systemctl status dbus` on its host shows why"])
     return None
 
 
@@ -131,7 +131,7 @@ class UnitControl:
                 return result, state, reason
             # systemd reports success for a start that it skipped because of a condition.
             if state == "stopped" and (condition := await unmet_condition(manager, path)):
-                raise Refused("failed", f"{name} did not {verb}: {condition} does not hold on {node}")
+                raise Refused("failed", f"{name} did not {verb}: {condition} is not met on {node}")
             failure = await self._find_failure(manager, path, name, result, reason)
         if failure is not None:
             raise Refused("failed", f"{name} did not {verb}: {failure}; `qd logs {node}/{name}` shows more")

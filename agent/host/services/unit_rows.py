@@ -140,7 +140,7 @@ async def _with_inactive_reason(
     if state == "stopped":
         condition = await unmet_condition(manager, path)
         if condition:
-            return f"{condition} does not hold"
+            return f"{condition} is not met"
     return reason
 
 
@@ -202,7 +202,7 @@ async def _inactive_row(
         if job is not None:
             row = msgspec.structs.replace(row, reason=job.status(wall_ms()))
         elif row.enabled and (condition := await unmet_condition(manager, unit.path)):
-            row = msgspec.structs.replace(row, reason=f"{condition} does not hold")
+            row = msgspec.structs.replace(row, reason=f"{condition} is not met")
     return row
 
 

@@ -94,7 +94,7 @@ class UserManager(SystemdServices):
         return Refused(
             "off_limits",
             f"{name} is a user's unit, which the agent only watches; on {node}, use for example `{command}`; "
-            "if the unit is no longer needed, `disable --now` and `reset-failed` end its alert",
+            "if the unit is no longer needed, `disable --now` and `reset-failed` resolve its alert",
         )
 
     async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:

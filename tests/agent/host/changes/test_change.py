@@ -39,7 +39,7 @@ def test_records_of_other_versions_hide_nothing_but_themselves(body: object) -> 
         ("package", "libssl3", "3.0.15", "3.0.17", "libssl3 3.0.15 → 3.0.17"),
         ("package", "nginx", None, "1.22", "nginx 1.22 installed"),
         ("package", "nginx", "1.22", None, "nginx 1.22 removed"),
-        ("package", "nginx", "1.22", "1.22", "nginx 1.22 installed again"),
+        ("package", "nginx", "1.22", "1.22", "nginx 1.22 reinstalled"),
         ("file", "/etc/hosts", "9 bytes", "9 bytes", "/etc/hosts changed, 9 bytes"),
         ("unit", "web.service", "9 bytes", "10 bytes", "web.service changed, 9 bytes → 10 bytes"),
         (
@@ -57,7 +57,7 @@ def test_records_of_other_versions_hide_nothing_but_themselves(body: object) -> 
             "web.service disabled for multi-user.target",
         ),
         ("file", "/etc/x", None, "9 bytes", "/etc/x new, 9 bytes"),
-        ("address", "10.0.0.5", "eth0", None, "10.0.0.5 went, eth0"),
+        ("address", "10.0.0.5", "eth0", None, "10.0.0.5 removed, eth0"),
         ("image", "web", "nginx:1 (a)", "nginx:1 (b)", "web nginx:1 (a) → nginx:1 (b)"),
         ("command", "systemctl restart web", None, None, "systemctl restart web"),
     ],

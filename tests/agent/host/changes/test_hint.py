@@ -16,12 +16,12 @@ ROW: dict[str, Any] = {"at_ms": 1_000_000, "kind": "package", "text": "libssl3 3
 def test_hint_names_hosts_with_the_same_change_and_their_state() -> None:
     well = {**ROW, "well_on": ["web-2", "web-3"], "ill_on": []}
     assert hint_text(decode_row(RelatedChange, well), 240_000) == (
-        "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2 and web-3, which are well"
+        "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2 and web-3, which are healthy"
     )
     many = {**ROW, "well_on": ["a"], "ill_on": ["b", "c", "d", "e", "f"]}
     assert hint_text(decode_row(RelatedChange, many), 1_000) == (
-        "libssl3 3.0.15 → 3.0.17, 1 s before; also on a, which is well; "
-        "also on b, c and 3 more, which have trouble, too"
+        "libssl3 3.0.15 → 3.0.17, 1 s before; also on a, which is healthy; "
+        "also on b, c and 3 more, which have problems too"
     )
     assert (
         hint_text(decode_row(RelatedChange, {**ROW, "by": "admin"}), 80_000)

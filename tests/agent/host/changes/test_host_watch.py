@@ -167,7 +167,7 @@ def test_folder_nested_a_thousand_deep_is_cut_and_named_while_other_changes_are_
             (folder / "x.conf").write_text("1")
         assert host.look() == [("file", "d/" * DEPTH_MAX + "x.conf"), ("file", "x.conf")]
         assert host.watch.left_out() == [
-            f"{last}: changes in its folders aren't noted, because these are over 20 levels deep"
+            f"{last}: changes in its subfolders aren't tracked, because they are over 20 levels deep"
         ]
     finally:
         subprocess.run(["rm", "-r", host.etc / "d"], check=True)  # too deep for `shutil.rmtree`
@@ -187,6 +187,6 @@ def test_too_many_files_or_folders_are_left_out_and_named(
     (host.etc / "surplus").mkdir()
     assert host.look() == [("file", "many/inner/x.conf")]
     assert sorted(host.watch.left_out()) == [
-        f"{host.etc}/many: it has over 3 entries, so changes of its files aren't noted",
-        f"{host.etc}: changes in some of its folders aren't noted, because 3 others are watched",
+        f"{host.etc}/many: it has over 3 entries, so changes to its files aren't tracked",
+        f"{host.etc}: changes in some subfolders aren't tracked, because 3 others are watched",
     ]

@@ -28,7 +28,7 @@ def arrays(root: Path, mdstat: str, known: dict | None = None) -> list[Device]:
             "active (auto-read-only) raid1 sda[0] sdb[1]",
             "[2/2] [UU]\n\tresync=PENDING",
             "ok",
-            "a resync waits",
+            "resync pending",
         ),
         ("active raid0 sda[0] sdb[1]", "super external:/md127/0", "ok", None),
         ("inactive sda[0](S) sdb[1](S)", "super external:imsm", "ok", "container of a firmware RAID"),
@@ -37,7 +37,7 @@ def arrays(root: Path, mdstat: str, known: dict | None = None) -> list[Device]:
             "active raid5 sda[0] sdb[1](F) sdc[2] sdd[3]",
             "[3/2] [U_U]" + BAR.format("recovery"),
             "failing",
-            "degraded: 2 of 3 members work; sdb failed; rebuilding, 31.0 %",
+            "degraded: 2 of 3 members working; sdb failed; rebuilding, 31.0 %",
         ),
         ("inactive sda[0](S)", "super 1.2", "failing", "inactive"),
         ("broken raid0 sda[0]", "super 1.2", "failing", "broken"),
@@ -65,7 +65,7 @@ def test_slots_that_were_never_filled_are_no_lost_members(tmp_path: Path) -> Non
     texts = (f"md9 : active raid1 sda1[0]\n  5 blocks [32/{working}] [U_]" for working in (4, 3, 4))
     found = [arrays(tmp_path, text, known)[0] for text in texts]
     assert [each.state for each in found] == ["ok", "failing", "ok"]
-    assert (found[1].reason, found[1].faults) == ("degraded: 3 of 4 members work", ("1 member lost",))
+    assert (found[1].reason, found[1].faults) == ("degraded: 3 of 4 members working", ("1 member lost",))
     assert arrays(tmp_path, "md0 : active raid1 sda1[0]\n  5 blocks [3/2] [UU_]")[0].state == "failing"
 
 

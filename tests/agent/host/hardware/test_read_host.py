@@ -101,7 +101,7 @@ def test_each_real_disk_has_a_row_and_a_setting_says_how_to_ask_it(host: FakeHos
     )
     host.write({"bin/sdb.json": json.dumps(ata())})
     assert verdicts(read(host)) == {
-        "/dev/sda": ("unknown", "it doesn't answer the question for its power mode"),
+        "/dev/sda": ("unknown", "the drive doesn't report its power mode"),
         "/dev/sdb": ("unknown", NOT_FOUND),
         "/dev/mmcblk0": ("unknown", MEMORY_CARD),
     }
@@ -137,7 +137,7 @@ def test_program_that_hangs_gives_unknown(host: FakeHost, monkeypatch: pytest.Mo
     monkeypatch.setattr(programs, "PROGRAM_LIMIT_S", 0.05)
     host.program("zpool", "#!/bin/sh\nexec /bin/sleep 60")
     host.write({"proc/spl/kstat/zfs/tank/state": "SUSPENDED", "proc/spl/kstat/zfs/boot/state": "ONLINE"})
-    why = "zpool gave no answer within 0.05 s"
+    why = "zpool did not respond within 0.05 s"
     assert verdicts(read(host)) == {"boot": ("unknown", why), "tank": ("failing", f"suspended; {why}")}
 
 
@@ -224,7 +224,7 @@ def test_pool_fails_when_degraded_and_a_scrub_is_no_trouble(host: FakeHost) -> N
     assert verdicts(read(host)) == {
         "calm": (
             "warning",
-            "scrubbing, 12.50 %; from before: 2 wrong checksums on sda (`zpool clear calm` forgets them)",
+            "scrubbing, 12.50 %; older errors: 2 wrong checksums on sda (`zpool clear calm` clears them)",
         ),
         "hurt": ("failing", "degraded; sdb is faulted"),
         "bare": ("warning", "sdc is unavail"),

@@ -39,7 +39,7 @@ def test_complete_response_is_decoded(response: bytes) -> None:
 @pytest.mark.parametrize("response", [SIZED, CHUNKED])
 def test_response_truncated_at_any_byte_is_an_error(response: bytes) -> None:
     for length in range(len(response)):
-        with pytest.raises(Unreachable, match="closed during its answer") as raised:
+        with pytest.raises(Unreachable, match="closed during the response") as raised:
             get(response[:length])
         assert raised.value.maybe_arrived
 
@@ -48,5 +48,5 @@ def test_response_truncated_at_any_byte_is_an_error(response: bytes) -> None:
     "response", [b"SSH-2.0-x\r\n\r\n", OK + b"a: b\r\n" * HEAD_MAX_BYTES], ids=["ssh", "endless"]
 )
 def test_malformed_head_is_an_error(response: bytes) -> None:
-    with pytest.raises(Unreachable, match="does not answer in HTTP"):
+    with pytest.raises(Unreachable, match="does not speak HTTP"):
         get(response)

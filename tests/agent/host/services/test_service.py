@@ -65,7 +65,7 @@ def test_ambiguous_or_unknown_name_is_refused(text: str, code: str) -> None:
     ],
 )
 def test_protected_unit_is_refused_under_each_of_its_names(names: list[str]) -> None:
-    with pytest.raises(Refused, match="ends the host or opens a shell"):
+    with pytest.raises(Refused, match="shuts down the host or opens a shell"):
         check_not_protected(names, None, "n1")
 
 

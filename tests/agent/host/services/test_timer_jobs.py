@@ -23,9 +23,9 @@ JOB = TimerJob(("backup.timer",), True, False, NOW_MS - 3 * HOUR_MS, "", NOW_MS 
     [
         (JOB, "ran 3h ago, due in 21h", False),
         (JOB._replace(failure="exit status 1"), "failed 3h ago, due in 21h", False),
-        (JOB._replace(began_ms=None), "did not run yet, due in 21h", False),
-        (JOB._replace(is_running=True), "runs for 3h", False),
-        (JOB._replace(is_running=True, due_ms=NOW_MS - HOUR_MS), "runs for 3h, was due 1h ago", True),
+        (JOB._replace(began_ms=None), "has not run yet, due in 21h", False),
+        (JOB._replace(is_running=True), "running for 3h", False),
+        (JOB._replace(is_running=True, due_ms=NOW_MS - HOUR_MS), "running for 3h, was due 1h ago", True),
         (JOB._replace(due_ms=NOW_MS - 1000), "ran 3h ago, was due 1s ago", False),
         (
             JOB._replace(is_scheduled=False, due_ms=None),

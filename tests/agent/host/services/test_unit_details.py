@@ -42,7 +42,7 @@ def test_start_names_the_condition_and_stop_names_what_starts_it_again(
     async def scenario(there: FakeSystemd) -> None:
         units = SystemdServices(dict)
         there.add("web.service", "inactive", ConditionResult=False, Conditions=[PATH])
-        with pytest.raises(Refused, match=r"web.service did not start: .*=/etc/web.conf does not hold on n1"):
+        with pytest.raises(Refused, match=r"web.service did not start: .*=/etc/web.conf is not met on n1"):
             await units.control("start", "web.service", None, "n1")
         command = ["/bin/test", ["/bin/test", "-e", "/data"], False, 0, 0, 0, 0, 7, 1, 1]
         there.add(
@@ -52,7 +52,7 @@ def test_start_names_the_condition_and_stop_names_what_starts_it_again(
             ExecCondition=[command],
             Result="exec-condition",
         )
-        with pytest.raises(Refused, match=r"ExecCondition=/bin/test -e /data does not hold on n1"):
+        with pytest.raises(Refused, match=r"ExecCondition=/bin/test -e /data is not met on n1"):
             await units.control("start", "data.service", None, "n1")
         there.add("echo.service", TriggeredBy=["echo.socket", "echo.timer"])
         there.add("echo.socket")
