@@ -93,7 +93,7 @@ def main() -> int:
         os._exit(1)
 
     def give_up_the_rest(*_: object) -> None:
-        late = SendFailure("no answer in time", unreached=True)
+        late = SendFailure("no response in time", unreached=True)
         if targets.with_targets(late).done:
             give_up(late)
 
@@ -270,7 +270,7 @@ def why_unusable(url: str) -> str:
     plugin = N_MGR[scheme]
     if plugin.enabled:
         forms = [form.replace("{schema}", scheme) for form in plugin.templates]
-        return f"not a whole URL for {plugin.service_name}; write it as {' or '.join(forms[:2]) or 'its manual says'}"
+        return f"incomplete URL for {plugin.service_name}; write it as {' or '.join(forms[:2]) or 'its manual says'}"
     required = plugin.requirements.get("packages_required") or ()
     packages = required if isinstance(required, str) else ", ".join(required)
     needs = f"the Python package {packages}, which this host lacks" if packages else "a desktop"

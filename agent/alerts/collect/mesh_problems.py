@@ -52,7 +52,7 @@ def _unreachable(row: MeshRow, now: float) -> Problem:
         text += f" for {span_text(round(age_ms))}"
     details = [f"If it is gone for good: qd meshes forget {row.name}"]
     if row.backbone_problem:
-        details.insert(0, "The NATS server doesn't answer either, which may be the cause.")
+        details.insert(0, "The NATS server doesn't respond either, which may be the cause.")
     # `for` doesn't count from the last report: after an outage of the sender, that is old for healthy meshes too.
     return Problem(
         row.name,

@@ -87,7 +87,7 @@ class _OutageRecheck:
             timeout_s = RETRY_PROBE_S if uplink_was_down else 0.0
             self.found_recovery = await self._meshes.find(message.missed_meshes, timeout_s)
         if self.found_recovery:
-            raise ReceiverProblem("the line of this host was down")
+            raise ReceiverProblem("this host's uplink was down")
 
 
 async def dispatch_to_all(contacts: Receivers, rule: AlertRule, notification: Notification) -> dict[str, str]:

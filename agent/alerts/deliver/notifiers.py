@@ -46,7 +46,7 @@ RESPONSE_TIMEOUT_S = 60.0
 PROGRAM_S = 60.0
 PING_S = 12.0
 HEADERS_MAX = 100
-NO_HTTP = "did not answer in HTTP"
+NO_HTTP = "did not send an HTTP response"
 _STATUS_LINE = re.compile(rb"\s*HTTP/\S*\s+(\S+)")
 APPRISE_TYPES = {"firing": "failure", "over": "success", "test": "info"}
 """Apprise's names for the kinds of notifications."""
@@ -211,9 +211,9 @@ async def _post(url: str, notification: Notification, connected: Connected | Non
 
 def _reason(error: OSError | ValueError, url: str, *, connected: bool) -> str:
     if isinstance(error, TimeoutError):
-        return "no answer in time" if connected else "no connection in time"
+        return "no response in time" if connected else "no connection in time"
     if isinstance(error, socket.gaierror):
-        return "the name of its server is not known"
+        return "the server name can't be resolved"
     if isinstance(error, OSError) and (error.errno or 0) > 0:
         return os.strerror(error.errno or 0)
     return str(error) if connected else without_url(str(error), url) or type(error).__name__
@@ -228,7 +228,7 @@ async def _status(reader: asyncio.StreamReader, parser: h11.Connection) -> int:
     while True:
         line = await reader.readline()
         if not line:
-            raise ValueError("closed the connection without an answer")
+            raise ValueError("closed the connection without a response")
         status_line = _STATUS_LINE.match(line)
         if status_line is None:
             raise ValueError(NO_HTTP)
@@ -271,16 +271,14 @@ async def _by_apprise(request: SendRequest, timeout_s: float = RESPONSE_TIMEOUT_
         status, output = await _process(argv, given, timeout_s)
     except ReceiverProblem as error:
         if isinstance(error.__cause__, TimeoutError):
-            raise ReceiverProblem(SendFailure("no answer in time", unreached=True)) from None
+            raise ReceiverProblem(SendFailure("no response in time", unreached=True)) from None
         raise
     if status == 0:
         return
     try:
         failure = msgspec.json.decode(output, type=SendFailure)
     except msgspec.MsgspecError:
-        failure = SendFailure(
-            f"the process that sends it ended with {status}: {without_url(output, request.url)}"
-        )
+        failure = SendFailure(f"the sending process exited with {status}: {without_url(output, request.url)}")
     raise ReceiverProblem(failure)
 
 

@@ -111,20 +111,18 @@ def failure_of_error(error: OSError, url: str) -> SendFailure:
             case ssl.SSLError():
                 return SendFailure("no TLS connection: the service may not use TLS on this port")
             case socket.gaierror():
-                return SendFailure(
-                    "the name of its server is not known", unreached=True, never_connected=True
-                )
+                return SendFailure("the server name can't be resolved", unreached=True, never_connected=True)
             case requests.ConnectTimeout():
                 return SendFailure("no connection in time", unreached=True, never_connected=True)
             case TimeoutError():
-                return SendFailure("no answer in time", unreached=True)
+                return SendFailure("no response in time", unreached=True)
             case OSError(errno=int(number)) if number > 0:
                 return SendFailure(
                     os.strerror(number), unreached=True, never_connected=number in NO_CONNECTION
                 )
     if isinstance(error, smtplib.SMTPException):
         return SendFailure(without_url(str(error), url).rstrip("."))
-    return SendFailure(f"no valid answer ({type(error).__name__})")
+    return SendFailure(f"no valid response ({type(error).__name__})")
 
 
 def _failure_of_mail(code: int, message: bytes | str, url: str) -> SendFailure:

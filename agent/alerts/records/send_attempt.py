@@ -61,7 +61,7 @@ class SendFailure(msgspec.Struct, frozen=True):
         """The failure reason, which after a partial delivery also names the recipients not reached."""
         if not self.done:
             return self.reason
-        return f"not sent to {self.left_out or 'some targets'}, but to the others: {self.reason}"
+        return f"not sent to {self.left_out or 'some targets'}, only to the others: {self.reason}"
 
 
 def retry_after_s(header: str, now_s: float) -> float | None:

@@ -13,10 +13,10 @@ def report_problem(times: ReportTimes, service: str, *, is_ping: bool) -> str:
     `service` is the contact's URL scheme.
     """
     if is_ping:
-        return "a contact with --ping gets no messages; add another contact for the report"
+        return "a contact with --ping gets no notifications; add another contact for the report"
     if service.startswith(INCIDENT_SERVICES):
         return (
-            f"{service} would open an incident that nothing closes; send the report to ntfy, mail or a chat"
+            f"{service} would open an incident that nothing closes; send the report to ntfy, email or a chat"
         )
     if len(times.schedule) > SCHEDULE_CHARS:
         return f"the schedule has over {SCHEDULE_CHARS} characters; write it with ranges"

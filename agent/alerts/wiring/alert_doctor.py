@@ -29,7 +29,7 @@ def check_alerting(
     for path in contacts.readable_by_others():
         warnings.append(f"{path}: other users can read it; run `chmod 600 {shlex.quote(str(path))}`")
     for reason, count in Counter(failures.values()).items():
-        warnings.append(f"{counted(count, 'message')} not sent to {reason}")
+        warnings.append(f"{counted(count, 'notification')} not sent to {reason}")
     if errors or warnings:
         is_broken = bool(errors) or 0 in senders.values()
         return [{"what": "alerts", "ok": False if is_broken else None, "text": "; ".join(errors + warnings)}]

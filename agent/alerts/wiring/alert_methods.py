@@ -295,7 +295,7 @@ class AlertMethods:
         if name not in alerts.spec:
             available = ", ".join(sorted(alerts.spec)[:8]) or "none"
             raise Refused(
-                "unknown", f"{name[:64]}: no alert of mesh {self._context.mesh}; it has {available}"
+                "unknown", f"{name[:64]}: no such alert in mesh {self._context.mesh}; it has {available}"
             )
         notifier = alerts.notifiers(name)[0] if alerts.notifiers(name) else self._context.id
         if notifier == self._context.id or link.login.kind == MEMBER:
@@ -307,7 +307,7 @@ class AlertMethods:
         if responses.given:
             return responses.given[0][1]
         cause = "".join(responses.missing.lines()) or "it is gone"
-        raise Refused("nobody", f"{name}: the node that sends it doesn't answer: {cause}")
+        raise Refused("nobody", f"{name}: the node that sends it doesn't respond: {cause}")
 
     async def unsendable(self, link: Link, request: UnsendableRequest) -> UnsendableResponse:
         """Checks the spec in `content` for rules whose receivers no live node can notify.

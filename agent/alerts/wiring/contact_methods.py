@@ -33,7 +33,7 @@ from discovery.member import Member
 
 TEST_S = 75.0
 TESTS_AT_ONCE = 4
-NOT_HELD = "no host that answers has its URL; add the contact again if they are gone for good"
+NOT_HELD = "no reachable host has its URL; if those hosts are gone for good, add the contact again"
 
 
 def merged(own: ListedContact, reports: Sequence[ListedContact]) -> ListedContact:
@@ -91,7 +91,7 @@ class ContactMethods:
         listing = Listing.of(merged(row, reports.get((row.name, row.at_ms), ())) for row in own)
         listing.missing = found.missing
         listing.more = {GAP: msgspec.to_builtins(self._alerts.gap())}
-        away = self._fanout.away_notes("what it sent is not counted", None) if listing.rows else []
+        away = self._fanout.away_notes("its notifications are not counted", None) if listing.rows else []
         listing.notes = found.notes + away
         return listing
 

@@ -282,7 +282,7 @@ def test_receiver_that_has_hung_for_a_minute_is_tried_again_at_once() -> None:
     mesh.now_s += 30
     (message,) = mesh.delivery.plan(["host down"], mesh.now).messages
     mesh.now_s += 60
-    mesh.delivery.failed(message, SendFailure("no answer in time", unreached=True), mesh.now)
+    mesh.delivery.failed(message, SendFailure("no response in time", unreached=True), mesh.now)
     mesh.failing.clear()
     assert mesh.titles(1) == [DOWN]
 

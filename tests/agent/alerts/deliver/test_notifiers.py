@@ -37,13 +37,13 @@ async def attempt(receiver, notification=NOTIFICATION, connected=None):
         (b"HTTP/1.0 200\n\n", None),
         (b"HTTP/2  200 OK\r\n", None),
         (b"HTTP/1.1 200 OK\r\nOdd Name : x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", None),
-        (b"HTTP/1.1 OK\r\n\r\n", SendFailure("did not answer in HTTP")),
+        (b"HTTP/1.1 OK\r\n\r\n", SendFailure("did not send an HTTP response")),
         (b"HTTP/1.1 301 Moved\r\n\r\n", SendFailure("answered 301", 301)),
         (b"HTTP/1.1 429 Busy\r\nServer: x\r\nRetry-After: 7\r\n\r\n", SendFailure("answered 429", 429, 7)),
         (b"HTTP/1.1 503 Busy\r\nretry-after: 7\r\n\r\n", SendFailure("answered 503", 503, 7)),
         (b"HTTP/1.1 503 Busy\r\n\r\n", SendFailure("answered 503", 503)),
-        (b"SMTP 200 ready\r\n", SendFailure("did not answer in HTTP")),
-        (b"", SendFailure("no answer in time", unreached=True)),
+        (b"SMTP 200 ready\r\n", SendFailure("did not send an HTTP response")),
+        (b"", SendFailure("no response in time", unreached=True)),
     ],
 )
 @virtual_time
@@ -68,7 +68,7 @@ async def test_connection_that_hangs_is_known_to_have_sent_nothing(monkeypatch):
     ("output", "failure"),
     [
         ('{"reason": "answered 403", "status": 403}', SendFailure("answered 403", 403)),
-        ("KeyError: secret", SendFailure("the process that sends it ended with 1: KeyError: …")),
+        ("KeyError: secret", SendFailure("the sending process exited with 1: KeyError: …")),
     ],
 )
 @virtual_time
@@ -80,7 +80,7 @@ async def test_failure_of_the_sending_process_is_reported_without_the_url(monkey
 @virtual_time
 async def test_sending_process_that_times_out_counts_as_unreached(monkeypatch):
     monkeypatch.setattr(notifiers, "run_to_end", AsyncMock(side_effect=TimeoutError))
-    assert await attempt(CHAT) == SendFailure("no answer in time", unreached=True)
+    assert await attempt(CHAT) == SendFailure("no response in time", unreached=True)
 
 
 @pytest.mark.parametrize(("url", "kind"), [(CHAT.url, "info"), ("pagerduty://key@key", "success")])
@@ -143,7 +143,7 @@ async def test_webhook_request_follows_the_url(monkeypatch, url, address, expect
 @pytest.mark.parametrize(
     ("error", "reason"),
     [
-        (socket.gaierror(-2, "hook"), "the name of its server is not known"),
+        (socket.gaierror(-2, "hook"), "the server name can't be resolved"),
         (OSError(errno.ECONNREFUSED, "hook"), "Connection refused"),
         (OSError("no hook"), "no …"),
     ],

@@ -97,7 +97,7 @@ def test_target_that_fails_is_named_and_alone_gets_the_next_attempt(
     server.codes["bob"] = code
     problem = attempt(server, url)
     assert problem is not None and server.got == ["ann"] and problem.failure.is_final is is_final
-    assert str(problem).startswith(f"not sent to {named}, but to the others: ") and str(code) in str(problem)
+    assert str(problem).startswith(f"not sent to {named}, only to the others: ") and str(code) in str(problem)
     assert "bob" not in problem.failure.reason
     if not is_final:
         server.codes.clear()

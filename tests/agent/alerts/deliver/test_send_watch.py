@@ -138,7 +138,7 @@ def test_error_response_gives_a_short_reason_and_a_pause(status, body, header, r
             SendFailure("the mail server refused the login (535)"),
         ),
         (smtplib.SMTPException("no secret."), SendFailure("no …")),
-        (OSError("secret"), SendFailure("no valid answer (OSError)")),
+        (OSError("secret"), SendFailure("no valid response (OSError)")),
     ],
 )
 def test_handled_error_takes_precedence_over_the_first_warning(error, failure):

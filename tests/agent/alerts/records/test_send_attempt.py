@@ -40,4 +40,4 @@ def test_reason_is_one_short_line_without_fragments_of_a_secret(text: str, shown
 
 def test_partial_delivery_names_the_targets_that_were_left_out() -> None:
     assert SendFailure("busy").text == "busy"
-    assert SendFailure("busy", done=("a",), left_out="b").text == "not sent to b, but to the others: busy"
+    assert SendFailure("busy", done=("a",), left_out="b").text == "not sent to b, only to the others: busy"
