@@ -448,7 +448,7 @@ class Aggregator:
             return Verdict(UNKNOWN, "no host has a fresh result")
         on = status.check.on.strip()
         if not on and self.roster.pool():
-            return Verdict(UNKNOWN, "the hosts that can reach it are away")
+            return Verdict(UNKNOWN, "the hosts that can reach it are offline")
         if on:
             return Verdict(UNKNOWN, f"no host that may probe is up and matches {on}")
         return Verdict(UNKNOWN, "no host that may probe is up")

@@ -155,7 +155,7 @@ class CheckManager:
             )
         if check.on.strip() and not read_selector(check.on).matches(me):
             raise Refused(
-                "role", f'only hosts with on = "{check.on}" may report {name}, and {me.name} is none'
+                "role", f'only hosts with on = "{check.on}" may report {name}, and {me.name} does not match'
             )
         return check
 
@@ -212,7 +212,7 @@ class CheckManager:
             codes = {error.code for error in found.missing.refused.values()}
             mesh = member.record.mesh
             if "role" in codes:
-                text = f"its checks are left out, as it lets this mesh only observe; add --mesh {mesh}"
+                text = f"its checks are omitted, because it only lets this mesh observe; add --mesh {mesh}"
                 return Listing(notes=[Note(f"mesh {mesh}", text)])
             if found.missing.old or "login" in codes:
                 return Listing()
@@ -237,7 +237,7 @@ class CheckManager:
 
     def _require(self) -> CheckMethods:
         if self._running is None:
-            raise Refused("busy", f"the spec that {self._context.name} has so far has no checks")
+            raise Refused("busy", f"the current spec on {self._context.name} has no checks")
         return self._running
 
     def methods(self) -> dict[str, Handler]:

@@ -52,7 +52,7 @@ class CheckMethods:
             try:
                 update = _decode_update(request["news"])
             except (msgspec.MsgspecError, ValueError) as error:
-                raise RemoteError(f"invalid news of checks: {error}") from error
+                raise RemoteError(f"invalid check update: {error}") from error
             self.loop.receive(id_text(link.login.node or 0), update)
         return {}
 
@@ -64,14 +64,14 @@ class CheckMethods:
         loop = self.loop
         node = self.loop.node
         if not node.is_aggregator:
-            raise Refused("busy", "it doesn't keep the checks")
+            raise Refused("busy", "this node doesn't aggregate check results")
         loop.turn()
         await loop.check_liveness(loop.members(node.unconfirmed_hosts()))
         found = Listing.of(node.rows(query, now()))
         line = line_down(node.aggregator)
         if line is not None:
             found.more[LINE_DOWN] = msgspec.to_builtins(msgspec.structs.replace(line, mesh=loop.mesh))
-            text = "all its checks of public addresses fail, so its line counts as down, and those results don't count"
+            text = "all its checks of public addresses fail, so its uplink counts as down and those results are ignored"
             found.notes += [Note(host.node, text, LINE_DOWN) for host in line.hosts]
         return found
 

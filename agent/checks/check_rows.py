@@ -293,7 +293,7 @@ def _probe_results(aggregator: Aggregator, status: CheckStatus, now: Now) -> Ite
             continue
         detail = result.detail
         if result.line_down:
-            detail += "; the line of this host is down"
+            detail += "; this host's uplink is down"
         yield HostResult(
             node=hosts[key].name,
             ok=not result.failures,

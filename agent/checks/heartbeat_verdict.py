@@ -129,7 +129,7 @@ def _evaluate_host(
     period_ends_ms = min(late_ms, from_ms + _period_after(check, zone, due_ms))
     if now_ms < period_ends_ms:
         return _HostVerdict(PENDING, "no report yet", period_ends_ms)
-    return _HostVerdict(UNKNOWN, "no report yet, and its grace time runs", late_ms)
+    return _HostVerdict(UNKNOWN, "no report yet, still within the grace period", late_ms)
 
 
 def _last_success_ms(check: CheckSpec, runs: Runs, zone: str) -> int | None:

@@ -120,10 +120,10 @@ class PingInbox:
         `waited_ms`, because another host may have received a later report. Raises Refused; after the code `disk` the
         aggregators still get the report."""
         if not self._is_host:
-            raise Refused("role", "a workstation takes no reports; use the address of a host")
+            raise Refused("role", "a workstation doesn't accept reports; use the address of a host")
         check = self._checks.get(name)
         if check is None:
-            raise Refused("unknown", "the heartbeat has just left the spec")
+            raise Refused("unknown", "the heartbeat was just removed from the spec")
         logger.debug("heartbeat %s: received %s over HTTP", name, event)
         if event == "log":
             return

@@ -141,7 +141,7 @@ async def _greets(address: str, port: int, wait_s: float) -> bool:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             connection = await connect(address, port)
     except TimeoutError:
-        raise ProbeFailed("timeout", "no answer") from None
+        raise ProbeFailed("timeout", "no response") from None
     with contextlib.closing(connection), contextlib.suppress(OSError):
         async with asyncio.timeout(wait_s):
             return bool(await connection.receive())
@@ -155,11 +155,11 @@ async def _by_http(listener: Listener, address: str) -> Suggestion:
         endpoint = Endpoint(address, listener.port, scheme, "/")
         response = await probe(endpoint, RESPONSE_TIMEOUT_S, Expectation(verify=False))
         if response.no_connection or response.result == "unable":
-            return _tcp(listener, address, off=response.detail or "no answer")
+            return _tcp(listener, address, off=response.detail or "no response")
         # None means that no HTTP response arrived.
         status = response.status
         if status:
-            note = f"/ answers {response.detail}, so only the port is checked"
+            note = f"/ returns {response.detail}, so only the port is checked"
         if status is None or status == 400:
             continue  # many TLS ports respond to plain HTTP with 400
         if not is_expectable(status):
@@ -169,7 +169,9 @@ async def _by_http(listener: Listener, address: str) -> Suggestion:
             port=listener.port,
             url=f"{scheme}://{endpoint.host_header}/",
             status=status if status >= 300 else None,
-            note=f"/ answers {response.detail}; a path that answers 200 says more" if status >= 400 else "",
+            note=f"/ returns {response.detail}; a path that returns 200 is a better check"
+            if status >= 400
+            else "",
         )
     return msgspec.structs.replace(_tcp(listener, address), note=note)
 

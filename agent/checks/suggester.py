@@ -68,7 +68,7 @@ class Suggester:
         trials = await self._plan_trials(listeners, me)
         if len(trials) > PORTS_MAX:
             notes.append(
-                f"tried {PORTS_MAX} of its {len(trials)} ports and sites; add these checks, then ask again"
+                f"tried {PORTS_MAX} of its {len(trials)} ports and sites; add these checks, then run this again"
             )
         found = await asyncio.gather(*map(self._try, trials[:PORTS_MAX]))
         if me.limit:

@@ -53,7 +53,7 @@ def _minority_verdict(
     details = _details(failing)
     if by_name and good_addresses and resolves_differently:
         details = (
-            f"the name has another address there ({some_names(sorted(bad_addresses), NAMED)}): {details}"
+            f"the name resolves differently there ({some_names(sorted(bad_addresses), NAMED)}): {details}"
         )
     return Verdict(PARTIAL, f"only from {_names(failing)}: {details}")
 
@@ -66,7 +66,7 @@ def _early_failures(results: Sequence[NamedResult]) -> str:
     ]
     if 2 * len(failed) <= len(results):
         return ""
-    return f"it fails, but not yet {failed[0][1].failing_from} times in a row: {_details(failed)}"
+    return f"failing, but not yet {failed[0][1].failing_from} times in a row: {_details(failed)}"
 
 
 def _names(results: Iterable[NamedResult]) -> str:
@@ -87,5 +87,5 @@ def _details(results: Sequence[NamedResult]) -> str:
 def _why_unknown(results: Sequence[NamedResult]) -> str:
     cut_off = [(host, result) for host, result in results if result.line_down]
     if cut_off:
-        return f"the line of {_names(cut_off)} is down, or all public targets are: {_details(cut_off)}"
+        return f"the uplink of {_names(cut_off)} is down, or all public targets are: {_details(cut_off)}"
     return f"{_names(results)} can't probe: {_details(results)}" if results else ""

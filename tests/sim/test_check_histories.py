@@ -59,7 +59,7 @@ def test_probers_are_spread_over_networks_or_are_those_that_can_reach_the_target
     world.kill("office")
     world.run(25)
     local = world.rows()["local"]
-    assert (local.state, local.reason) == ("unknown", "the hosts that can reach it are away")
+    assert (local.state, local.reason) == ("unknown", "the hosts that can reach it are offline")
 
 
 def test_bar_has_a_state_from_its_first_moment() -> None:
@@ -76,7 +76,7 @@ def test_name_with_another_address_on_one_host_is_partial_and_says_so() -> None:
     row = world.rows()["shop"]
     assert (row.state, row.reason) == (
         "partial",
-        "only from nas: the name has another address there (192.168.1.9): 404",
+        "only from nas: the name resolves differently there (192.168.1.9): 404",
     )
 
 
@@ -100,7 +100,9 @@ def test_lost_line_is_reported_once_and_no_check_is_ever_down(has_proxies: bool)
         "router": "up",
     }
     how = "502" if has_proxies else "no answer"
-    assert world.rows()["slow"].reason == f"the line of nas, pi, tv is down, or all public targets are: {how}"
+    assert (
+        world.rows()["slow"].reason == f"the uplink of nas, pi, tv is down, or all public targets are: {how}"
+    )
     world.lost_lines.clear()
     world.run(15, note)
     assert not world.cut_off_hosts() and {row.state for row in world.rows().values()} == {"up"}
