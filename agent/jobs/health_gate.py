@@ -79,7 +79,7 @@ class HealthGate:
         daemons = [service.name for service in active if service.kind == "daemon"]
         responses = await self._request_daemons(batch) if daemons else Responses()
         if responses.missing.silent:
-            return [UnmetCondition(name, "not answering") for name in sorted(responses.missing.silent)]
+            return [UnmetCondition(name, "not responding") for name in sorted(responses.missing.silent)]
         checks = await self._checks.up_urls()
         if checks is None:
             return [UnmetCondition("checks", f"not read ({NO_AGGREGATOR})")]
@@ -162,7 +162,7 @@ class HealthGate:
         for host in hosts:
             name = self._name_of(int(host, 16))
             if name not in responded:
-                found.append(UnmetCondition(name, "not answering since its turn"))
+                found.append(UnmetCondition(name, "not responding since its turn"))
         return found
 
     async def problems_elsewhere(self, names: Collection[str]) -> list[str]:

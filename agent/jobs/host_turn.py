@@ -259,7 +259,9 @@ class HostTurn:
             await self._wait(self._unmet_on_done_hosts, self._check_s(job))
         except TurnFailed as error:
             self._stop_if_cancelled()
-            raise TurnFailed("refused", f"not begun, because an earlier host is worse now: {error}") from None
+            raise TurnFailed(
+                "refused", f"not started, because an earlier host has a new problem: {error}"
+            ) from None
 
     async def _prepare_patch(self, job: Job, args: PatchArgs) -> str | None:
         """Downloads the upgrades. Returns why the host has nothing to do, or None."""
@@ -409,7 +411,7 @@ class HostTurn:
         if ending.monitor_error:
             raise TurnFailed("unreachable", f"the command's monitor failed: {ending.monitor_error}")
         if ending.status is None:
-            raise TurnFailed("unreachable", "the command ended with its host or from outside")
+            raise TurnFailed("unreachable", "the command was killed externally, or its host went down")
         if ending.timed_out and self.state.stage == "begin":
             raise TurnFailed("timed_out", f"its download was stopped after {span_text(DOWNLOAD_S * 1000)}")
         if ending.timed_out:
@@ -496,7 +498,7 @@ class HostTurn:
             if state.waits_from_ms is None:
                 state.waits_from_ms = wall_ms()
                 self.save()
-            await self._report_activity(f"waits for {names}")
+            await self._report_activity(f"waiting for {names}")
             await asyncio.sleep(2 * SLOW_POLL_S)
         await self._end_blocked_wait()
 

@@ -44,7 +44,7 @@ class JobHandlers:
         known = self._members()
         unknown = [host for host in hosts if host not in known]
         if unknown:
-            raise Refused("unknown", f"{some_names(unknown)}: no node of this mesh")
+            raise Refused("unknown", f"{some_names(unknown)}: not a node of this mesh")
         self._refuse_old(hosts, args.level, "do this" if args.settle_ms is None else "take --settle")
         self._check_idle(op.op_id)
 
@@ -64,11 +64,13 @@ class JobHandlers:
             if job.id == job_id:
                 continue
             if job.state == "running":
-                raise Refused("job_running", f"job {job.id} still runs; wait for its end, or pause it")
+                raise Refused(
+                    "job_running", f"job {job.id} is still running; wait for it to finish, or pause it"
+                )
             if job.no_majority:
                 raise Refused(
                     "job_running",
-                    f"job {job.id} is not over: {job.reason}; end it with `qd jobs cancel {job.id}`, or "
+                    f"job {job.id} has not finished: {job.reason}; end it with `qd jobs cancel {job.id}`, or "
                     "`qd forget` the hosts that won't come back",
                 )
 
@@ -88,11 +90,11 @@ class JobHandlers:
 
     def _check_retry(self, verb: str, args: JobRef, job: Job, progress: Progress) -> None:
         if verb != "job_resume":
-            raise Refused("malformed", f"{verb} tries no host again")
+            raise Refused("malformed", f"{verb} can't retry hosts")
         not_failed = [self._jobs.name_of(host) for host in args.retry if host not in progress.failed]
         if not_failed:
             raise Refused(
                 "not_failed", f"{some_names(not_failed)}: not failed; see `qd jobs show {args.job}`"
             )
         remaining = [host for host in job.args.hosts if host in args.retry or not progress.has_ended(host)]
-        self._refuse_old(remaining, SETTLING, "go on with a job after --retry")
+        self._refuse_old(remaining, SETTLING, "continue a job after --retry")

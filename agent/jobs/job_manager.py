@@ -436,7 +436,7 @@ class JobManager:
         own_attempt = job.retries.get(self._id, 0)
         known = self._known_turn(job_id)
         if attempt > own_attempt:
-            raise Refused("too_early", f"{name} does not know yet that it is to try again")
+            raise Refused("too_early", f"{name} has not received the retry request yet")
         if known is not None and known.state.attempt >= own_attempt:
             # This attempt has already begun, so the coordinator must have missed the report.
             self._tasks.spawn(self._commit(known.step))
@@ -454,7 +454,7 @@ class JobManager:
         if self._id not in next_hosts(job, progress, wall_ms()):
             raise Refused("too_early", f"it is not the turn of {name}")
         if self._turn is not None and not self._turn.ended:
-            raise Refused("busy", f"{name} still works for job {self._turn.state.job}")
+            raise Refused("busy", f"{name} is still busy with job {self._turn.state.job}")
         if not self._engine.loop.life.joined:
             raise Refused("joining", f"{name} is still starting")
 

@@ -85,5 +85,5 @@ class JobMethods:
 def _job_id(request: JobRequest) -> str:
     text = request["job"]
     if not is_op_id(text):
-        raise Refused("no_job", "not the id of a job")
+        raise Refused("no_job", "not a job id")
     return text

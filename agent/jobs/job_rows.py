@@ -53,7 +53,7 @@ def job_rows(jobs: Mapping[str, tuple[Job, Progress]], view: MeshView) -> list[R
             if progress.busy() or next_hosts(job, progress, view.now_ms):
                 active_job_id = job_id
         elif row.state == "running" and not progress.busy():
-            row = replace(row, reason=f"waits for the end of job {active_job_id}")
+            row = replace(row, reason=f"waiting for job {active_job_id} to finish")
         rows.append(row)
     rows.reverse()
     _limit_output(rows)

@@ -327,7 +327,7 @@ def state_of(job: Job, progress: Progress, quorum: Quorum, now_ms: int) -> tuple
     is_out_of_time = not progress.busy() and not any(_has_time(job, host, now_ms) for host in left)
     if is_out_of_time:
         # Running out of time is normal for a patch window: the next window starts with the remaining hosts.
-        return ("failed", "its time is over") if job.window is None else ("done", None)
+        return ("failed", "its time limit was reached") if job.window is None else ("done", None)
     if job.wanted == "paused":
         return "paused", f"paused by {job.wanted_by}"
     if not quorum.is_reached:

@@ -105,7 +105,7 @@ class PatchWindows:
             for entry in entries:
                 start_ms = open_since(entry, now_ms)
                 if start_ms is not None:
-                    self._note_wait(entry, start_ms, "the spec waits for `qd confirm`")
+                    self._note_wait(entry, start_ms, "the spec is waiting for `qd confirm`")
             return LONGEST_SLEEP_S
         self._since_ms = {entry: self._since_ms.get(entry, spec.at_ms) for entry in entries}
         has_missed = await self._record_missed(spec)
@@ -174,7 +174,7 @@ class PatchWindows:
         for job_id, (entry, start_ms) in missed.items():
             if now - self._missed_since[job_id] >= MISSED_S + self._rank(nodes) * STAND_BY_S:
                 why = self._waited.get(entry.name, {}).get(
-                    start_ms, "no agent that could begin it was running"
+                    start_ms, "no agent that could start it was running"
                 )
                 await self._commit(spec, *plan_missed(entry, start_ms, nodes, why, id_text(self._context.id)))
         return True
@@ -208,7 +208,7 @@ class PatchWindows:
         for job_id, (job, progress) in jobs.items():
             state, _ = state_of(job, progress, quorum_of(job, progress, present), wall_ms())
             if progress.busy() or (state in ("running", "paused") and job.wanted == "running"):
-                return f"job {job_id} runs"
+                return f"job {job_id} is running"
             if (
                 state == "failed"
                 and blocks_windows(job, progress, nodes)
@@ -269,7 +269,7 @@ class PatchWindows:
         if not self._is_admin(spec.signer):
             raise Refused(
                 "role",
-                f"the key of {spec.by}, which signed the spec, is no admin's now; an admin has to apply the spec again",
+                f"the key of {spec.by}, which signed the spec, is no longer an admin key; an admin must reapply the spec",
             )
         others = {id_text(node.record.id): node.record for node in self._nodes()}
         entries = self._chains.spec.patch

@@ -38,7 +38,7 @@ async def working_managers() -> list[str]:
     except (FileNotFoundError, PermissionError):  # a sandbox without /proc/locks
         return []
     except OSError as error:
-        return [f"a look at the package managers ({error.strerror})"]
+        return [f"a scan for running package managers ({error.strerror})"]
 
 
 def package_managers(root: Path = Path("/"), proc: Path = Path("/proc")) -> list[str]:
@@ -101,7 +101,7 @@ async def _inhibitors() -> list[str]:
                 found = await manager.inhibitors()
     except (Refused, Unreachable, OSError) as error:
         if isinstance(error, OSError) or isinstance(error.__cause__, TimeoutError):  # else there is no logind
-            return ["logind (no answer about inhibitors)"]
+            return ["logind (no response about inhibitors)"]
     return [
         f"{who[:TEXT_CHARS]} (inhibitor: {why[:TEXT_CHARS]})"
         for what, who, why, mode in found

@@ -72,7 +72,7 @@ class RunningTasks:
             tasks += await unit_tasks(processes)
         except Unreachable as error:
             logger.debug("running units are unknown: %s", error)
-            return ["systemd (no answer about running tasks)"]
+            return ["systemd (no response about running tasks)"]
         for task in tasks:
             self._first_runs.setdefault(task.key, {other.run for other in tasks if other.key == task.key})
         return [task.label for task in tasks if task.run in self._first_runs[task.key]]

@@ -186,14 +186,14 @@ def spec_violation(
         start_ms <= now_ms + CLOCK_SKEW_MS and last_time(entry.schedule, entry.timezone, start_ms) == start_ms
     )
     if not is_scheduled and not is_resumed:
-        return f"by its clock and the spec, it is not the time of [[patch]] {entry.name}"
+        return f"by its clock, [[patch]] {entry.name} is not scheduled for this time"
     if not selects(entry, me):
         return f"`on` of [[patch]] {entry.name} does not select it"
     expected = _job_args(entry, start_ms, args.batches, args.others)
     if is_resumed:
         expected = replace(expected, until_ms=args.until_ms)
     if not _is_batch_allowed(entry, args, me, others) or args != expected:
-        return f"the job is not what [[patch]] {entry.name} of the spec says now"
+        return f"the job doesn't match [[patch]] {entry.name} in the active spec"
     return None
 
 

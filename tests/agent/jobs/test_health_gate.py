@@ -64,7 +64,7 @@ def test_silent_systemd_blocks_the_gate_before_and_after_a_turn(
 @pytest.mark.parametrize(
     ("silent", "up", "text"),
     [
-        ({"n2"}, [], "n2 not answering"),
+        ({"n2"}, [], "n2 not responding"),
         (set(), None, "checks not read (no host that keeps the checks answers)"),
         (set(), ["shop"], ""),
     ],
@@ -150,7 +150,7 @@ def test_finished_host_that_is_worse_silent_or_dead_blocks_the_job():
     worse = {"lacks": [["db", "not running", False]]}
     gate = gate_with([], {2: {"lacks": []}, 3: worse, 4: None, 5: {"lacks": "nonsense"}, 7: worse})
     unmet = asyncio.run(gate.unmet_on_done_hosts("job", [id_text(id_) for id_ in (2, 3, 4, 5, 6)]))
-    assert unmet_text(unmet) == "db on n3 not running; n4, n5, n6 not answering since its turn"
+    assert unmet_text(unmet) == "db on n3 not running; n4, n5, n6 not responding since its turn"
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ def test_turn_is_reported_and_journaled(mesh, host):
         (exited(1), "done", "exit 1"),
         (exited(137), "done", "exit 137"),
         (exited(0, timed_out=True), "timed_out", "the command was stopped at its time limit"),
-        (exited(None), "unreachable", "the command ended with its host or from outside"),
+        (exited(None), "unreachable", "the command was killed externally, or its host went down"),
         (exited(None, monitor_error="no disk"), "unreachable", "the command's monitor failed: no disk"),
     ],
 )
@@ -237,7 +237,7 @@ def test_reboot_waits_for_a_blocker_and_the_wait_is_not_part_of_the_turn(mesh, h
     assert not host.manager.is_rebooting
     host.restart_agent()
     mesh.run(60)
-    assert host.outcome == ("reboot", None, "waits for backup")
+    assert host.outcome == ("reboot", None, "waiting for backup")
     assert "reboot" not in host.log and host.result["turn_ms"] < 1000
     host.blockers[kind] = []
     mesh.run_to(host, "reboot")
@@ -251,7 +251,7 @@ def test_drain_that_stops_a_daemon_waits_for_a_running_backup(mesh, host):
     host.daemons.append("db")
     host.blockers["tasks"] = ["backup"]
     mesh.play(REBOOT)
-    assert host.outcome == ("begin", None, "waits for backup")
+    assert host.outcome == ("begin", None, "waiting for backup")
     assert "drain" not in host.log
 
 
@@ -391,7 +391,7 @@ def test_agent_restart_before_the_reboot_is_no_proof_of_the_reboot(mesh, host):
 def test_long_wait_reason_is_cut_and_the_end_of_the_wait_is_stored(mesh, host):
     host.blockers["managers"] = ["x" * 600]
     mesh.play(PATCH, seconds=3)
-    assert host.result["reason"] == "waits for ".ljust(500, "x")
+    assert host.result["reason"] == "waiting for ".ljust(500, "x")
     host.blockers["managers"] = []
     mesh.run_to(host, "prepare")
     assert stored_turns(host.manager.folder)[0].waits_from_ms is None

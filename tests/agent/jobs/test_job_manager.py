@@ -93,7 +93,7 @@ def test_rollout_stops_at_any_part_of_the_health_gate(mesh, step):
     assert (mesh.row["state"], c.log) == ("failed", [])
     assert "nginx.service not running after 300 s" in mesh.row["reason"]
     assert ("drain" in b.log) == (step not in ("earlier", "baseline"))
-    assert mesh.row["reason"].startswith("b: not begun, because an earlier host") == (step == "earlier")
+    assert mesh.row["reason"].startswith("b: not started, because an earlier host") == (step == "earlier")
 
 
 def test_rollout_stops_if_an_earlier_host_breaks_during_a_turn(mesh):
@@ -154,7 +154,7 @@ def test_no_host_begins_after_the_deadline(mesh):
     assert (mesh.order_of("work"), mesh.row["state"], mesh.row["reason"]) == (
         "a",
         "failed",
-        "its time is over",
+        "its time limit was reached",
     )
 
 

@@ -46,7 +46,7 @@ def test_output_comes_from_the_requested_node(mesh, host, monkeypatch):
     assert mesh.complete(output(job, "b")) == [("b", JOB_OUTPUT, {"job": job})]
     with pytest.raises(Refused, match="no output"):
         mesh.complete(output("0" * 26))
-    with pytest.raises(Refused, match="not the id"):
+    with pytest.raises(Refused, match="not a job id"):
         mesh.complete(output(f"../jobs/{job}"))
 
 

@@ -65,7 +65,7 @@ def test_only_idle_running_jobs_wait_for_the_oldest_unfinished_job():
     idle = (job([A]), Progress())
     busy = (job([A]), progress(step(A, "run")))
     reasons = [row["reason"] for row in rows(done, idle, busy, done, idle)]
-    assert reasons == ["waits for the end of job job-1", None, None, None, None]
+    assert reasons == ["waiting for job job-1 to finish", None, None, None, None]
 
 
 def test_output_budget_keeps_the_newest_output_and_that_of_failed_hosts(monkeypatch):

@@ -147,7 +147,7 @@ def test_row_of_a_job_that_is_done_names_the_hosts_that_it_left_out() -> None:
 
 def test_row_of_a_job_says_for_which_one_it_waits() -> None:
     newer, _ = rows_of((job([A], wanted="cancelled"), progress(step(A, "run"))), (job([B]), Progress()))
-    assert (newer["state"], newer["reason"]) == ("running", "waits for the end of job job-0")
+    assert (newer["state"], newer["reason"]) == ("running", "waiting for job job-0 to finish")
 
 
 def test_coordinator_is_the_first_node_that_is_not_busy() -> None:

@@ -37,13 +37,13 @@ def test_upgrade_and_restarts_each_wait_for_a_running_backup(mesh, host):
     host.blockers["tasks"] = ["backup"]
     host.durations["upgrade"] = 10
     mesh.play(PATCH)
-    assert host.outcome == ("begin", None, "waits for backup")
+    assert host.outcome == ("begin", None, "waiting for backup")
     assert host.log == ["prepare"]
     host.blockers["tasks"] = []
     mesh.run_to(host, "upgrade")
     host.blockers["tasks"] = ["next backup"]
     mesh.run(60)
-    assert host.outcome == ("run", None, "waits for next backup")
+    assert host.outcome == ("run", None, "waiting for next backup")
     assert "restart" not in host.log
     host.blockers["tasks"] = []
     mesh.run(30)
@@ -156,7 +156,7 @@ def test_download_and_upgrade_wait_for_another_package_manager(mesh, host):
     for step in ("prepare", "upgrade"):
         host.blockers["managers"] = ["apt"]
         mesh.run(30)
-        assert step not in host.log and host.result["reason"] == "waits for apt"
+        assert step not in host.log and host.result["reason"] == "waiting for apt"
         host.blockers["managers"] = []
         mesh.run_to(host, step)
     host.blockers["managers"] = ["the upgrade itself"]

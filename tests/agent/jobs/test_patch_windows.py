@@ -104,7 +104,7 @@ def test_window_waits_for_a_running_job_also_across_a_new_spec(mesh, host):
     mesh.change(wanted="cancelled")
     apply_spec(mesh)
     run_until(mesh, OPENS_S + 20)
-    assert [wait_reasons(each) for each in mesh.hosts] == [[f"patch night: job {job} runs"], [], []]
+    assert [wait_reasons(each) for each in mesh.hosts] == [[f"patch night: job {job} is running"], [], []]
     apply_spec(mesh)
     run_until(mesh, CLOSES_S)
     assert mesh.order_of("upgrade") == "abc"
@@ -196,7 +196,7 @@ def test_unconfirmed_spec_starts_no_window(mesh):
     assert mesh.jobs == {}
     mesh.chains.spec_record.confirm = None
     run_until(mesh, MISSED_S)
-    assert mesh.row["reason"] == "missed: the spec waits for `qd confirm`"
+    assert mesh.row["reason"] == "missed: the spec is waiting for `qd confirm`"
 
 
 def test_window_during_an_outage_is_missed(mesh):
@@ -207,7 +207,7 @@ def test_window_during_an_outage_is_missed(mesh):
     for host in reversed(mesh.hosts):
         mesh.complete(host.start())
     run_until(mesh, MISSED_S)
-    assert mesh.row["reason"] == "missed: no agent that could begin it was running"
+    assert mesh.row["reason"] == "missed: no agent that could start it was running"
     assert mesh.window_writers == ["a"]
 
 
@@ -281,7 +281,7 @@ def test_window_needs_the_key_of_an_admin_and_a_new_signature_releases_the_next(
     apply_spec(mesh)
     run_until(mesh, OPENS_AGAIN_S + 5)
     assert (mesh.log, len(mesh.jobs)) == ([], 1)
-    assert "an admin has to apply the spec again" in mesh.row["reason"]
+    assert "an admin must reapply the spec" in mesh.row["reason"]
     apply_spec(mesh, signer=b"new")
     mesh.run(60)
     assert mesh.order_of("upgrade") == "bca"

@@ -184,7 +184,7 @@ def test_timeout_of_systemd_blocks_but_a_missing_systemd_does_not(system):
     for system.error in (Refused("failed", "no such service"), Unreachable("connection refused")):
         assert system.blockers() == []
     system.error.__cause__ = TimeoutError()
-    assert system.blockers() == ["systemd (no answer about running tasks)"]
+    assert system.blockers() == ["systemd (no response about running tasks)"]
     system.error = Unreachable("connection lost", maybe_arrived=True)
     assert system.blockers()
 

@@ -138,15 +138,15 @@ def test_host_refuses_a_window_that_the_spec_does_not_want():
     assert why() is None
     assert "no [[patch]] night" in why([])
     assert "does not select" in why([entry(on='"node=b"')])
-    assert "not the time" in why(now_ms=START - HOUR)
-    assert "not the time" in why(window=msgspec.structs.replace(window, start_ms=START - 60_000))
+    assert "not scheduled" in why(now_ms=START - HOUR)
+    assert "not scheduled" in why(window=msgspec.structs.replace(window, start_ms=START - 60_000))
     for changed in (
         {"argv": ["id"]},
         {"reboot": "always"},
         {"until_ms": START + 9 * HOUR},
         {"batches": [args.hosts]},
     ):
-        assert "not what" in why(**changed)
+        assert "doesn't match" in why(**changed)
 
 
 def run_window(now_ms, *steps):
@@ -223,8 +223,8 @@ def test_window_that_an_operator_resumed_may_have_another_time_but_no_other_work
         return spec_violation([entry(**keys)], window, args, A, {}, START, is_resumed=is_resumed)
 
     moved = {"schedule": '"0 5 * * sat"', "window": '"1h"'}
-    assert "not the time" in why(False, **moved) and why(True, **moved) is None
-    assert "not what" in why(True, reboot='"never"')
+    assert "not scheduled" in why(False, **moved) and why(True, **moved) is None
+    assert "doesn't match" in why(True, reboot='"never"')
 
 
 def test_window_is_missed_once_it_has_closed_without_a_job_unless_the_spec_is_younger():
@@ -239,19 +239,19 @@ def test_window_is_missed_once_it_has_closed_without_a_job_unless_the_spec_is_yo
 
 def test_missed_window_is_a_report_with_its_cause_and_no_trouble():
     nodes = [KnownHost(record("a", state=State.DRAINING), True), KnownHost(B, True)]
-    window, args = plan_missed(entry(), START, nodes, "job 7 runs", id_text(C.id))
+    window, args = plan_missed(entry(), START, nodes, "job 7 is running", id_text(C.id))
     job = Job(args, "ann", START + 4 * HOUR, b"", wanted="cancelled", window=window)
     (data,) = job_rows({JOB: (job, Progress())}, MeshView("lab", NAMES, (), NAMES.get, START + 4 * HOUR))
     assert [data[key] for key in ("state", "done", "total", "reason", "age_ms")] == [
         "cancelled",
         0,
         2,
-        "missed: job 7 runs",
+        "missed: job 7 is running",
         0,
     ]
     (report,) = JobRow(data, 0.0).problems
     assert (report.is_event, report.rank, report.title) == (True, Rank.HEALTHY, "night, missed")
-    assert report.text == "night: missed: job 7 runs; left out: a (drained), b (the window had closed)"
+    assert report.text == "night: missed: job 7 is running; left out: a (drained), b (the window had closed)"
     assert (
         next_hosts(msgspec.structs.replace(job, wanted="running"), Progress(), START) == []
     )  # as 0.4.0 reads it
@@ -389,4 +389,4 @@ def test_host_finds_its_entry_by_name_and_tolerates_two_minutes_of_clock_skew():
     window, args = plan_window(entry(), START, HERE)
     entries = [entry(name='"other"', reboot='"never"'), entry()]
     assert spec_violation(entries, window, args, A, {}, START - 120_000) is None
-    assert "not the time" in spec_violation(entries, window, args, A, {}, START - 120_001)
+    assert "not scheduled" in spec_violation(entries, window, args, A, {}, START - 120_001)
