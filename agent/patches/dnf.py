@@ -233,4 +233,4 @@ def _restore_edited_configs(done: Finished) -> None:
         with contextlib.suppress(OSError):  # the new version has no such file
             Path(name).rename(f"{name}.rpmnew")
             Path(f"{name}.rpmsave").rename(name)
-            print(f"{name} is as it was edited; the package's version is {name}.rpmnew", flush=True)
+            print(f"{name} keeps its local changes; the package's version is {name}.rpmnew", flush=True)

@@ -129,7 +129,7 @@ class PackageState(msgspec.Struct, frozen=True, kw_only=True):
         """Returns this state, with pending upgrades marked unknown if the package lists are too old at `now_ms`."""
         if self.packages is None or self.fetched_ms is None or now_ms - self.fetched_ms <= LISTS_MAX_AGE_MS:
             return self
-        old = f"its lists are {span_text(now_ms - self.fetched_ms)} old"
+        old = f"package lists are {span_text(now_ms - self.fetched_ms)} old"
         why = f"{old}; {self.reason or '`qd patches --refresh` fetches new ones'}"
         return msgspec.structs.replace(
             self, packages=None, kept_back=[], kept_fixes=[], removed=[], old_kernels=[], reason=why
@@ -177,7 +177,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if not self.marks_security:
             return "no source marks security fixes"
         names = some_names(self.unjudged, 4)
-        return f"not judged, because their source marks no security fixes: {names}" if names else None
+        return f"not classified, because their source marks no security fixes: {names}" if names else None
 
 
 def joined(*texts: str | None) -> str | None:

@@ -88,7 +88,7 @@ def _plan(manager: Manager, security: bool, without: list[str]) -> Plan:
     plan = replace(manager.plan(security), without=without)
     if plan.removed:
         raise ManagerFailed(
-            f"the upgrade would remove {some_names(plan.removed)}; remove that by hand, or hold the package that replaces it"
+            f"the upgrade would remove {some_names(plan.removed)}; remove it manually, or hold the package that replaces it"
         )
     return plan
 

@@ -349,7 +349,7 @@ class PatchWatch:
         from agent.exec.remote_command import CommandRecord, RemoteCommand  # late: most days it isn't needed
 
         if os.geteuid() != 0:
-            return "its lists were not fetched, because its agent does not run as root"
+            return "package lists were not fetched, because the agent does not run as root"
         folder = self._context.place.path / "refresh"
         now_ms = wall_ms()
         previous = RemoteCommand.find(folder)  # started before an agent restart
@@ -362,11 +362,11 @@ class PatchWatch:
                 folder, record, patch_command(self._context, "refresh"), {}, REFRESH_TIMEOUT_S
             )
         except Refused as error:
-            return f"its lists were not fetched: {error.sentence}"
+            return f"package lists were not fetched: {error.sentence}"
         ending = await command.wait()
         logger.debug("the refresh of the package lists exited with status %s", ending.status)
         command.delete()
-        return f"its lists were not fetched within {REFRESH_TIMEOUT_S:g} s" if ending.timed_out else None
+        return f"package lists were not fetched within {REFRESH_TIMEOUT_S:g} s" if ending.timed_out else None
 
     async def _read(self, *, forced: bool = False) -> None:
         """Reads the packages if their files have changed, and in any case if `forced`."""

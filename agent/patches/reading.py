@@ -95,7 +95,7 @@ def _with_pending(state: PackageState, folder: Path) -> PackageState:
         state = replace(state, sources=lists.fetched_ms, failed_sources=lists.failed)
         if not lists.fetched_ms:
             why = lists.gap if lists.failed else "`qd patches --refresh` fetches them"
-            return replace(state, reason=f"it has no lists of packages; {why}")
+            return replace(state, reason=f"no package lists; {why}")
         state = replace(state, fetched_ms=max(lists.fetched_ms.values()))
         plan = manager.pending()
     except Unsupported as error:

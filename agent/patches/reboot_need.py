@@ -75,7 +75,7 @@ def _kernel_reason(root: Path) -> str | None:
     # A kernel that was there at the last boot and wasn't chosen won't be at the next.
     newer = newer_kernel(running, (name for name, path in files.items() if path.lstat().st_ctime > booted_s))
     if newer is not None:
-        return host_text(f"kernel {newer} is installed, {running} runs")
+        return host_text(f"kernel {newer} is installed, {running} is running")
     is_replaced = running in files and _is_another_build(files[running])
     return host_text(f"kernel {running} was replaced since the boot") if is_replaced else None
 

@@ -36,7 +36,7 @@ class SourceLists(NamedTuple):
                 messages.append(f"nor {some_names(each.name for each in others)}")
         if self.unfetched:
             messages.append(
-                f"it has no list of {some_names(self.unfetched, 2)}; `qd patches --refresh` fetches them"
+                f"no package lists for {some_names(self.unfetched, 2)}; `qd patches --refresh` fetches them"
             )
         return "; ".join(messages) or None
 

@@ -298,10 +298,10 @@ def test_refresh_waits_for_an_earlier_one_then_fetches_and_reads_again(host, mon
 
 def test_failed_refresh_is_reported_only_to_who_requested_it(host, monkeypatch):
     host.command.wait.return_value.timed_out = True
-    assert host.ask(refresh=True).notes == ["its lists were not fetched within 600 s"]
+    assert host.ask(refresh=True).notes == ["package lists were not fetched within 600 s"]
     assert host.ask().notes == []
     monkeypatch.setattr(RemoteCommand, "start", AsyncMock(side_effect=Refused("busy", "no memory")))
-    assert host.ask(refresh=True).notes == ["its lists were not fetched: no memory"]
+    assert host.ask(refresh=True).notes == ["package lists were not fetched: no memory"]
 
 
 def test_agent_without_root_only_reads_packages(host, monkeypatch):

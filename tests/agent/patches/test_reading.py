@@ -91,7 +91,7 @@ def test_damaged_or_unwritable_state_file_does_not_prevent_a_reading(read, tmp_p
         (("indextargets",), "apt has no sources"),
         (
             ("indextargets", "http://deb.test a Packages /absent/a_Packages"),
-            "it has no lists of packages; `qd patches",
+            "no package lists; `qd patches",
         ),
         (("--simulate", "E: broken", 100), "apt-get: E: broken"),
         (("--simulate", OSError("I/O error")), "I/O error"),

@@ -33,7 +33,7 @@ def root(tmp_path, monkeypatch):
         ),
         (
             "echo Error: Failed to download metadata; exit 1",
-            "kernel 6.1.0-10-amd64 is installed, 6.1.0-9-amd64 runs",
+            "kernel 6.1.0-10-amd64 is installed, 6.1.0-9-amd64 is running",
         ),
     ],
 )

@@ -147,7 +147,7 @@ def test_error_without_a_source_lasts_until_any_list_arrives(sources):
 def test_copied_list_is_no_newer_than_the_last_attempt_and_a_missing_one_is_named_once(sources):
     sources.arrived = {"main": 5000, "new": None}
     assert source_lists.read_lists(sources, sources.folder) == ({"main": 1000}, [], ["new"])
-    assert sources.state().reason == "it has no list of new; `qd patches --refresh` fetches them"
+    assert sources.state().reason == "no package lists for new; `qd patches --refresh` fetches them"
     del sources.arrived["main"]
     sources.fetch("new")
-    assert sources.state().reason == "it has no lists of packages; new was not fetched (key expired)"
+    assert sources.state().reason == "no package lists; new was not fetched (key expired)"
