@@ -14,7 +14,7 @@ _OF_CHECK: tuple[tuple[str, str, Callable[[ListedCheck], float | None]], ...] = 
     ("check_up", "0 if the check is down, 1 if it is up, warning or partial; absent without a verdict.",
      lambda check: check.state != DOWN if check.state in (UP, WARNING, PARTIAL, DOWN) else None),
     ("check_uptime_ratio", "Share of the last 30 days in which the check was not down.", lambda check: check.uptime),
-    ("check_certificate_expiry_timestamp_seconds", "Earliest end in the chain of certificates, as Unix time.",
+    ("check_certificate_expiry_timestamp_seconds", "Earliest expiry in the certificate chain, as Unix time.",
      lambda check: seconds(check.cert_expires_at_ms)),
 )  # fmt: skip
 _OF_RESULT: tuple[tuple[str, str, Callable[[HostResult], float | None]], ...] = (

@@ -176,7 +176,7 @@ class PageServer:
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, headers=("Allow: GET, HEAD",))
         if (page := self._pages.get(request.path)) is None:
             paths = [*self._pages, *(f"{start}TOKEN" for start in self._takers)]
-            return Response(HTTPStatus.NOT_FOUND, f"there are {', '.join(paths)}\n".encode())
+            return Response(HTTPStatus.NOT_FOUND, f"available paths: {', '.join(paths)}\n".encode())
         try:
             async with asyncio.timeout(RENDER_TIMEOUT_S):
                 return await page.response(request.headers.get("accept", ""))

@@ -108,7 +108,7 @@ class PingUrls:
             return self._unknown(connection.address, lacks_tokens=inbox is not None and inbox.lacks_tokens)
         admit(name)
         if (ping := dialect.read(ending, request.query)) is None:
-            return HTTPStatus.NOT_FOUND, "the token is right, but not what follows it"
+            return HTTPStatus.NOT_FOUND, "the token is valid, but the rest of the URL is not"
         body = await connection.body_end(request, OUTPUT_MAX_BYTES)
         output = masked(body if ping.output is None else ping.output, token)
         try:

@@ -28,7 +28,7 @@ _RESTARTS_OF_0_2_0 = (
     "The same as quarterdeck_service_crash_restarts_total, under the name that version 0.2.0 gave it."
 )
 _MISSING = "Instances of the service that the spec wants and no node runs."
-_UNKNOWN = "1 if the services of the node are missing on this page: it didn't answer, or wasn't asked."
+_UNKNOWN = "1 if the services of the node are missing on this page: it didn't respond, or wasn't queried."
 _FIRING = "Alerts that are firing for it."
 
 

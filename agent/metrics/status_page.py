@@ -145,11 +145,11 @@ def _summary(sections: Mapping[str, Sequence[_Card]]) -> tuple[str, str]:
         noun: [card.tone for card in cards if card.tone in (BAD, WARN)] for noun, cards in sections.items()
     }
     parts = [counted(len(unhealthy[noun]), noun) for noun in ("host", "check") if unhealthy[noun]]
-    words = [f"{' and '.join(parts)} in trouble"] if parts else []
+    words = [f"{' and '.join(parts)} unhealthy"] if parts else []
     words += [counted(len(unhealthy[noun]), noun) for noun in ("problem", "alert") if unhealthy[noun]]
     return min((GOOD, *(tone for each in unhealthy.values() for tone in each)), key=TONES.index), ", ".join(
         words
-    ) or "no trouble"
+    ) or "no problems"
 
 
 def _one_for_each_absence(alerts: Sequence[_ShownAlert]) -> list[_ShownAlert]:
@@ -188,7 +188,7 @@ def _host_card(row: NodeInfo) -> _Card:
     if facts:
         facts.append(f"{age(number(row.get('vitals_age_ms')))} ago")
     elif row.get("last_seen_ms") is not None:
-        facts.append(f"last heard {age(number(row['last_seen_ms']))} ago")
+        facts.append(f"last seen {age(number(row['last_seen_ms']))} ago")
     return _Card(
         tone, row.get("name"), state, facts if tone == GOOD else [*_since(row.get("since_ms")), *facts]
     )
@@ -205,7 +205,7 @@ def _check_card(check: ListedCheck, now_ms: int) -> _Card:
         facts.append(f"{int(check.uptime * 10_000) / 100:g}% up")
     if check.expiring and check.cert_expires_at_ms is not None:
         left_ms = check.cert_expires_at_ms - now_ms
-        facts.append(f"certificate ends in {age(left_ms)}" if left_ms > 0 else "certificate has ended")
+        facts.append(f"certificate expires in {age(left_ms)}" if left_ms > 0 else "certificate has expired")
     if ages := [result.age_ms for result in check.results if result.age_ms is not None]:
         facts.append(f"{'ran' if is_job else 'probed'} {age(min(ages))} ago")
     return _Card(tone, check.name, check.state, facts, check.recent)

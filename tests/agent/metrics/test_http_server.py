@@ -57,15 +57,15 @@ async def http_request(addr: Addr, request: bytes) -> bytes:
         (
             b"GET http://host HTTP/1.1\r\nHost: x\r\n\r\n",
             b"404 Not Found",
-            b"there are /metrics, /in/TOKEN\n",
+            b"available paths: /metrics, /in/TOKEN\n",
         ),
         (
             b"GET ftp://host/metrics HTTP/1.1\r\nHost: x\r\n\r\n",
             b"404 Not Found",
-            b"there are /metrics, /in/TOKEN\n",
+            b"available paths: /metrics, /in/TOKEN\n",
         ),
         (b"HEAD /metrics HTTP/1.1\r\n\r\n", b"200 OK", b""),
-        (b"GET / HTTP/1.1\r\n\r\n", b"404 Not Found", b"there are /metrics, /in/TOKEN\n"),
+        (b"GET / HTTP/1.1\r\n\r\n", b"404 Not Found", b"available paths: /metrics, /in/TOKEN\n"),
         (b"POST /metrics HTTP/1.1\r\n\r\n", b"405 Method Not Allowed", b"Method Not Allowed\n"),
         (b"HEAD /other HTTP/1.1\r\n\r\n", b"404 Not Found", b""),
         (POST + b"\r\n", b"200 OK", b"got "),

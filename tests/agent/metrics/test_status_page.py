@@ -78,17 +78,17 @@ def words_of(page: str) -> list[str]:
 
 def test_page_has_states_figures_and_ages_with_trouble_first() -> None:
     page = render_status(SEEN)
-    assert "<title>lab: 1 host and 2 checks in trouble, 2 alerts</title>" in page
+    assert "<title>lab: 1 host and 2 checks unhealthy, 2 alerts</title>" in page
     shown = words_of(page)
     assert shown[:1] + shown[2:3] + shown[4:] == [
         "check failed: shop firing | for 5m",
-        "nas dead | for 2m · last heard 2m ago",
+        "nas dead | for 2m · last seen 2m ago",
         "web-1 alive | CPU 12% · memory 40% · disk 71% · 3s ago last day: CPU memory",
-        "blog up | for 5m · 43ms · 99.99% up · certificate ends in 4d · probed 12s ago",
+        "blog up | for 5m · 43ms · 99.99% up · certificate expires in 4d · probed 12s ago",
         "shop down | for 5m · 99.99% up · probed 12s ago",
         "backup up | for 5m · 99.99% up · ran 12s ago",
     ]
-    assert "lab: no trouble" in render_status(SEEN._replace(hosts=SEEN.hosts[:1], checks=[], alerts=[]))
+    assert "lab: no problems" in render_status(SEEN._replace(hosts=SEEN.hosts[:1], checks=[], alerts=[]))
 
 
 def test_host_has_a_plot_of_its_last_day_with_gaps_where_nothing_is_recorded() -> None:
@@ -109,7 +109,7 @@ def test_trouble_of_a_list_shows_only_its_title_and_state() -> None:
 
 def test_busy_host_is_no_trouble_and_a_lost_contact_is_one_alert() -> None:
     busy = host("web-1", "degraded", causes=[{"code": "cpu", "detail": "100%"}])
-    assert "lab: no trouble" in render_status(SEEN._replace(hosts=[busy], checks=[], alerts=[]))
+    assert "lab: no problems" in render_status(SEEN._replace(hosts=[busy], checks=[], alerts=[]))
     alerts = [
         {"name": name, "node": node, "cause": cause, "state": "firing", "told_at_ms": told_at_ms}
         for name, told_at_ms in (("host down", 1), ("check failed", None))
