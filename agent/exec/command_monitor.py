@@ -56,7 +56,7 @@ def request(argv: list[str]) -> bytes:
     """Encodes a command for the monitor's standard input. An incomplete request starts nothing. Raises ValueError if a word
     can't be an argument of a program."""
     if any("\0" in word for word in argv):
-        raise ValueError("a word has a null character")
+        raise ValueError("an argument contains a null character")
     return b"\0".join([str(len(argv)).encode(), *map(os.fsencode, argv)]) + b"\0"
 
 

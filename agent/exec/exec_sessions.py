@@ -320,7 +320,7 @@ class ExecSessions:
         """Counts a reader of the link. Unreachable after `close`: a client that comes back at once would be
         disconnected while this link is open, and the target would end its command."""
         if self._closing:
-            raise Unreachable("the agent on the way is stopping")
+            raise Unreachable("the relaying agent is stopping")
         self._target_links[link] += 1
         try:
             yield

@@ -146,7 +146,7 @@ class FileWrite:
         try:
             await call_on_path(self.asked, work, limit_s=self._timeout_s)
         except OSError as error:
-            raise Refused("disk", "its disk does not answer; check its mount") from error
+            raise Refused("disk", "its disk does not respond; check its mount") from error
 
     def close(self) -> None:
         """Deletes an unfinished file."""

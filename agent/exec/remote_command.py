@@ -102,7 +102,7 @@ def _needs_shell(argv: Sequence[str]) -> str:
     is_line = len(argv) == 1 and len(argv[0].split()) > 1
     if not is_line and argv[0] not in SHELL_COMMANDS:
         return ""
-    return f"no shell reads this command; write `-- sh -c {shlex.quote(' '.join(argv))}`"
+    return f"commands run without a shell; use `-- sh -c {shlex.quote(' '.join(argv))}`"
 
 
 async def is_installed(program: str) -> bool:
@@ -171,7 +171,7 @@ class RemoteCommand:
             last_line = _monitor_error(folder)
             shutil.rmtree(folder, ignore_errors=True)
             if not answer:
-                cause = f"failed: {last_line}" if last_line else "was ended; try again"
+                cause = f"failed: {last_line}" if last_line else "was killed; try again"
                 raise Refused("no_program", f"{argv[0]}: the process that starts it {cause}")
             exec_error = OSError(int(answer), os.strerror(int(answer)), argv[0])
             if advice := _needs_shell(argv):

@@ -226,7 +226,7 @@ def describe(ending: Ending, *, abandoned: bool) -> tuple[str, str, str | None]:
     if ending.monitor_error:
         return "unknown", f"its monitor failed: {ending.monitor_error}; its outcome is unknown", "interrupted"
     if ending.status is None:
-        return "unknown", "ended with its host or from outside; its outcome is unknown", "interrupted"
+        return "unknown", "killed externally, or its host went down; its outcome is unknown", "interrupted"
     if ending.timed_out:
         return "done", "ended at its time limit; its outcome is unknown", "timed_out"
     if abandoned:

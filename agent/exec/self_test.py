@@ -65,5 +65,5 @@ class SelfTest:
             return f"{PROGRAM[0]}: {describe(ending, abandoned=False)[1]}"
         printed = b"".join([piece.data async for piece in command.output() if piece.kind == STDOUT])
         if printed != f"{self._context.name}\n".encode():
-            return f"{PROGRAM[0]}: its output did not come back"
+            return f"{PROGRAM[0]}: its output was not received"
         return None

@@ -93,7 +93,7 @@ class UnconfirmedChanges:
             if change.file is not None and change.file.path == real:
                 raise Refused(
                     "unconfirmed",
-                    f"{host_text(path)}: a copy by {change.by} waits to be confirmed; run "
+                    f"{host_text(path)}: a copy by {change.by} is awaiting confirmation; run "
                     f"`qd confirm {change.confirm_id}`, or wait {self._left_ms(change) / 1000:.0f} s until it is undone",
                 )
 
@@ -133,7 +133,7 @@ class UnconfirmedChanges:
 
     def _change_of(self, judged: AuthorizedOp, confirm: Confirm) -> Change:
         if len(self._waiting) >= CHANGES_MAX:
-            raise Refused("busy", f"{len(self._waiting)} changes already wait to be confirmed here")
+            raise Refused("busy", f"{len(self._waiting)} changes are already awaiting confirmation here")
         now = Clocks.read()
         return Change(
             op_id=judged.op.op_id,
@@ -189,9 +189,11 @@ class UnconfirmedChanges:
         `too_late` once one is being undone."""
         found = [change for change in self._waiting.values() if change.confirm_id in ids]
         if any(change.op_id in self._undoing or change in self._to_undo() for change in found):
-            raise Refused("too_late", "the time is over: it is being undone")
+            raise Refused("too_late", "the deadline has passed: the change is being undone")
         if not found:
-            raise Refused("unknown", f"{', '.join(ids)}: no such change waits here; it may have been undone")
+            raise Refused(
+                "unknown", f"{', '.join(ids)}: no such change is pending here; it may have been undone"
+            )
         for change in found:
             self.drop(change.op_id)
             self._context.events.emit("unconfirmed.kept", op_id=change.op_id, by=by, reason=change.what)
@@ -254,7 +256,7 @@ class UnconfirmedChanges:
     async def _undo_copy(self, change: Change) -> tuple[bool, str]:
         is_back = await self._put_back(change)
         outcome = (
-            "so what was there before is back"
+            "so the previous state was restored"
             if is_back
             else "but it was changed since, and is left as it is"
         )
@@ -274,7 +276,7 @@ class UnconfirmedChanges:
                 )
             except OSError as error:
                 if not reported:
-                    self._report(change.what, f"can't be put back: {error.strerror}; it is tried again")
+                    self._report(change.what, f"can't be restored: {error.strerror}; retrying")
                     reported = True
             await asyncio.sleep(RETRY_S)
 

@@ -61,7 +61,7 @@ class SshConsole:
         """Ends all sessions, and tells their clients why."""
         name = self._context.name
         for session in self._sessions:
-            session.end(Refused("stopping", f"the agent of {name} stops; connect again when it is back"))
+            session.end(Refused("stopping", f"the agent of {name} is stopping; reconnect when it is back"))
         await asyncio.gather(*(session.wait_finished() for session in self._sessions))
 
     def _environment(self, visit: StockSession) -> dict[str, str]:
