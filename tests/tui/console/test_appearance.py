@@ -120,7 +120,7 @@ def test_list_shows_error_partial_and_outdated_states() -> None:
             view.poll.show_partial(Listing(rows))
             await here.shows("10 file systems", "0s old")
             view.model.failed("timeout")
-            await here.shows("╰─ no answer: timeout", "/srv")
+            await here.shows("╰─ no response: timeout", "/srv")
 
     asyncio.run(main())
 

@@ -68,7 +68,7 @@ def test_enter_on_an_apply_shows_what_it_changed_and_escape_returns_to_the_list(
             await here.shows("Specs of mesh alpha", "  active  ", "ops1")
             await here.press("down", "enter", "enter")
             await here.shows("by ops1", '+ name = "web"', "r restore this one")
-            assert "b back" not in here.text, "there is none before it"
+            assert "b roll back" not in here.text, "there is none before it"
             await here.press("escape")
             await here.shows("Specs of mesh alpha")
             await here.press("escape", ":", "=specs", "enter")

@@ -183,7 +183,7 @@ def test_map_shows_every_mesh_and_the_same_keys_act_on_a_card_of_another() -> No
             await here.shows(
                 "Kill 1 node",
                 "gamma.console.6b2f00",
-                "every node of gamma: the mesh ends",
+                "every node of gamma: the mesh shuts down",
                 "Reached: gamma by relay, 42ms.",
                 "Type 1 to confirm",
             )

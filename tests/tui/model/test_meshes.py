@@ -321,7 +321,7 @@ def test_forecast_warns_when_nobody_is_left_who_can_speak_for_a_mesh(verb: str, 
 
 def test_forecast_of_a_whole_mesh_says_that_it_ends_and_not_that_nobody_publishes_it() -> None:
     done = forecast_for(["gamma.console.6b2f00"], "kill")
-    assert any("the mesh ends" in warning for warning in done.warnings)
+    assert any("the mesh shuts down" in warning for warning in done.warnings)
     assert not any("lease" in warning for warning in done.warnings)
 
 
