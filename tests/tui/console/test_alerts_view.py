@@ -119,7 +119,7 @@ def test_every_colleague_sees_who_took_an_alert_on_or_silenced_it_and_why() -> N
     async def main() -> None:
         async with console(frame, size=WIDE, clients=[AlertingClient(frame)]) as here:
             await here.press("2")
-            await here.shows("1 ACKED", "ops1 takes care of disk: web-3: new disk is coming")
+            await here.shows("1 ACKED", "ops1 is handling disk: web-3: new disk is coming")
             await here.shows("ops1 silenced fleet tag.rack=3 until 12-17 ")
             await here.press("0")
             await here.shows("TAKEN BY", "ops1: new disk is coming")

@@ -52,13 +52,13 @@ def test_chain_filter_leaves_exactly_these(line: str, found: list[str]) -> None:
 def test_chain_row_counts_missing_moving_and_waiting_copies() -> None:
     reported = {row.name: row for row in Chains.read(chains(), 100.0)}
     assert reported["model-v7.bin"].detail(100.0) == "1 more wanted: being copied to alpha.compute.e91b04 43%"
-    assert reported["site.tar"].detail(102.0) == "2 more wanted: made again in 0:40"
+    assert reported["site.tar"].detail(102.0) == "2 more wanted: replaced in 0:40"
     [spare] = Chains.read([chain("spare", 4, stabilising_ms=42_000)], 100.0)
     assert spare.detail(102.0) == "1 more than wanted, changes to its copies wait for another 0:40"
-    assert reported["site.tar"].detail(200.0) == "2 more wanted: about to be made again"
+    assert reported["site.tar"].detail(200.0) == "2 more wanted: about to be replaced"
     [soon] = Chains.read([chain("db.sql", 2) | {"stabilising_ms": 60_000}], 100.0)
-    assert soon.detail(108.0) == "1 more wanted: made again in 0:52"
-    assert soon.detail(161.0) == "1 more wanted: about to be made again"
+    assert soon.detail(108.0) == "1 more wanted: replaced in 0:52"
+    assert soon.detail(161.0) == "1 more wanted: about to be replaced"
     [last] = Chains.read([chain("last.sql", 1)])
     assert reported["gone.iso"].rank < last.rank < soon.rank, "the worst comes first"
     assert reported["gone.iso"].detail(100.0) == "no node has a copy: no copy is being made"
@@ -173,7 +173,7 @@ def test_chains_view_shows_counts_progress_and_countdown(size: tuple[int, int]) 
         async with console(size=size) as here:
             await here.press("5")
             await here.shows(
-                "Chains 5 chains and files", "3 short of copies", "1 on the way", "0/3", "43%", "0:4"
+                "Chains 5 chains and files", "3 short of copies", "1 being copied", "0/3", "43%", "0:4"
             )
             await here.shows("no node has a copy: no copy is being made")
             assert all(len(text) == size[0] for text in here.text.splitlines())

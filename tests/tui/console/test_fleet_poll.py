@@ -26,7 +26,7 @@ def test_daemons_are_shown_trouble_first_with_why_and_for_how_long(size: tuple[i
         async with console(size=size) as here:
             await here.press("4")
             await here.shows(
-                "Services 11", "● 3  ◐ 1  ! 1  □ 2  ○ 1  ▽ 1  ↻ 1  ✕ 1", "exit status 1, started again in 4:"
+                "Services 11", "● 3  ◐ 1  ! 1  □ 2  ○ 1  ▽ 1  ↻ 1  ✕ 1", "exit status 1, restarts in 4:"
             )
             line = here.line("crasher ")
             assert "✕" in line and "crash looping" in line and " 4:" in line and "alpha.broker.77b1e9" in line
@@ -73,7 +73,7 @@ def test_silent_nodes_are_named_and_a_failed_answer_keeps_the_rows(monkeypatch: 
             here.client.silent = ["alpha.compute.5d20bb"]
             await here.press("4")
             await here.shows(
-                "1 silent: alpha.compute.5d20bb", "no answer from 1 node: alpha.compute.5d20bb: their data"
+                "1 silent: alpha.compute.5d20bb", "no response from 1 node: alpha.compute.5d20bb: their data"
             )
             here.client.daemon_rows = Unreachable("the line is cut")
             here.app._tick()

@@ -138,7 +138,7 @@ def test_status_line_of_an_answer_fits_any_width() -> None:
         reported = line_text(model.status_line(5.0, cells))
         assert len(reported) <= cells and (cells < 20 or "9 silent" in reported)
     model.failed("no agent")
-    assert line_text(model.status_line(5.0, 60)) == "no answer: no agent, 5s old"
+    assert line_text(model.status_line(5.0, 60)) == "no response: no agent, 5s old"
 
 
 def test_failures_come_newest_first_with_their_countdowns_and_replica() -> None:

@@ -51,7 +51,7 @@ def test_table_of_nodes_has_all_rows_and_the_released_words_only_in_a_pipe(is_te
     monkeypatch.setattr(text_table, "is_terminal", lambda stream: is_terminal)
     table = text_table.nodes_table(ROWS, every=False)
     assert {words in table for words in (BUSY, "console.31aa90", "refused to")} == {not is_terminal}
-    assert ("slow to answer, cpu went over 95 %" in table) == is_terminal
+    assert ("slow to respond, cpu went over 95 %" in table) == is_terminal
     assert "◐ degraded" in table
 
 
@@ -68,7 +68,7 @@ def test_events_tell_of_a_busy_host_plainly_and_fold_what_a_console_found_on_joi
     change = {"kind": "node.changed", "node": "web-1", "from": "alive", "to": "degraded"}
     busy = EventRow(change | {"reason": BUSY}, 0)
     assert (busy.story, busy.sentence) == (
-        "degraded: slow to answer, cpu went over 95 %",
+        "degraded: slow to respond, cpu went over 95 %",
         f"degraded: {BUSY}",
     )
     assert EventRow(change | {"reason": THERE_BEFORE}, 0).is_routine and not busy.is_routine

@@ -24,7 +24,7 @@ def test_batch_is_a_number_or_a_share_rounded_down(text: str, hosts: int, size: 
 
 @pytest.mark.parametrize("text", ["", "0", "0%", "-1", "two", "101%", "%", "1.5", "²"])
 def test_other_batches_are_refused(text: str) -> None:
-    with pytest.raises(ValueError, match=r"use a number|at most"):
+    with pytest.raises(ValueError, match=r"use a number|can't exceed"):
         batch_size(text, 5)
 
 

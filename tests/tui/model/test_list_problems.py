@@ -65,9 +65,9 @@ def test_check_that_nobody_probes_is_noted() -> None:
     }
     [found] = lines_of("unwatched", unknown)
     assert found.is_note and sentence(found) == "check api not watched: secret tok is missing"
-    assert all_is_well([found]) == "all is well, but not watched: check api"
+    assert all_is_well([found]) == "all healthy, but not watched: check api"
     never = lines_of("unwatched", {**ON_NAS, "subject": "/dev/sda", "reason": "no smartctl"})
-    assert all_is_well(never) == "all is well" and without_lasting_notes([found, *never]) == [found]
+    assert all_is_well(never) == "all healthy" and without_lasting_notes([found, *never]) == [found]
 
 
 def test_check_that_is_down_with_all_its_hosts_is_a_note() -> None:

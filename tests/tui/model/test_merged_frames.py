@@ -45,20 +45,20 @@ class Screen:
 
 def test_unreachable_mesh_keeps_its_hosts_and_is_a_problem_until_it_returns():
     screen = Screen()
-    assert screen.verdict() == "2 hosts: all is well"
+    assert screen.verdict() == "2 hosts: all healthy"
     screen.merger.fail("lab", MeshFailure("unreachable", "no answer"), 0.0)
     assert screen.states() == {"lab-1": None, "shop-1": "alive"}
     assert screen.verdict() == "2 hosts: 1 problem"
     assert screen.fleet.mesh == "shop"
     screen.merger.add("lab", full("lab", host("lab")), 0.0)
-    assert screen.verdict() == "2 hosts: all is well"
+    assert screen.verdict() == "2 hosts: all healthy"
     assert screen.fleet.mesh == "lab"
 
 
 def test_mesh_that_refuses_the_key_is_named_as_not_watched():
     screen = Screen()
     screen.merger.fail("barn", MeshFailure("refused", "unknown key", [host("barn")]), 0.0)
-    assert screen.verdict() == "3 hosts: all is well, but not watched: mesh barn"
+    assert screen.verdict() == "3 hosts: all healthy, but not watched: mesh barn"
 
 
 def test_unreachable_mesh_without_hosts_is_no_problem():

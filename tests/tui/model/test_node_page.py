@@ -96,7 +96,7 @@ def test_page_begins_with_what_changed_before_the_trouble() -> None:
     change = {"text": "libssl3 3.0.15 → 3.0.17", "before_ms": 240_000, "well_on": ["web-2"], "ill_on": []}
     printed = page({**DOC, "changes": [change, {**change, "text": "\x1b[2J"}, *[change] * 9]})
     at = next(at for at, line in enumerate(printed) if "recent changes, possibly the cause" in line)
-    assert printed[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2, which is well"
+    assert printed[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2, which is healthy"
     assert any("and 3 more; `qd changes` lists them" in line for line in printed)
     assert not any("recent changes" in line or "\x1b" in line for line in page({**DOC, "changes": []}))
 

@@ -12,7 +12,7 @@ from tui.model.importing.monitor import Monitor, Source, read_each
 
 NOTES = (
     "Healthchecks' integrations, tags, descriptions and history aren't imported; add contacts with `qd contacts add`.",
-    "Jobs report to /ping/UUID. Slug URLs with a ping key and pings by email aren't supported.",
+    "Jobs report to /ping/UUID. URLs with a ping key and slug aren't supported, nor are email pings.",
     "A /start sets no time limit for the run: a job that hangs is noticed when its grace time is over.",
 )
 READ_ONLY = (

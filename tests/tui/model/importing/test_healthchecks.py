@@ -41,7 +41,7 @@ def test_answer_to_a_read_only_key_says_that_it_has_no_uuids():
         ({"status": "paused"}, "paused"),
         ({"schedule": "Mon..Fri 12:00"}, "OnCalendar"),
         ({"filter_http_body": True}, "keywords"),
-        ({"schedule": "0 3 * * *", "tz": "Mars/Olympus"}, "no time zone"),
+        ({"schedule": "0 3 * * *", "tz": "Mars/Olympus"}, "unknown time zone"),
     ],
 )
 def test_job_that_no_heartbeat_equals_is_commented_out(row, reason):

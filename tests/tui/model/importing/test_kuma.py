@@ -68,7 +68,7 @@ def test_monitor_becomes_the_check_that_does_the_same(monitor, keys):
         ({"headers": "{oops"}, "headers are not in Kuma's JSON format"),
         ({"interval": "often"}, "`interval`"),
         ({"url": "https://"}, "no host"),
-        ({**DNS, "dns_resolve_type": "MX"}, "type MX"),
+        ({**DNS, "dns_resolve_type": "MX"}, "MX records"),
         ({**DNS, "conditions": [EQUALS, EQUALS]}, "conditions"),
         ({**PORT, "smtpSecurity": "starttls", "expiryNotification": True}, "STARTTLS"),
     ],
@@ -81,7 +81,7 @@ def test_monitor_that_no_check_equals_is_commented_out(monitor, reason):
     ("monitor", "note"),
     [
         ({"maxredirects": 20}, "10 redirects, not 20"),
-        ({"retryInterval": 20}, "rings 60 s after the first failure, Kuma after 20 s"),
+        ({"retryInterval": 20}, "alerts 60 s after the first failure, Kuma after 20 s"),
         ({"type": "keyword", "keyword": '"status":"ok"'}, "whitespace from JSON"),
         ({"resendInterval": 5}, "`again`"),
         ({"interval": 1}, "less often"),
