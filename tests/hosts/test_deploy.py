@@ -121,7 +121,7 @@ def test_version_that_fails_on_one_host_goes_back_there_and_no_further(
     assert (first["result"], first["version"]) == ("done", "0.90.0"), first
     assert hosts[0].output(installed).startswith("versions/0.90.0-")
     assert broken["result"] == "failed" and "not here" in broken["reason"]
-    assert "went back" in broken["reason"] and broken["version"] != "0.90.0"
+    assert "rolled back" in broken["reason"] and broken["version"] != "0.90.0"
     assert hosts[1].output(installed) == version_before
     assert last["result"] == "failed" and f"not tried, because {hosts[1].addr} failed" in last["reason"]
     assert hosts[2].output(installed) == version_before
@@ -203,9 +203,9 @@ def test_hosts_without_their_state_come_back_under_their_names_by_sudo_with_pass
     hosts[1].output("systemctl stop quarterdeck; rm -r /var/lib/quarterdeck")
     wait_until(lambda: not operator.sees("web-2") and not operator.sees("web-3"), "both are missed", 60)
     with operator.terminal(f"qd deploy --yes {' '.join(host.addr for host in hosts)}") as terminal:
-        terminal.shows(f"sudo's password for {USER}@{hosts[1].addr}, {USER}@{hosts[2].addr}:")
+        terminal.shows(f"sudo password for {USER}@{hosts[1].addr}, {USER}@{hosts[2].addr}:")
         terminal.keys(PASSWORDS["web-2"], "Enter")
-        terminal.shows(f"sudo's password for {USER}@{hosts[2].addr} (")
+        terminal.shows(f"sudo password for {USER}@{hosts[2].addr} (")
         terminal.keys(PASSWORDS["web-3"], "Enter")
         screen = terminal.shows("LEFT", timeout_s=300)
     assert "LEFT 0" in screen and not any(password in screen for password in PASSWORDS.values()), screen

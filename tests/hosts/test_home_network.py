@@ -110,7 +110,7 @@ def test_rented_server_joins_hosts_at_home_without_a_word_of_firewalls(
 
 def test_nat_is_called_nat_and_is_no_trouble(lab: HomeNetwork, operator: Operator) -> None:
     vps = lab.home["vps"]
-    assert doctor_says(vps, "nas, pi behind NAT, reached over links from there")
+    assert doctor_says(vps, "nas, pi behind NAT, reached over reverse connections")
     assert doctor_says(lab.home["pi"], "2 reached by UDP and TCP")
     rows = json.loads(vps.output("qd nodes --json"))
     assert {row["name"] for row in rows if row["behind_nat"]} == {"nas", "pi"}

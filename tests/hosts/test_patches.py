@@ -42,7 +42,7 @@ def test_security_fixes_are_installed_once_the_lock_is_free(lab: Lab) -> None:
     host = lab.hosts[0]
     host.output(f'systemd-run -u holder python3 -c "{HOLD_LOCK}"')
     lab.operator.begin("patch", "web-1", "--security", "--settle", "0")
-    wait_until(lambda: "waits for python3" in str(lab.last_job()), "the job says for whom it waits", 60)
+    wait_until(lambda: "waiting for python3" in str(lab.last_job()), "the job says for whom it waits", 60)
     host.output("systemctl stop holder")
     wait_until(lambda: lab.last_job()["state"] == "done", "the job is done", 120)
     assert versions(host, "libssl", "shop") == "21"
@@ -132,7 +132,7 @@ def test_old_kernels_go_around_a_new_one_but_none_that_is_held_or_manual(lab: La
     repository.add("linux-image-amd64", "6", fields=f"Depends: {images[5]}\n")
     repository.publish()
     host.output(f"apt-mark auto {images[0]} {' '.join(images[2:5])}; apt-mark hold {images[2]}")
-    assert "not judged" in lab.patches("web-2", "--refresh")["web-2"]["reason"]
+    assert "not classified" in lab.patches("web-2", "--refresh")["web-2"]["reason"]
     assert f"would remove the old kernel packages {images[0]}" in lab.operator.output(
         "qd patch web-2 --dry-run"
     )

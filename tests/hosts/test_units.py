@@ -50,7 +50,7 @@ def host(operator: Operator) -> NspawnHost:
 
 def test_start_stop_and_log_say_what_systemd_knows(operator: Operator) -> None:
     (idle,) = operator.ask("start", "web-1/idle")
-    assert "ConditionPathExists=/nowhere does not hold on web-1" in idle["reason"]
+    assert "ConditionPathExists=/nowhere is not met on web-1" in idle["reason"]
     (stopped,) = operator.ask("stop", "web-1/echo")
     assert "echo.socket starts it again at the next connection" in stopped["reason"]
     log = operator.qd("logs", "web-1/long").stdout

@@ -38,7 +38,7 @@ def test_failed_meshes_are_named_and_only_a_failure_of_all_raises():
             raise errors[mesh]
 
     missing = asyncio.run(ask_meshes(["lab", *errors], request)).missing()
-    assert missing.lines() == ["no answer from mesh dark", "mesh strict refused: needs operate (role)"]
+    assert missing.lines() == ["no response from mesh dark", "mesh strict refused: needs operate (role)"]
     with pytest.raises(Unreachable, match="off"):
         asyncio.run(ask_meshes(errors, request))
 

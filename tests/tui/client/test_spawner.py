@@ -69,7 +69,7 @@ def test_node_is_started_in_the_mesh_under_the_cursor_and_followed_until_it_answ
             await spawn(here, "tab", "down")
             assert spawner.began == [("beta", "broker")]
             name = f"beta.broker.{NEW:06x}"
-            await here.shows(f"N spawn {name}  started, waiting for its answer")
+            await here.shows(f"N spawn {name}  started, waiting for a response")
             spawner.go.set()
             await here.shows(f"N spawn {name}  done, answers")
 
@@ -110,7 +110,7 @@ def test_started_node_stands_in_the_fleet_as_spawned_until_its_mesh_tells_of_it(
         ),
         (
             Unreachable("process 9 is running but did not respond within 10 s; see /l"),
-            "process 9 runs but",
+            "process 9 is running",
             True,
         ),
         (LocalError("no room on the disk"), "failed: no room on the disk", True),
@@ -187,7 +187,7 @@ def test_default_mesh_is_the_one_of_the_view_only_where_this_home_has_its_keys()
 @pytest.mark.parametrize(
     ("options", "printed"),
     [
-        ({"spawner": FakeSpawner, "read_only": True}, "read-only mode: no node is started"),
+        ({"spawner": FakeSpawner, "read_only": True}, "read-only mode: nodes can't be started"),
         ({}, "no configuration folder here: a node can't be started"),
         ({"spawner": lambda: FakeSpawner(known=[])}, "there is no mesh yet: `qd init` creates one"),
     ],

@@ -139,7 +139,7 @@ def test_last_copy_of_data_is_removed_only_with_yes(fleet: FakeFleet) -> None:
 
     assert results(fleet.undeploy("web-1 web-2 --yes")) == ["done", "unchanged"]
     assert fleet.operations == [("drain", "id-web-1", {})]
-    assert "has no host any more" in fleet.stderr and "still listed" not in fleet.stderr
+    assert "has no hosts left" in fleet.stderr and "still listed" not in fleet.stderr
 
 
 @pytest.mark.parametrize(
@@ -158,4 +158,4 @@ def test_other_meshes_stop_watching_a_mesh_without_hosts(
     fleet.undeploy("web-1")
     assert fleet.events_of("forget_mesh") == events
     assert all(fields == {"name": "lab"} for _, _, fields in fleet.operations[1:])
-    assert ("may still watch lab" in fleet.stderr) == (result == "refused")
+    assert ("may still monitor lab" in fleet.stderr) == (result == "refused")

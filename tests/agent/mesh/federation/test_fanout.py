@@ -72,7 +72,7 @@ def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch
     fields = answers.missing.fields()
     assert fields["silent"] == ["away", "busy", "odd", "old", "stopped"], "all that 0.3.0 reads"
     assert Unanswered.read(fields).lines() == [
-        "no answer from 3 nodes: away, odd, stopped",
+        "no response from 3 nodes: away, odd, stopped",
         "busy refused: too many calls (busy)",
         "old runs an older version that can't do this; upgrade its host with `qd deploy`",
     ]
