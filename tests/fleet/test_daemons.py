@@ -473,7 +473,8 @@ def test_daemon_that_crashed_on_a_full_disk_starts_when_there_is_room(fleet: Fle
         apply_spec(fleet, tmp_path, f'[[daemon]]\nname = "db"\ncommand = {words}\ncwd = "{disk}"\n')
         found = wait_for_states(fleet, "one", one_db="crash_looping")
         assert (
-            f"disk {disk} is full: remove some files, and it starts at once" in found["one", "db"]["reason"]
+            f"disk {disk} is full: remove some files, and it starts immediately"
+            in found["one", "db"]["reason"]
         )
         (disk / "filler").unlink()
         wait_for_states(fleet, "one", one_db="running")
@@ -500,7 +501,7 @@ def test_unit_that_no_node_has_is_told_by_doctor(fleet: Fleet, tmp_path: Path) -
     for name in ("one", "two"):
         reported = [c for c in fleet.qd_json("doctor", "--via", name)["checks"] if c["what"] == "spec"]
         assert [c["ok"] for c in reported] == [None]
-        assert reported[0]["text"].startswith("daemon web: no node that answers has the unit ngnix.service")
+        assert reported[0]["text"].startswith("daemon web: no reachable node has the unit ngnix.service")
     refused = fleet.qd("start", "one/web", "--via", "one", "--yes")
     assert (
         refused.returncode

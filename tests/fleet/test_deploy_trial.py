@@ -82,7 +82,7 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
             **reported,
         )
         assert here.order("run", version="1-a", attempt="a1", **reported)["failed"] == refused["failed"]
-        assert "not today" in refused["failed"] and "went back to version 1;" in refused["failed"]
+        assert "not today" in refused["failed"] and "rolled back to version 1;" in refused["failed"]
         assert (here.code / "current").readlink().name == "1-a" and pid() == began
         second = here.order("run", version=install_version(here, "3-c", "LATER = True"), **reported)
         assert second["done"]["build"] != first["done"]["build"] and pid() == began
@@ -99,7 +99,7 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
         no_commands = "import agent.exec.command_monitor as monitor; monitor.__file__ = '/nowhere.py'"
         refused = here.order("run", version=install_version(here, "4-d", no_commands), **reported)
         assert "self-test failed" in refused["failed"] and "/nowhere.py" in refused["failed"]
-        assert "went back to version 3;" in refused["failed"]
+        assert "rolled back to version 3;" in refused["failed"]
         assert here.order("stand")["done"]["row"]["build"] == second["done"]["build"]
         check = last_self_test(here)
         assert check["ok"] is None and "/nowhere.py" in check["text"] and "runs now" in check["text"]
@@ -109,7 +109,7 @@ def test_failing_version_is_rolled_back_and_a_working_one_stays(
             str(home.mesh_key_file("lab"))
         ]
         refused = here.order("run", version="3-c", **reported)
-        assert "mesh.key" in refused["failed"] and "went back" not in refused["failed"]
+        assert "mesh.key" in refused["failed"] and "rolled back" not in refused["failed"]
     finally:
         assert here.order("remove") == {"done": {"there": True}}
     wait_until(lambda: not Path(f"/proc/{began}").exists(), "its process is gone")

@@ -141,9 +141,9 @@ def test_mount_that_hangs_fails_only_what_uses_it(tmp_path: Path) -> None:
         agent = start_watched(fleet, tmp_path / "notes", "--hang", str(dead))
         apply(fleet, tmp_path / "spec.toml", spec)
         agent.wait("daemon.started", daemon="steady")
-        assert f"{dead} does not answer" in crash_reason(agent, "in-cwd")
-        assert f"{dead}/bin does not answer" in crash_reason(agent, "in-path")
-        assert f"{script} or its interpreter does not answer" in crash_reason(agent, "interpreter")
+        assert f"{dead} does not respond" in crash_reason(agent, "in-cwd")
+        assert f"{dead}/bin does not respond" in crash_reason(agent, "in-path")
+        assert f"{script} or its interpreter does not respond" in crash_reason(agent, "interpreter")
 
         process = psutil.Process(agent.pid)
         threads = process.num_threads()
@@ -151,7 +151,7 @@ def test_mount_that_hangs_fails_only_what_uses_it(tmp_path: Path) -> None:
         tries += [("run", "--json", "a", "--", f"{dead}/program")]
         for words in tries:
             (row,) = json.loads(fleet.qd(*words).stdout)
-            assert f"{dead}/" in row["reason"] and "does not answer" in row["reason"]
+            assert f"{dead}/" in row["reason"] and "does not respond" in row["reason"]
         wait_until(lambda: process.num_threads() <= threads + 2, "no thread is left of these")
         assert "ready" in fleet.qd("run", "a", "--", "echo", "ready").stdout
         assert not agent.of("daemon.crashed", daemon="steady") and not agent.of("node.defect")
@@ -182,7 +182,7 @@ def test_mount_that_begins_to_hang_during_a_copy_fails_only_that_copy(tmp_path: 
     with Fleet(tmp_path / "home") as fleet:
         agent = start_watched(fleet, tmp_path / "notes", "--hang-at-write", str(share))
         (row,) = json.loads(fleet.qd("copy", "--json", str(file), f"a:{share}/file", "--yes").stdout)
-        assert "its disk does not answer" in row["reason"]
+        assert "its disk does not respond" in row["reason"]
         assert "ready" in fleet.qd("run", "a", "--", "echo", "ready").stdout
         assert fleet.qd("copy", str(file), f"a:{tmp_path}/other", "--yes").returncode == 0
         assert not agent.of("node.defect")

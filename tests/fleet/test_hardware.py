@@ -58,4 +58,4 @@ def test_daemon_that_took_the_memory_is_named_after_the_death_of_its_node(
     first.signal(signal.SIGKILL)
     second.wait("node.changed", node="n1", to="dead")
     assert wait_until(lambda: hogs("--via", "n2"), "the copy has it") == [("n1", None, True)]
-    assert "nothing is recorded" in fleet.qd("top", "n1", "--at", "3h", "--via", "n2").stderr
+    assert "nothing was recorded" in fleet.qd("top", "n1", "--at", "3h", "--via", "n2").stderr

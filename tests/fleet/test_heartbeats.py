@@ -137,7 +137,7 @@ def test_token_gives_a_warning_while_the_port_is_closed_or_the_secret_missing(tm
         fleet.init()
         fleet.boot("a", flags=("--metrics", "0"))
         said = fleet.qd("apply", str(spec), "--dry-run")
-        assert "! check nas: no host that answers has the port of --metrics open" in said.stdout + said.stderr
+        assert "! check nas: no reachable host exposes its --metrics port" in said.stdout + said.stderr
         assert "`qd secrets set nas-ping`" in said.stdout + said.stderr
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 from functools import partial
 from pathlib import Path
@@ -103,14 +104,14 @@ def test_units_containers_and_daemons_are_listed_and_controlled_alike(
         assert all(set(row) >= PROCESS_KEYS for row in processes)
         assert [row["command"] for row in processes if row["service"] == "busy"] == ["sleep 1000"]
 
-        assert "no answer" not in doctor.stdout
+        assert not re.search("no (answer|response)", doctor.stdout)
         ask("start", "n1/web")
         os.kill(there.bus_pid, signal.SIGSTOP)
         agent.process.kill()
         agent.process.wait()
         fleet.boot("n1")
-        assert "services: n1: systemd: no answer" in fleet.qd("doctor").stdout
-        unknown = "its present state is unknown: systemd doesn't answer over D-Bus"
+        assert re.search("services: n1: systemd: no (answer|response)", fleet.qd("doctor").stdout)
+        unknown = "its current state is unknown: systemd doesn't answer over D-Bus"
         wait_until(lambda: unknown in [row["reason"] for row in fleet.qd_json("daemons")], "web says why")
         os.kill(there.bus_pid, signal.SIGCONT)
 
@@ -159,8 +160,6 @@ def test_hosts_of_other_meshes_of_a_home_are_asked_too(fleet: Fleet) -> None:
     reported = fleet.qd("services", "--via", "a", "--all")
     assert "b refused: " in reported.stderr  # `--via a` allows no other route
     reported = fleet.qd("services", "--all")
-    assert (
-        reported.returncode == 0 and "no answer" not in reported.stderr and "b refused" not in reported.stderr
-    )
+    assert reported.returncode == 0 and not re.search("no answer|no response|b refused", reported.stderr)
     rows = {row["node"] for row in fleet.qd_json("services", "--all")}
     assert rows >= {"a", "b"} or "a, b: systemd doesn't answer" in reported.stderr

@@ -29,7 +29,7 @@ def test_imported_checks_join_the_spec_and_send_their_stored_secrets(fleet: Flee
     assert set_secret(fleet, api, b"the present one").returncode == 0
     done = fleet.qd("import", str(monitors), "--store-secrets")
     assert done.returncode == 0 and list(checks(done.stdout)) == ["shop-2", "api"], done.stderr
-    assert f"{shop}: stored" in done.stderr and f"{api}: exists already" in done.stderr
+    assert f"{shop}: stored" in done.stderr and f"{api}: already exists" in done.stderr
     assert "hunter2" not in done.stdout + done.stderr
     with WebSite() as site:
         spec.write_text(fleet.qd("apply", "--show").stdout + done.stdout.replace(SHOP, f"{site.url}/"))

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.fleet, pytest.mark.soak, pytest.mark.timeout(400)]
 Step = tuple[str, str]
 """Keys that are pressed, and a text that is on the screen then."""
 SPEC_BACK: tuple[Step, ...] = (
-    ("E", "b back to the one before"),
+    ("E", "b roll back to previous"),
     ("b", "Enter apply"),
     ("Enter", "apply mesh"),
 )
@@ -274,7 +274,7 @@ INCIDENTS = [
     Incident(
         "the person on call may only look",
         lambda site: site.new_key(),
-        ("this takes operate", "qd operators grant"),
+        ("this requires operate", "qd operators grant"),
         lambda site: site.node("web-1")["state"] == "draining",
         know=(("/", ""), ("web-1", "Hosts 1 of 7"), ("Enter", ""), ("d", "")),
         by_hand=lambda site: site.qd("operators", "grant", f"{site.base}/night.pub", "--role", "operate"),

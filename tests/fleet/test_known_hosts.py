@@ -101,7 +101,7 @@ def test_host_that_was_only_heard_of_answers_for_a_frozen_one(site: Site, laptop
 def test_hosts_that_are_all_off_are_named(site: Site, laptop: Fleet) -> None:
     remember(laptop, *(site.host(name, addr=("127.0.0.1", free_port())) for name in "ab"))
     done = laptop.qd("nodes")
-    assert done.returncode == 3 and "none of a, b answers" in done.stderr and "qd agent" not in done.stderr
+    assert done.returncode == 3 and "none of a, b responds" in done.stderr and "qd agent" not in done.stderr
 
 
 def test_meshes_that_an_earlier_version_deployed_are_found_by_their_pinned_keys(
@@ -119,7 +119,7 @@ def test_meshes_that_an_earlier_version_deployed_are_found_by_their_pinned_keys(
 def test_other_node_at_the_address_of_a_host_is_not_used(site: Site, laptop: Fleet) -> None:
     remember(laptop, site.host("a", addr=site.host("b").addr))
     done = laptop.qd("nodes")
-    assert done.returncode == 3 and "another node answers" in done.stderr
+    assert done.returncode == 3 and "another node responds" in done.stderr
 
 
 def test_ssh_login_carries_the_connection_and_gives_no_role(
@@ -178,9 +178,9 @@ def test_spec_is_shown_with_a_warning_if_a_known_host_is_out_of_contact(site: Si
     beyond = KnownHost(mesh="beta", name="far", id="00000000000000aa", addr=("127.0.0.1", free_port()))
     remember(laptop, site.host("s"), replace(beyond, behind_nat=True))
     done = laptop.qd("apply", "--show", "--mesh", "beta")
-    assert done.returncode == 0 and "s has no contact to far" in done.stderr
+    assert done.returncode == 0 and "s can't reach far" in done.stderr
     done = laptop.qd("nodes", "--via", "far")
-    assert done.returncode == 3 and "behind NAT; outside its network leave out --via" in done.stderr
+    assert done.returncode == 3 and "behind NAT; from outside its network, omit --via" in done.stderr
 
 
 def test_meshes_of_one_machine_are_all_shown_and_find_each_other(site: Site, laptop: Fleet) -> None:
@@ -242,7 +242,7 @@ def test_workstation_says_done_only_of_what_a_host_has(site: Site, laptop: Fleet
     desk.wait("node.joined", node="s")
     assert laptop.qd_json("apply", str(spec))[0]["result"] == "done"
     assert laptop.qd_json("put", str(spec))["node"] == "s"
-    assert "`qd kill desk` ends it" in laptop.qd("doctor").stdout
+    assert "`qd kill desk` stops it" in laptop.qd("doctor").stdout
 
     s.stop()
     wait_until(lambda: "s" not in laptop.rows(desk), "s has left")

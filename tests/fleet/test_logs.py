@@ -141,4 +141,4 @@ def test_log_of_a_dead_host_is_read_from_the_copies_of_others(fleet: Fleet) -> N
     ]
     assert (hit["node"], hit["subject"]) == ("a", "web")
     missing = fleet.qd("logs", "a/safe", "--via", "b")
-    assert missing.returncode == 3 and "no other node has lines of safe" in missing.stderr
+    assert missing.returncode == 3 and "no other node has logs of safe" in missing.stderr

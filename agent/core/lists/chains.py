@@ -52,7 +52,7 @@ def chain_problems(chain: ListedChain) -> Iterator[Problem]:
             None,
             Rank.WARNING if chain.held else Rank.FAILING,
             "down to one copy" if chain.held else "without any copy",
-            chain.held_back or ("about to be made again" if chain.held else "no copy is being made"),
+            chain.held_back or ("about to be replaced" if chain.held else "no copy is being made"),
             more="qd chains",
             retry_ms=chain.stabilising_ms if chain.held and chain.stabilising_ms else None,
         )

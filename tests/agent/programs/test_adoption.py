@@ -443,7 +443,7 @@ def test_job_of_a_timer_counts_as_running_and_is_unhealthy_after_a_failed_run(
         engine.adopting.set_specs({"backup": DaemonSpec(name="backup", unit="backup.service", all=True)})
         await engine.hears("started")
         adopted = engine.adopting.of("backup")
-        assert adopted is not None and adopted.status == "unit backup.service: did not run yet, due in 2h"
+        assert adopted is not None and adopted.status == "unit backup.service: has not run yet, due in 2h"
         there.becomes(
             "backup.service", "failed", "failed", Result="exit-code", ExecMainStatus=3, ExecMainCode=1
         )
@@ -458,7 +458,7 @@ def test_job_of_a_timer_counts_as_running_and_is_unhealthy_after_a_failed_run(
             MainPID=9,
             ExecMainStartTimestamp=due_us,
         )
-        await async_wait_until(lambda: "runs for" in adopted.status, step_s=0.01)
+        await async_wait_until(lambda: "running for" in adopted.status, step_s=0.01)
         assert adopted.condition[0] is DaemonHealth.UNHEALTHY
         there.becomes("backup.service", "inactive", "dead", MainPID=0, ExecMainStatus=0)
         await async_wait_until(lambda: adopted.condition[0] is DaemonHealth.HEALTHY, step_s=0.01)
@@ -525,7 +525,7 @@ def test_run_that_was_missed_while_the_host_was_off_is_trouble(
         await engine.hears("started")
         adopted = engine.adopting.of("backup")
         assert adopted is not None
-        assert adopted.condition == (DaemonHealth.UNHEALTHY, "overdue: did not run yet, was due 10h ago")
+        assert adopted.condition == (DaemonHealth.UNHEALTHY, "overdue: has not run yet, was due 10h ago")
         there.becomes("backup.service", "inactive", "dead", ExecMainStartTimestamp=now_us)
         await async_wait_until(lambda: adopted.condition[0] is DaemonHealth.HEALTHY, step_s=0.01)
 
@@ -582,16 +582,14 @@ def test_unmet_condition_holds_the_unit_back_by_its_name(
         adopted = engine.adopting.of("web")
         assert adopted is not None and not engine.adopting.hold_reasons
         await adopted.start()
-        assert (
-            await engine.hears("released") == "ConditionPathExists=/etc/web.conf does not hold on this host"
-        )
-        assert "/etc/web.conf does not hold on this host; `qd start`" in engine.adopting.hold_reasons["web"]
+        assert await engine.hears("released") == "ConditionPathExists=/etc/web.conf is not met on this host"
+        assert "/etc/web.conf is not met on this host; `qd start`" in engine.adopting.hold_reasons["web"]
         rows, *_ = await SystemdServices(lambda: {NGINX: "web"}).rows(False)
-        assert [row.reason for row in rows] == ["ConditionPathExists=/etc/web.conf does not hold"]
+        assert [row.reason for row in rows] == ["ConditionPathExists=/etc/web.conf is not met"]
         engine.adopting.release()
         there.units[NGINX] |= {"ConditionTimestampMonotonic": 0}  # systemd forgets it
         engine.again().set_specs({"web": SPEC})
         await async_wait_until(lambda: engine.adopting.hold_reasons, step_s=0.01)
-        assert "/etc/web.conf does not hold" in engine.adopting.hold_reasons["web"]
+        assert "/etc/web.conf is not met" in engine.adopting.hold_reasons["web"]
 
     run_scenario(socket_folder, monkeypatch, scenario)

@@ -156,7 +156,7 @@ def test_search_merges_all_nodes_and_names_those_not_searched() -> None:
     assert {name for frame in frames for name in frame["old_builds"]} == {"old"}
     assert {name for frame in frames for name in frame["silent"]} == {"silent", "busy"}
     assert Unanswered.read(*frames).lines()[:2] == [
-        "no answer from 1 node: silent",
+        "no response from 1 node: silent",
         "busy refused: too many calls (busy)",
     ]
     assert [frame["waiting"] for frame in frames] == list(reversed(range(len(frames))))

@@ -553,7 +553,7 @@ def test_page_tells_what_the_node_did_and_why() -> None:
     view.fold(first_frame([row("alpha.broker.1", 1)]), 0.0)
     lines = node_page(next(iter(view.rows.values())), {"did": [deed]}, 0.0, "", view, 0.0, 100)
     reported = "\n".join(line_text(line) for line in lines)
-    assert "what it did" in reported and "orders" in reported and "it scores 0.31" in reported
+    assert "recent actions" in reported and "orders" in reported and "it scores 0.31" in reported
 
 
 @pytest.mark.parametrize(

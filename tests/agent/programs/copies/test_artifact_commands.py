@@ -155,7 +155,7 @@ def test_interrupted_get_resumes_from_partial_file(
         (
             ("get", "notes", "-o", "nowhere/x"),
             2,
-            "nowhere: no such directory; name one that you can write to",
+            "nowhere: no such directory; specify a writable directory",
         ),
     ],
 )

@@ -82,7 +82,7 @@ async def answering(answer: bytes | None) -> AsyncIterator[int]:
         (b"HTTP/1.1 302 Found\r\n\r\n", ""),
         (b"HTTP/1.1 503 Not\x1b now\r\n\r\n", "http check: returned 503 Service Unavailable"),
         (b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 503 x\r\n\r\n", "returned 503"),
-        (b"SSH-2.0-x\r\n", "not in HTTP"),
+        (b"SSH-2.0-x\r\n", "is not HTTP"),
         (b"x" * 70_000, "http check"),
         (b"", "closed the connection"),
         (None, "http check: no response within 0.3 s"),
