@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -119,7 +120,8 @@ class Host:
 
         def answer() -> list[Any]:
             done = self.qd(*words, "--json")
-            assert done.stdout.strip() or "answer" in done.stderr, (words, done.stderr)
+            was_busy = re.search("answer|respond|response", done.stderr)
+            assert done.stdout.strip() or was_busy, (words, done.stderr)
             return [json.loads(done.stdout)] if done.stdout.strip() else []
 
         return wait_until(answer, f"an answer to {' '.join(words)}")[0]

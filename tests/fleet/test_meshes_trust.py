@@ -111,7 +111,7 @@ def test_mesh_that_lists_nobody_shows_counts_until_it_lists_us(ours: Fleet, thei
     wait_until(lambda: "dum" in ours.rows("gate"), "delta's rows")
     assert mesh_row(ours, "gate", "delta")["listed"] is True
     wait_until(
-        lambda: "mesh delta: its checks are left out" in ours.qd("checks", "--via", "gate").stderr,
+        lambda: "mesh delta: its checks are omitted" in ours.qd("checks", "--via", "gate").stderr,
         "`qd checks` names the mesh",
     )
     done = ours.qd("kill", "dum", "--via", "gate", "--yes")

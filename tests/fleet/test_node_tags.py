@@ -21,7 +21,7 @@ def test_changed_tags_move_daemons_and_outlive_the_agent(fleet: Fleet) -> None:
     one.wait("daemon.started", daemon="store")
     wanted = {"role": "db", "rack": "2"}
     wait_until(lambda: fleet.rows("two")["one"]["tags"] == wanted, "the other node sees them")
-    assert "has these tags already" in str(run_op(fleet, "tag", "one", "role=db")["reason"])
+    assert "already has these tags" in str(run_op(fleet, "tag", "one", "role=db")["reason"])
     one.stop()
     one.start().wait("daemon.started", daemon="store")
     assert fleet.rows("one")["one"]["tags"] == wanted

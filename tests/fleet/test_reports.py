@@ -51,7 +51,7 @@ def test_wrong_report_gets_one_line_and_a_right_one_is_listed(fleet: Fleet) -> N
     for words, zone, why in (
         ((url, "--report", "weekly"), "UTC", "as in a crontab"),
         ((url, "--report", "@weekly"), "CET-1CEST", "TZ=Europe/Berlin"),
-        (("http://127.0.0.1:9/", "--ping", "1m", "--report", "@weekly"), "UTC", "gets no messages"),
+        (("http://127.0.0.1:9/", "--ping", "1m", "--report", "@weekly"), "UTC", "gets no notifications"),
         (("goalert://127.0.0.1:9/key", "--report", "@weekly"), "UTC", "would open an incident"),
     ):
         done = fleet.qd("contacts", "add", "phone", "--no-test", *words, TZ=zone)

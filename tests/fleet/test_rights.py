@@ -97,7 +97,7 @@ def test_spec_leaves_limited_hosts_out_and_misses_nothing_there(mesh: Fleet) -> 
     }
     assert 'observe has max_role = "observe"' in next(row["reason"] for row in daemons if row["node"] is None)
     assert "daemon three runs on 1 of 3 nodes" in qd(mesh, "services --via admin").stderr
-    assert 'refuses it: has max_role = "observe"' in qd(mesh, "drain observe --dry-run").stdout
+    assert 'will refuse: has max_role = "observe"' in qd(mesh, "drain observe --dry-run").stdout
 
 
 def test_view_of_processes_says_that_it_is_cut_and_filters_more_than_it_shows(mesh: Fleet) -> None:

@@ -44,7 +44,7 @@ def test_alerts_follow_their_routes_across_a_failover(fleet: Fleet) -> None:
         add_contact(fleet, "boss", boss.url, "--no-test", "--no-builtin")
         applied = apply("--yes", **later)
         assert applied.returncode == 0, applied.stderr
-        assert "dba would lose the hours" in applied.stderr and "nobody covers" in applied.stderr
+        assert "dba would lose the hours" in applied.stderr and "no contact covers" in applied.stderr
 
         db.signal(signal.SIGKILL)
         wait_until(lambda: row_of_db().get("upcoming"), "the alert waits", 60)

@@ -66,7 +66,7 @@ def test_contact_and_secret_reach_the_hosts_and_show_nowhere(
             refused.returncode == 1 and refused.stderr.count("\n") == 1 and "answered 500" in refused.stderr
         )
         listed = fleet.qd("contacts", "--json")
-        assert json.loads(listed.stdout) == [] and "nobody would be notified" in listed.stderr
+        assert json.loads(listed.stdout) == [] and "no contact would be notified" in listed.stderr
         receiver.status = 200
         assert (
             fleet.qd("contacts", "add", "phone", url).returncode == 0
@@ -148,7 +148,7 @@ def test_wrong_input_gets_one_line_and_changes_nothing(fleet: Fleet, tmp_path: P
     )
     refused = apply_daemon(fleet, tmp_path, '[[alert]]\nname = "x"\nwhen = "fleet"\nto = ["outside"]\n')
     assert refused.returncode and "--ping" in refused.stderr
-    assert "nobody would be notified" in fleet.qd("contacts").stderr
+    assert "no contact would be notified" in fleet.qd("contacts").stderr
     assert fleet.qd("contacts", "add", "phone", "json://127.0.0.1:9/", "--no-test").returncode == 0
     wait_until(lambda: "only one host can send" in fleet.qd("contacts").stderr, "the warning changes")
     (fleet.home / "config" / "contacts").mkdir()

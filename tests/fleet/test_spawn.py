@@ -73,7 +73,10 @@ def test_node_that_hangs_is_named_and_started_again(fleet: Fleet) -> None:
     first = fleet.qd_json("spawn", "--name", "x")
     os.kill(first["pid"], signal.SIGSTOP)
     reported = fleet.qd("nodes")
-    assert reported.returncode == 3 and f"x: its process {first['pid']} hangs" in reported.stderr
+    assert (
+        reported.returncode == 3
+        and f"x: its process {first['pid']} is running but doesn't respond" in reported.stderr
+    )
     assert "qd spawn --mesh alpha --name x" in reported.stderr
     home = Home.open(fleet.home)
     with pytest.raises(Hanging):  # `qd deploy` names it, too

@@ -91,7 +91,7 @@ def test_ssh_command_is_answered_and_no_other_program_runs(gateway: Agent, tmp_p
         "jobs cancel 01K5": "qd: jobs: ",
         f"touch {mark}": "touch: not available over ssh",
         f"audit --export {tmp_path}/audit": "no files are read or written",
-        f"nodes --home {gateway.fleet.home}": "only this agent can be asked",
+        f"nodes --home {gateway.fleet.home}": "only this agent can be queried",
         "drain gw": "connect again with `ssh -A`",
     }
     status, out, errors = run_over_ssh(gateway, typed="\n".join(["fleet", *refused, "quit"]))
@@ -112,7 +112,7 @@ def test_plain_console_on_the_host_prints_the_same_lines(gateway: Agent) -> None
         env=gateway.env,
     )
     assert done.returncode == 0 and "mesh alpha: 1 node, 1 alive\nnothing is wrong\n" in done.stdout
-    assert "no log is named" not in done.stderr and "alive" in done.stdout.rpartition("gateway of alpha")[2]
+    assert "no log specified" not in done.stderr and "alive" in done.stdout.rpartition("gateway of alpha")[2]
     assert "gw: alive" in done.stdout and "gateway of alpha" in done.stdout
 
 
@@ -163,7 +163,7 @@ def test_session_ends_with_a_sentence_when_its_agent_stops(gateway: Agent) -> No
     ) as following:
         assert following.stdout and following.stderr and following.stdout.readline()
         gateway.signal(signal.SIGTERM)
-        assert b"the agent of gw stops; connect again when it is back" in following.stderr.read()
+        assert b"the agent of gw is stopping; reconnect when it is back" in following.stderr.read()
     gateway.wait_exit()
     gateway.start().wait("node.ready")
 

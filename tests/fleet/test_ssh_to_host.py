@@ -67,8 +67,7 @@ def test_host_without_a_route_is_reached_by_ssh_through_the_gateway(tmp_path: Pa
                 )
                 far.fleet.agents["c"].signal(signal.SIGKILL)
                 assert (
-                    b"c: the connection was lost, because an agent on its way stopped"
-                    in connected.stderr.read()
+                    b"c: the connection was lost because a relaying agent stopped" in connected.stderr.read()
                 )
 
 

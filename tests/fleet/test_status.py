@@ -34,7 +34,7 @@ def test_status_is_well_until_a_daemon_crashes_and_hosts_die(fleet: Fleet, tmp_p
 
     wait_until(lambda: not trouble(), "a status without trouble")
     wait_until(
-        lambda: fleet.qd("status").stdout.splitlines()[0] == "3 hosts: all is well", "the same in words"
+        lambda: fleet.qd("status").stdout.splitlines()[0] == "3 hosts: all healthy", "the same in words"
     )
 
     (tmp_path / "spec.toml").write_text(CRASHING)

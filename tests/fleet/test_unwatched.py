@@ -45,7 +45,7 @@ def test_check_that_loses_its_verdict_is_named_beside_all_is_well_and_rings(
         check += 'secrets = { Authorization = "token" }\n'
         apply(fleet, tmp_path, check)
         assert "secret token is missing" in wait_until(lambda: lost(fleet).get("api"), "its row")["reason"]
-        wait_until(lambda: "all is well, but not watched: check api" in fleet.qd("status").stdout, "the note")
+        wait_until(lambda: "all healthy, but not watched: check api" in fleet.qd("status").stdout, "the note")
         status = json.loads(fleet.qd("status", "--json").stdout)
         assert [row["subject"] for row in status["unwatched"] if row["lost"]] == ["api"]
         (pending,) = wait_until(lambda: fleet.qd_json("alerts"), "the pending alert")

@@ -141,7 +141,7 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(
     copied = fleet.qd("copy", str(secret), f"old-0.2.0:{place}")
     assert copied.returncode == 0 and place.stat().st_mode & 0o777 == 0o644
     assert "an older version that can't keep mode and owner (now 644" in copied.stderr
-    assert "closed to others here" in copied.stderr
+    assert "not world-readable here" in copied.stderr
     place.chmod(0o600)
     assert fleet.qd("copy", str(secret), f"new:{place}").returncode == 0
     assert place.stat().st_mode & 0o777 == 0o600
@@ -411,7 +411,7 @@ def test_old_host_that_cannot_read_the_spec_leaves_commands_and_alerts_to_a_newe
     wait_until(lambda: asked() == (True, [("port", "down")]), "the newer agent of this home answers")
     if is_since(version, "0.4.0"):
         said = fleet.qd("status", "--via", "a-old").stdout
-        assert "but not watched: newer checks" in said and "ask with --via new" in said, said
+        assert "but not watched: newer checks" in said and "use --via new" in said, said
 
     home, entries = Home.open(fleet.home), [fleet.entry(old), fleet.entry(new)]
     for entry in entries:  # as on the operator's machine, where the old host has answered last

@@ -304,7 +304,7 @@ def _outcome(outcome: ExecResult) -> tuple[str, str]:
     if outcome["result"] == "done":
         return f"exit {outcome.get('status')}", ""
     if outcome["result"] == "timed_out":
-        return "timed out; the outcome is unknown", ""
+        return "ended at its time limit; its outcome is unknown", ""
     code = f" ({outcome['code']})" if outcome["code"] else ""
     return str(outcome["result"]), f"{outcome['reason']}{code}"
 

@@ -158,7 +158,7 @@ async def _connect(scope: Scope, text: str) -> None:
             await _carry(tunnel)
         except Unreachable as error:
             raise Unreachable(
-                f"{target.name}: the connection was lost, because an agent on the route stopped; connect again"
+                f"{target.name}: the connection was lost because a relaying agent stopped; connect again"
             ) from error
 
 

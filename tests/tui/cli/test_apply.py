@@ -216,7 +216,7 @@ def stranger(tmp_path: Path) -> str:
 
 def test_spec_is_signed_and_handed_over_with_what_it_changes(qd: Qd, agent: JudgingAgent) -> None:
     assert qd(SPEC) == 0, qd.err
-    assert "spec of mesh alpha, in force: none" in qd.err
+    assert "spec of mesh alpha, active: none" in qd.err
     assert "+ daemon web on alpha.compute.c1\n" in qd.err and "@ alpha.compute.c1: starts web" in qd.err
     assert qd.out.startswith("apply alpha: done, 1 node, ")
     (asked,) = agent.asked
@@ -270,7 +270,7 @@ def test_daemon_that_fits_nowhere_is_told_before_anything_is_sent(qd: Qd, agent:
 
 def test_invalid_spec_accepted_by_older_version_is_still_shown(qd: Qd, agent: JudgingAgent) -> None:
     old = '[[daemon]]\nname = "web"\ncommand = ["web"]\ncwd = "srv"\n'
-    assert qd(old) == 2 and "`cwd`: 'srv' is relative; write it from / on" in qd.err
+    assert qd(old) == 2 and "`cwd`: 'srv' is relative; use an absolute path" in qd.err
     qd(old.replace("srv", "/srv"))
     op, by, _ = agent.ledger.specs[-1]
     agent.ledger.specs[-1] = (op, by, old.encode())
@@ -280,7 +280,7 @@ def test_invalid_spec_accepted_by_older_version_is_still_shown(qd: Qd, agent: Ju
 
 def test_same_spec_again_is_told_to_change_nothing(qd: Qd, agent: JudgingAgent) -> None:
     qd(SPEC)
-    assert qd(SPEC) == 0 and "in force: by " in qd.err and "ago, nothing changes" in qd.err
+    assert qd(SPEC) == 0 and "active: by " in qd.err and "ago, nothing changes" in qd.err
     assert len(agent.ledger.specs) == 2
 
 
@@ -289,12 +289,12 @@ def test_same_spec_again_is_told_to_change_nothing(qd: Qd, agent: JudgingAgent) 
     [
         (
             "[[daemon]]\nname='web'\ncmd=['x']",
-            "spec.toml: line 3: daemon web: no key `cmd`; did you mean `command`?",
+            "spec.toml: line 3: daemon web: unknown key `cmd`; did you mean `command`?",
         ),
         ("[[daemon]", "spec.toml: line 1: "),
         (
             "",
-            "spec.toml: it has no table, so all daemons would be stopped; if you want that, write `daemon = []`",
+            "spec.toml: the spec has no tables, so all daemons would be stopped; if you want that, write `daemon = []`",
         ),
         ("x" * 300_000, "spec.toml: larger than 262144 bytes"),
     ],
@@ -464,7 +464,7 @@ def test_other_mesh_is_reached_by_way_of_a_node_of_it(qd: Qd, home: Home) -> Non
         agent.judges_for("c1" * 8)
         assert qd(OTHER, "--mesh", "alpha") == 0
         assert agent.asked[-1]["target"] == "c1" * 8
-        assert "the spec in force can't be read through mesh gamma, so the changes can't be shown" in qd.err
+        assert "the active spec can't be read through mesh gamma, so the changes can't be shown" in qd.err
         assert len(agent.ledger.specs) == 2
         assert qd(None, "--show", "--mesh", "alpha") == 1 and "can't be read" in qd.err
 
@@ -494,6 +494,6 @@ def test_answer_no_sends_nothing(qd: Qd, agent: JudgingAgent, monkeypatch: pytes
 def test_alert_that_notifies_nobody_gets_a_warning(agent: JudgingAgent, qd: Qd) -> None:
     for keys, warns in (("", True), ("to = []", False), ("enabled = false", False)):
         assert qd(f'[[alert]]\nname = "hot"\nwhen = "fleet temperature>85"\n{keys}', "--dry-run") == 0
-        assert ("it notifies nobody" in qd.out) is warns
+        assert ("notifies no contact" in qd.out) is warns
     example = tomllib.loads((Path(__file__).parents[3] / "examples/homelab.toml").read_text(encoding="utf-8"))
     assert all(alert["to"] for alert in example["alert"])

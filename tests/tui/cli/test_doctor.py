@@ -40,7 +40,7 @@ WELL = {"python": {"version": "3.13.1", "path": "/p", "bundled": True}, "self_te
     [
         ({}, WELL, True, "started a program"),
         ({}, {**WELL, "self_test": {**PASSED, "ok": False}}, False, "failed at 19"),
-        ({}, {**WELL, "self_test": None}, None, "has none yet"),
+        ({}, {**WELL, "self_test": None}, None, "not run yet"),
         (
             {"state": "degraded", "reason": "read-only", "causes": [{"code": "other"}]},
             WELL,

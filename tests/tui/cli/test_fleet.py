@@ -31,12 +31,12 @@ def test_daemons_json_has_every_promised_key_and_silent_nodes_are_on_stderr(
     agent.silent = ["alpha.compute.c1"]
     [found] = qd.json("daemons")
     assert set(found) >= DAEMON_KEYS and found["status"] == "up" and found["pid"] is None
-    assert "no answer from 1 node: alpha.compute.c1" in qd.err
+    assert "no response from 1 node: alpha.compute.c1" in qd.err
 
 
 def test_confirm_names_each_host_on_which_an_unknown_change_may_wait(agent: CannedAgent, qd: Qd) -> None:
     assert qd("confirm", "k3f9a2xy") != 0
-    assert "no answer from 1 node: web-1; pending changes there will be rolled back" in qd.err
+    assert "no response from 1 node: web-1; pending changes there will be rolled back" in qd.err
     assert "web-2 refused: too many calls (busy); pending changes there will be rolled back" in qd.err
     assert "web-3 runs an older version" in qd.err and "no such change is awaiting" in qd.err
 
@@ -46,7 +46,7 @@ def test_daemons_table_is_trouble_first_and_safe_to_print(agent: CannedAgent, qd
     agent.daemons = [daemon("web", "alpha.b.1", 1), bad]
     assert qd("daemons") == 0
     lines = qd.out.splitlines()
-    assert lines[1].startswith("↻ bad") and "started again in 0:20" in lines[2] and "\x1b" not in qd.out
+    assert lines[1].startswith("↻ bad") and "restarts in 0:20" in lines[2] and "\x1b" not in qd.out
     assert qd("daemons", "--mesh", "nosuch") == 2
     agent.daemons = []
     assert qd("daemons") == 0 and qd.out == "no daemons\n"
@@ -212,7 +212,7 @@ def test_view_of_daemons_tells_people_of_failed_units_too(home: Home, qd: Qd) ->
     agent.daemons = [daemon("web", "alpha.b.1", 1)]
     with agent:
         assert qd("view", "daemons") == 0 and "nginx.service" in qd.out and "web" in qd.out
-        assert "no answer from 1 node: beta.b.2" in qd.err, "its failed units may be missing"
+        assert "no response from 1 node: beta.b.2" in qd.err, "its failed units may be missing"
         assert [row["name"] for row in qd.json("view", "daemons")] == ["web"]
         assert [row["name"] for row in qd.json("view", "services")] == ["nginx.service", "web"]
 
