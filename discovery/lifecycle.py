@@ -1,6 +1,6 @@
 """Node states: the seven states, the legal transitions, and the kinds of evidence for an absence.
 
-`MOVES` is the only table of legal transitions; the diagram in docs/internals/design.md is made from it.
+`MOVES` is the only table of legal transitions; a test compares docs/internals/design.md with it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Documentation matches the code: links, names of modules, specs, the service unit and the diagram of states."""
+"""Documentation matches the code: links, names of modules, specs, the service unit and the table of states."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ import pytest
 
 from agent.process.systemd_unit import unit_text
 from agent.spec.parser import read_spec
-from discovery.lifecycle import MOVES, State
-from tests.manual import DOCS, MANUAL, ROOT, TEXTS, setup_example
+from discovery.lifecycle import MOVES, Actor, State
+from tests.manual import DOCS, ROOT, TEXTS, setup_example
 from tui.cli.program import command_first, program, split_verbose
 
 PAGES = (ROOT / "CHANGELOG.md", *TEXTS)
@@ -154,20 +154,17 @@ def test_command_and_options_that_a_sentence_names_exist(page: Path) -> None:
         assert [option for option in named if option not in {*known, "--help"}] == [], f"qd {name}{rest}"
 
 
-def diagram() -> str:
-    """Returns the table of transitions as a Mermaid state diagram, for the docs."""
-    lines = ["stateDiagram-v2", "    [*] --> Joining"]
-    lines += [
-        f"    {a.name.title()} --> {b.name.title()}: {by}"
-        for (a, b), by in MOVES.items()
-        if a is not State.DEAD
-    ]
-    lines += ["    Dead --> Joining: higher incarnation", "    Leaving --> [*]"]
-    return "\n".join(lines)
+def transition_table() -> str:
+    """Returns the legal state transitions as a Markdown table, with one column per actor."""
+    rows = [["from", *(f"to, by the {actor}" for actor in Actor)], ["---"] * (1 + len(Actor))]
+    for old in State:
+        cells = [", ".join(new.word for new in State if MOVES.get((old, new)) is actor) for actor in Actor]
+        rows.append([f"**{old.word}**", *(cell or "–" for cell in cells)])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
-def test_design_shows_the_diagram_of_the_table_of_moves() -> None:
-    assert diagram().strip() in MANUAL
+def test_design_shows_the_legal_state_transitions() -> None:
+    assert f"\n\n{transition_table()}\n\n" in TEXTS[DOCS / "internals/design.md"]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
