@@ -10,6 +10,7 @@ ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 TEXTS = {page: page.read_text(encoding="utf-8") for page in (ROOT / "README.md", *sorted(DOCS.rglob("*.md")))}
 README = TEXTS[ROOT / "README.md"]
+TUTORIAL = TEXTS[DOCS / "guides/tutorial.md"]
 MANUAL = "\n".join(TEXTS.values())
 
 
@@ -46,9 +47,9 @@ def setup_example(start: str) -> str:
     return example(start, page_with("PACKAGE_URL"))
 
 
-def example_lines(text: str) -> set[str]:
+def example_lines(text: str) -> list[str]:
     """Returns the lines of the indented examples, without their comments."""
-    return {re.split(r"\s+# ", line)[0] for line in re.findall(r"^    (\S.*)", text, re.MULTILINE)}
+    return [re.split(r"\s+# ", line)[0] for line in re.findall(r"^    (\S.*)", text, re.MULTILINE)]
 
 
 def printed_lines(text: str) -> set[str]:

@@ -155,10 +155,13 @@ def receiver_programs() -> Path:
 
 def dependency_wheels() -> Path:
     """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the versions of requirements.txt:
-    for the operator's Python and for the agent's. It includes the extra `nats`, for tests that install it."""
+    for the operator's Python and for the agent's. It includes the extra `nats` and the build backend, for tests that
+    install them."""
     pins = "\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", (ROOT / "requirements.txt").read_text(), re.MULTILINE))
-    project = loads((ROOT / "pyproject.toml").read_text())["project"]
+    pyproject = loads((ROOT / "pyproject.toml").read_text())
+    project = pyproject["project"]
     wanted = project["dependencies"] + project["optional-dependencies"]["nats"]
+    wanted += pyproject["build-system"]["requires"]
 
     def make(folder: Path) -> None:
         folder.mkdir()

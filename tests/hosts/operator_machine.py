@@ -14,6 +14,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from uv import find_uv_bin
+
 from tests.fleet.terminal import Terminal
 from tests.hosts.downloads import ROOT, agent_python, dependency_wheels, made_once, run
 from tests.hosts.nspawn_hosts import USER, HostNetwork
@@ -32,6 +34,7 @@ python3 -m venv --without-pip ~/.local/quarterdeck
 ~/.local/quarterdeck/bin/python $(ls /srv/wheels/pip-*.whl)/pip install --quiet pip quarterdeck
 """
 """The template has no python3-venv, so pip comes from its wheel."""
+UV_SETTINGS = 'offline = true\nno-index = true\nfind-links = ["/srv/wheels"]\n'
 
 
 def build_wheel(source: Path, folder: Path) -> None:
@@ -64,17 +67,37 @@ class Operator:
         if shared:
             self._install(shared)
 
-    def _install(self, shared: Path) -> None:
+    @classmethod
+    def with_checkout(cls, network: HostNetwork) -> Operator:
+        """Returns an operator who has uv but hasn't installed Quarterdeck. Commands run in a copy of the source tree."""
+        network.up("laptop")
+        operator = cls(network)
+        operator._prepare()
+        machine = operator.machine
+        shutil.copy(find_uv_bin(), machine.root / "usr/local/bin")
+        machine.write("etc/uv/uv.toml", UV_SETTINGS)
+        run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-d", machine.root / "srv", cwd=ROOT)
+        operator.output(
+            "mkdir checkout && tar -xf /srv/quarterdeck-*.tar.gz -C checkout --strip-components 1"
+        )
+        operator.write(".profile", f"{PROFILE}export PATH=~/.local/bin:$PATH\ncd ~/checkout\n")
+        return operator
+
+    def _prepare(self) -> None:
+        """Provides the ssh key, and local copies of everything that the user would download."""
         network = self.network
         self.write(".profile", PROFILE)
         self.write(".ssh/config", "StrictHostKeyChecking accept-new\n")
         self.write(".ssh/id_ed25519", (network.folder / "key").read_text()).chmod(0o600)
         self.write(".ssh/id_ed25519.pub", (network.folder / "key.pub").read_text())
-        wheels = shutil.copytree(dependency_wheels(), self.machine.root / "srv/wheels")
+        shutil.copytree(dependency_wheels(), self.machine.root / "srv/wheels")
         _make_mirror(self.machine.root / "srv/python")
 
+    def _install(self, shared: Path) -> None:
+        self._prepare()
+
         def install(folder: Path) -> None:
-            build_wheel(ROOT, wheels)
+            build_wheel(ROOT, self.machine.root / "srv/wheels")
             self.output(INSTALL)
             run("cp", "-a", self.home / ".local", folder)
 

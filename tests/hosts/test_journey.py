@@ -12,12 +12,12 @@ from contextlib import closing
 
 import pytest
 
-from tests.fleet.terminal import Terminal
+from tests.hosts.manual_user import User
 from tests.hosts.nspawn_hosts import NspawnHost
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
 from tests.hosts.repositories import AptRepository
-from tests.manual import MANUAL, README, block_with, printed_lines
+from tests.manual import README, block_with, printed_lines
 from tests.needs import needs
 from tests.tui.cli.test_import_checks import SCHEMA
 from tests.waiting import wait_until
@@ -27,29 +27,6 @@ pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]
 HOSTS = ("web-1", "web-2", "db-1")
 STATE, TOPIC = "/var/lib/quarterdeck/state", "lab-7f3k"
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
-
-
-class User:
-    """A reader of the manual, who types its commands on the operator's machine."""
-
-    def __init__(self, operator: Operator) -> None:
-        self._operator = operator
-        self._printed = printed_lines(MANUAL)
-        self.typed: set[str] = set()
-
-    def _filled(self, line: str, values: dict[str, str]) -> str:
-        assert line in self._printed, f"no page has this line: {line}"
-        self.typed.add(line)
-        return re.sub(r"\b[A-Z]+\b", lambda word: values.get(word[0], word[0]), line)
-
-    def types(self, line: str, flags: str = "", **values: str) -> str:
-        """Returns the output of a printed line, which has to succeed. `values` replace words such as NODE. `flags` only
-        shorten its waits."""
-        return self._operator.output(f"{self._filled(line, values)} {flags}")
-
-    def opens(self, line: str, **values: str) -> Terminal:
-        """Returns a terminal that runs a printed line."""
-        return self._operator.terminal(self._filled(line, values))
 
 
 @pytest.fixture(scope="module")
@@ -322,21 +299,6 @@ def test_site_that_refuses_is_down_from_all_hosts(user: User, operator: Operator
         lambda: "down from 3 of 3 hosts: connection refused" in user.types("qd checks state:down"), "down", 60
     )
     assert all(name in user.types("qd check shop") for name in HOSTS)
-    operator.write("fleet.toml", spec)
-    user.types("qd apply fleet.toml")
-
-
-def test_suggested_checks_are_up(user: User, operator: Operator) -> None:
-    spec = operator.output("cat fleet.toml")
-    user.types("qd apply --show >fleet.toml")
-    user.types("qd suggest >>fleet.toml")
-    user.types("qd apply fleet.toml")
-    wanted = {f"{name}-{service}" for name in HOSTS for service in ("nginx", "ssh")}
-    wait_until(
-        lambda: wanted <= {row["name"] for row in operator.ask("checks") if row["state"] == "up"},
-        "all are up",
-        120,
-    )
     operator.write("fleet.toml", spec)
     user.types("qd apply fleet.toml")
 
