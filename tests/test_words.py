@@ -1,13 +1,15 @@
-"""Checks the words of the manual, the help and the console. Code and pages for developers may use more terms, such as
-incarnation and replica."""
+"""Checks the words of the manual, the help, the console and the messages. Code and pages for developers may use more
+terms, such as incarnation and replica."""
 
 from __future__ import annotations
 
+import ast
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import click
+import pytest
 
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS
 from agent.views.event_text import KIND_TEXTS
@@ -43,6 +45,24 @@ INSTEAD = {
 }
 """Words that readers don't know or have to read twice, each with a replacement."""
 
+INSTEAD_IN_MESSAGES = {
+    "is well": "is healthy",
+    "are well": "are healthy",
+    "in trouble": "has a problem",
+    "of trouble": "of problems",
+    "nobody would": "no contact would",
+    "is in force": "is active, is firing",
+    "spec in force": "active spec",
+    "out of reach": "unreachable",
+    "out of sight": "unreachable",
+    "did not answer": "did not respond",
+    "by hand": "manually",
+    "went back": "rolled back",
+    "own line": "uplink",
+    "anew": "again",
+}
+"""Phrases that no string in the source may contain, each with a replacement."""
+
 ROOT = Path(__file__).parents[1]
 FOR_DEVELOPERS = {"architecture.md", "design.md", "node-loop.md", "wire.md"}
 
@@ -76,3 +96,34 @@ def test_texts_use_words_that_readers_know() -> None:
     unclear = re.compile(rf"\b({'|'.join(INSTEAD)})\b", re.IGNORECASE)
     found = {where: match[0] for where, text in operator_texts() if (match := unclear.search(text))}
     assert found == {}, "INSTEAD has words to use"
+
+
+def unclear_phrases(source: str) -> list[tuple[int, str]]:
+    """Returns (line, phrase) for each unclear phrase in a module's string literals, except docstrings."""
+    lowered = source.lower()
+    suspects = [phrase for phrase in INSTEAD_IN_MESSAGES if phrase in lowered]
+    if not suspects:  # parsing every module would take seconds
+        return []
+    unclear = re.compile(rf"\b({'|'.join(suspects)})\b")
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    found = []
+    for node in nodes:
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings:
+            found += [(node.lineno, phrase) for phrase in unclear.findall(node.value.lower())]
+    return found
+
+
+def test_phrases_are_found_in_messages_but_not_in_comments() -> None:
+    source = '"""All is well."""\nsay(f"{name}: Out of reach")  # by hand\nsay("unknown line")\n'
+    assert unclear_phrases(source) == [(2, "out of reach")]
+
+
+@pytest.mark.parametrize("package", ["agent", "discovery", "tui"])
+def test_messages_use_standard_terms(package: str) -> None:
+    found = [
+        f"{path.relative_to(ROOT)}:{line}: replace {phrase!r} with {INSTEAD_IN_MESSAGES[phrase]!r}"
+        for path in sorted((ROOT / package).rglob("*.py"))
+        for line, phrase in unclear_phrases(path.read_text(encoding="utf-8"))
+    ]
+    assert not found, "\n".join(found)

@@ -53,7 +53,7 @@ def test_first_deploy_brings_agents_on_a_python_of_their_own(user: User, operato
     user.types("qd deploy root@web-1 root@web-2 root@db-1 --mesh lab")
     table = user.types("qd nodes")
     wait_until(
-        lambda: "3 hosts: all is well" in user.types("qd status", "|| true"), "a status without trouble"
+        lambda: "3 hosts: all healthy" in user.types("qd status", "|| true"), "a status without problems"
     )
     assert set(operator.states()) == set(HOSTS) and operator.left_running() == ""
     for name in HOSTS:
@@ -79,7 +79,7 @@ def test_console_shows_all_hosts(user: User, operator: Operator) -> None:
 def test_phone_gets_a_test_and_becomes_a_contact(
     user: User, operator: Operator, receivers: Receivers
 ) -> None:
-    assert "nobody would be notified" in user.types("qd doctor")
+    assert "no contact would be notified" in user.types("qd doctor")
     refused = operator.qd("contacts", "add", "phone", f"ntfys://ntfy.sh/{TOPIC}")
     assert refused.returncode == 1 and "certificate is not trusted" in refused.stderr
     receivers.install_certificate()
@@ -426,7 +426,7 @@ def test_undeploy_leaves_nothing_on_the_hosts(
     assert "web-2" not in operator.states()
     user.types("qd undeploy HOST", HOST="root@web-1")
     last = operator.qd("undeploy", "db-1")  # the name of its node
-    assert last.returncode == 0 and "no host any more" in last.stderr, last.stderr
+    assert last.returncode == 0 and "no hosts left" in last.stderr, last.stderr
     assert "qd forget" not in last.stderr and "rotate-key" not in last.stderr
     assert "qd deploy" in (told := operator.qd("status").stderr) and "a host is on" not in told, told
     for host in hosts:
