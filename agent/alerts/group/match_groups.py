@@ -121,3 +121,7 @@ class MatchGroups:
     def rows_of(self, group: AlertKey) -> list[AlertKey]:
         """Returns the matching rows behind an alert."""
         return sorted(self._rows_of.get(group, ()))
+
+    def matches_of(self, key: AlertKey) -> list[Problem]:
+        """Returns the problems of a group's rows, or the problem of the single row with this key."""
+        return [self.rows[each] for each in self.rows_of(key) or [key] if each in self.rows]

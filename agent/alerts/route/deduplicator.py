@@ -276,7 +276,8 @@ class Deduplicator:
         """
         related = [alert, *self._folded_into(alert)]
         is_handled = any(
-            each.id in self._tracker.state.acks or self._tracker.is_muted(each, self._now) for each in related
+            each.id in self._tracker.state.acks or self._tracker.mutes.is_muted(each, self._now)
+            for each in related
         )
         if is_handled or not alert.is_firing:
             return None
@@ -339,7 +340,7 @@ class Deduplicator:
             is_same_time = abs((alert.over_ms or 0) - other.over_ms) <= SAME_TIME_MS
             if (
                 is_same_time
-                and not self._tracker.is_muted(other, self._now)
+                and not self._tracker.mutes.is_muted(other, self._now)
                 and self._router.was_notified(other, receiver)
             ):
                 return True

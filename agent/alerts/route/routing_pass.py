@@ -157,7 +157,7 @@ class RoutingPass:
 
     def _update_muting(self, alert: Alert) -> Alert:
         """Returns the alert with its fields for silences and planned work brought up to date."""
-        is_muted = self._tracker.is_muted(alert, self._now)
+        is_muted = self._tracker.mutes.is_muted(alert, self._now)
         # `owed` is False if the alert has been muted ever since it fired.
         if not alert.owed and not is_muted and self._tracker.is_confirmed(alert):
             # The problem has outlasted its silence, so a notification is due after all.
@@ -165,7 +165,7 @@ class RoutingPass:
         if alert.outlasts_windows and alert.owed and alert.quiet and not is_muted:
             # The wait for the end of a maintenance window doesn't count as a delayed delivery.
             alert = replace(alert, owed_ms=self._now.ms)
-        is_planned = self._tracker.is_planned(alert.name, alert.node_id)
+        is_planned = self._tracker.mutes.is_planned(alert.name, alert.node_id)
         if (alert.quiet, alert.planned) != (is_muted, is_planned):
             alert = replace(alert, quiet=is_muted, planned=is_planned)
         return alert

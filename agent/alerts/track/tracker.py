@@ -12,10 +12,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agent.alerts.collect.event_rows import OUTAGE
 from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.collect.whole_list import WholeList
-from agent.alerts.evaluate.match_hosts import host_ids_of
 from agent.alerts.evaluate.matchers import DEFAULT_RANK, RuleMatcher, has_current_state, is_joining_or_leaving
 from agent.alerts.evaluate.view_rows import ViewRows
 from agent.alerts.group.inhibitor import Inhibitor, LocalNode, is_silent
@@ -32,8 +30,9 @@ from agent.alerts.records.alert_record import (
 )
 from agent.alerts.records.holds import Hold
 from agent.alerts.records.moment import NEVER, Now
-from agent.alerts.silence.muting import Muting, RowsBehind
-from agent.alerts.silence.windows import OpenWindow, Windows
+from agent.alerts.silence.muting import Muting
+from agent.alerts.silence.windows import Windows
+from agent.alerts.track.alert_mutes import AlertMutes
 from agent.alerts.track.missed_failures import MissedFailures
 from agent.alerts.track.resolver import Resolver
 from agent.alerts.track.timers import FIRING_MAX, FLAPS, AlertTimers, PendingMatch, Rule, described_by
@@ -62,8 +61,6 @@ SOON_S = 70.0
 """A pending match that fires within this time suppresses less informative alerts about the same cause."""
 PROBE_BEFORE_S = 3.0
 """How long before a host-down alert fires the host is probed, in case the network has recovered."""
-EVENT_HELD_MS = 167 * 3_600_000
-"""Longest time for which maintenance windows delay an event. Undelivered notifications are dropped after a week."""
 FIRST_CONTACT_MS = 120_000
 """Time after the first contact is added in which problems found by a view's first poll count as pre-existing."""
 
@@ -108,6 +105,14 @@ class AlertTracker:
         self._matchers: dict[str, RuleMatcher] = {}
         self._first_read_ms: dict[str, int] = {}
         """Time at which each view was first read for the present rules."""
+        self.mutes = AlertMutes(
+            self.muting,
+            self._groups,
+            self.timers,
+            matchers=lambda: self._matchers,
+            views=lambda: self.views,
+            read_views=self._first_read_ms,
+        )
         self._muted_causes: dict[str, tuple[str, str | None]] = {}
         """Cause and node of each alert that an operator has acked or silenced, by its id."""
         self._absent_since: dict[str, float] = {}
@@ -285,7 +290,7 @@ class AlertTracker:
         changed = self.timers.due_changes(
             now,
             owned_rules.__contains__,
-            lambda key, match: self._is_muted(key, match, now),
+            lambda key, match: self.mutes.covers(key, match, now),
             lambda match: not (match.is_stale or match.is_recovering) and self.inhibitor.is_sure(match, now),
             self._may_persist,
         )
@@ -364,7 +369,7 @@ class AlertTracker:
                 logger.debug(
                     "alert %s (%s): replaced, because its cause changed while muted", alert.id, alert.name
                 )
-                over, new = self.timers.renew(alert, now, lambda k, m: self._is_muted(k, m, now))
+                over, new = self.timers.renew(alert, now, lambda k, m: self.mutes.covers(k, m, now))
                 changed += [over, self._complete_fired(new, now)]
             elif alert.id in muted:
                 causes[alert.id] = known
@@ -474,8 +479,7 @@ class AlertTracker:
 
     def matches_behind(self, key: AlertKey) -> list[Problem]:
         """Returns the problems of the rows that are grouped into an alert, or of a row that isn't grouped yet."""
-        rows = self._groups.rows
-        return [rows[each] for each in self._groups.rows_of(key) or [key] if each in rows]
+        return self._groups.matches_of(key)
 
     def pending_service_rules(self, check: Problem, until_s: float, now: Now) -> list[str]:
         """Returns the rules that will fire by `until_s` for a service on a port that the check probes."""
@@ -497,7 +501,7 @@ class AlertTracker:
         rules = []
         for key, pending in self.timers.pending.items():
             match = self.timers.matches[key]
-            if pending.until_s <= until_s and is_relevant(match) and not self._is_muted(key, match, now):
+            if pending.until_s <= until_s and is_relevant(match) and not self.mutes.covers(key, match, now):
                 rules.append(key[0])
         return rules
 
@@ -565,80 +569,3 @@ class AlertTracker:
             alert_id = new_alert_id(self._local_node.mesh, key, 0, self._local_node.node)
             since_ms = now.ms - round(match.since_s * 1000)
             yield key, PendingMatch(alert_id, since_ms, NEVER), match, holds.HOST_UNDECIDED
-
-    # --- silences
-
-    def is_muted(self, alert: Alert, now: Now) -> bool:
-        """Returns True if nobody is to be notified about this alert now."""
-        return self._is_muted(alert.key, alert, now)
-
-    def is_planned(self, name: str, node_id: str | None) -> bool:
-        """Returns True if planned work on a node mutes its alerts of the rule `name`."""
-        is_check = name in self._matchers and self._matchers[name].view == "checks"
-        return self.muting.is_planned(node_id) or (is_check and self.muting.has_turn(node_id))
-
-    def _is_muted(self, key: AlertKey, about: Alert | Problem, now: Now) -> bool:
-        if self.is_planned(key[0], about.node_id):
-            return True
-        if self.window_of(key, about, now.ms) is not None:
-            return True
-        if isinstance(about, Alert) and self._may_still_be_silenced(about):
-            return True
-        # A silence for a single alert ends with that alert, so that the resolution is sent.
-        alert_id = about.id if isinstance(about, Alert) and about.is_firing else None
-        return bool(self.muting.silences) and self.muting.is_silenced(
-            key[0], self._rows_behind(key, about), alert_id, now.s
-        )
-
-    def window_of(self, key: AlertKey, about: Alert | Problem, now_ms: int) -> OpenWindow | None:
-        """Returns the maintenance window that mutes an alert or a match, if any."""
-        if not self.muting.windows.open:
-            return None
-        if isinstance(about, Problem):
-            # An event that is muted when it fires is never sent. A window only delays the event's alert.
-            is_exempt = about.is_event or about.is_failed_run
-        elif about.outlasts_windows:
-            is_exempt = now_ms - (about.over_ms or now_ms) >= EVENT_HELD_MS
-        else:
-            is_exempt = not about.is_firing  # Alerts from before the window still resolve.
-        if is_exempt:
-            return None
-        return self.muting.windows.covering(map(self._find_host, self._host_ids_behind(key, about)))
-
-    def _host_ids_behind(self, key: AlertKey, about: Alert | Problem) -> set[str]:
-        """Returns the ids of all hosts that an alert concerns. An empty id stands for a row without a host."""
-        if key[1] == OUTAGE or about.cause == CUT_OFF:
-            return {node_id for node_id in self._fleet if death(node_id) in about.causes}
-        matches = self.matches_behind(key)
-        if about.cause == DEAD or not matches:
-            return {about.node_id or ""}
-        return {node_id for match in matches for node_id in host_ids_of(match, self.views) or [""]}
-
-    def _may_still_be_silenced(self, alert: Alert) -> bool:
-        """Returns True if an alert was muted, and a silence can't be tested without a row that this node hasn't read.
-
-        That happens after a failover.
-        """
-        matcher = self._matchers.get(alert.name)
-        if matcher is None or not alert.quiet or alert.key in self.timers.matches:
-            return False
-        if self.views[matcher.view].last_row(alert.row) is not None:
-            return False
-        is_unread = alert.is_firing or matcher.view not in self._first_read_ms
-        return is_unread and any(silence.tests_rows_of(matcher.view) for silence in self.muting.silences)
-
-    def silence_of(self, alert: Alert, now_s: float) -> str | None:
-        """Returns the locator of the silence that mutes an alert; None if there is none."""
-        return self.muting.locator_of(alert.name, self._rows_behind(alert.key, alert), alert.id, now_s)
-
-    def _rows_behind(self, key: AlertKey, about: Alert | Problem) -> RowsBehind:
-        matcher = self._matchers.get(key[0])
-        view = self.views.get(matcher.view) if matcher is not None else None
-        found = []
-        for each in self._groups.rows_of(key) or [key]:
-            match = self._groups.rows.get(each, about)
-            rows: dict[str, ViewRow | None] = {"fleet": self._fleet.get(match.node_id or about.node_id or "")}
-            if view is not None:
-                rows[view.view] = view.last_row(each[1]) or rows.get(view.view)
-            found.append((match.subject, rows))
-        return found

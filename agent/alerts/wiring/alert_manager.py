@@ -528,11 +528,11 @@ class AlertManager:
         hold = self._loop.delivery.holds.get(alert.id)
         found = self._loop.delivery.routing_fields(alert)
         found["text"] = tracker.as_of_now(alert).text
-        window = tracker.window_of(alert.key, alert, wall_ms())
-        if alert.quiet and tracker.is_planned(alert.name, alert.node_id) and not alert.is_closed:
+        window = tracker.mutes.window_of(alert.key, alert, wall_ms())
+        if alert.quiet and tracker.mutes.is_planned(alert.name, alert.node_id) and not alert.is_closed:
             hold = holds.fill_in(holds.PLANNED, alert.node)
         elif alert.quiet and alert.is_firing:
-            found["silence"] = tracker.silence_of(alert, time.monotonic())
+            found["silence"] = tracker.mutes.silence_of(alert, time.monotonic())
             hold = holds.SILENCED if window is None else holds.fill_in(holds.WINDOW, window.end_text)
         elif window is not None and not alert.is_closed:
             hold = holds.fill_in(holds.WINDOW, window.end_text)

@@ -1,5 +1,7 @@
 """Tests each condition under which one alert suppresses another alert's notification."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -200,7 +202,7 @@ def test_host_counts_as_reported_dead_only_while_its_delivered_alert_fires(host,
 def test_recovery_is_implied_only_by_a_reported_return_of_the_host_at_the_same_time(host, fields, expected):
     returned = replace(HOST_DOWN, **{"over_ms": 950_000, **host})
     alert = replace(NEW, **{"node_id": NODE, "over_ms": 950_000, **fields})
-    found = deduplicator(returned, is_muted=lambda alert, now: alert.id == "muted")
+    found = deduplicator(returned, mutes=SimpleNamespace(is_muted=lambda alert, now: alert.id == "muted"))
     assert found.is_resolved_with_host(alert, RECEIVER, 940_000) == expected
 
 

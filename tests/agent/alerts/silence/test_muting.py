@@ -71,7 +71,7 @@ def test_lifting_one_silence_keeps_the_other(mesh):
     silence(mesh, {"n2": 600, "n3": 600})
     assert notified_hosts(mesh) == []
     for alert in mesh.known_alerts.all_firing():
-        assert mesh.tracker.silence_of(alert, mesh.now_s) == alert.node
+        assert mesh.tracker.mutes.silence_of(alert, mesh.now_s) == alert.node
     silence(mesh, {"n3": 600})
     assert notified_hosts(mesh) == ["n2"]
 

@@ -1,0 +1,129 @@
+"""Decides whether a silence, a maintenance window or planned work mutes a given alert. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from typing import Any
+
+from agent.alerts.collect.event_rows import OUTAGE
+from agent.alerts.collect.view_row import ViewRow
+from agent.alerts.evaluate.match_hosts import host_ids_of
+from agent.alerts.evaluate.matchers import RuleMatcher
+from agent.alerts.evaluate.view_rows import ViewRows
+from agent.alerts.group.match_groups import MatchGroups
+from agent.alerts.records.alert_record import Alert, AlertKey
+from agent.alerts.records.moment import Now
+from agent.alerts.silence.muting import Muting, RowsBehind
+from agent.alerts.silence.windows import OpenWindow
+from agent.alerts.track.timers import AlertTimers
+from agent.core.lists.problem import CUT_OFF, DEAD, Problem, death
+from agent.views.node_row import NodeRow
+
+EVENT_HELD_MS = 167 * 3_600_000
+"""Longest time for which maintenance windows delay an event. Undelivered notifications are dropped after a week."""
+
+
+class AlertMutes:
+    """Finds the rows and hosts behind an alert, and tests them against what `Muting` holds.
+
+    `matchers` and `views` are functions, because each new spec replaces both. `read_views` has the names of the views
+    that have been read since then.
+    """
+
+    def __init__(
+        self,
+        muting: Muting,
+        groups: MatchGroups,
+        timers: AlertTimers,
+        *,
+        matchers: Callable[[], Mapping[str, RuleMatcher]],
+        views: Callable[[], Mapping[str, ViewRows[Any]]],
+        read_views: Container[str],
+    ) -> None:
+        self._muting = muting
+        self._groups = groups
+        self._timers = timers
+        self._matchers = matchers
+        self._views = views
+        self._read_views = read_views
+
+    @property
+    def _fleet(self) -> Mapping[str, NodeRow]:
+        return self._views()["fleet"].rows
+
+    def is_muted(self, alert: Alert, now: Now) -> bool:
+        """Returns True if nobody is to be notified about this alert now."""
+        return self.covers(alert.key, alert, now)
+
+    def is_planned(self, name: str, node_id: str | None) -> bool:
+        """Returns True if planned work on a node mutes its alerts of the rule `name`."""
+        matcher = self._matchers().get(name)
+        is_check = matcher is not None and matcher.view == "checks"
+        return self._muting.is_planned(node_id) or (is_check and self._muting.has_turn(node_id))
+
+    def covers(self, key: AlertKey, about: Alert | Problem, now: Now) -> bool:
+        """Returns True if an alert, or a match that hasn't fired yet, is muted."""
+        if self.is_planned(key[0], about.node_id):
+            return True
+        if self.window_of(key, about, now.ms) is not None:
+            return True
+        if isinstance(about, Alert) and self._may_still_be_silenced(about):
+            return True
+        # A silence for a single alert ends with that alert, so that the resolution is sent.
+        alert_id = about.id if isinstance(about, Alert) and about.is_firing else None
+        return bool(self._muting.silences) and self._muting.is_silenced(
+            key[0], self._rows_behind(key, about), alert_id, now.s
+        )
+
+    def window_of(self, key: AlertKey, about: Alert | Problem, now_ms: int) -> OpenWindow | None:
+        """Returns the maintenance window that mutes an alert or a match, if any."""
+        if not self._muting.windows.open:
+            return None
+        if isinstance(about, Problem):
+            # An event that is muted when it fires is never sent. A window only delays the event's alert.
+            is_exempt = about.is_event or about.is_failed_run
+        elif about.outlasts_windows:
+            is_exempt = now_ms - (about.over_ms or now_ms) >= EVENT_HELD_MS
+        else:
+            is_exempt = not about.is_firing  # Alerts from before the window still resolve.
+        if is_exempt:
+            return None
+        return self._muting.windows.covering(map(self._fleet.get, self._host_ids_behind(key, about)))
+
+    def _host_ids_behind(self, key: AlertKey, about: Alert | Problem) -> set[str]:
+        """Returns the ids of all hosts that an alert concerns. An empty id stands for a row without a host."""
+        if key[1] == OUTAGE or about.cause == CUT_OFF:
+            return {node_id for node_id in self._fleet if death(node_id) in about.causes}
+        matches = self._groups.matches_of(key)
+        if about.cause == DEAD or not matches:
+            return {about.node_id or ""}
+        return {node_id for match in matches for node_id in host_ids_of(match, self._views()) or [""]}
+
+    def _may_still_be_silenced(self, alert: Alert) -> bool:
+        """Returns True if an alert was muted, and a silence can't be tested without a row that this node hasn't read.
+
+        That happens after a failover.
+        """
+        matcher = self._matchers().get(alert.name)
+        if matcher is None or not alert.quiet or alert.key in self._timers.matches:
+            return False
+        if self._views()[matcher.view].last_row(alert.row) is not None:
+            return False
+        is_unread = alert.is_firing or matcher.view not in self._read_views
+        return is_unread and any(silence.tests_rows_of(matcher.view) for silence in self._muting.silences)
+
+    def silence_of(self, alert: Alert, now_s: float) -> str | None:
+        """Returns the locator of the silence that mutes an alert; None if there is none."""
+        return self._muting.locator_of(alert.name, self._rows_behind(alert.key, alert), alert.id, now_s)
+
+    def _rows_behind(self, key: AlertKey, about: Alert | Problem) -> RowsBehind:
+        matcher = self._matchers().get(key[0])
+        view = self._views().get(matcher.view) if matcher is not None else None
+        found = []
+        for each in self._groups.rows_of(key) or [key]:
+            match = self._groups.rows.get(each, about)
+            rows: dict[str, ViewRow | None] = {"fleet": self._fleet.get(match.node_id or about.node_id or "")}
+            if view is not None:
+                rows[view.view] = view.last_row(each[1]) or rows.get(view.view)
+            found.append((match.subject, rows))
+        return found
