@@ -34,14 +34,19 @@ class EngineSockets(NamedTuple):
     notes: list[str]
 
 
-def find_engines() -> EngineSockets:
-    """Finds the sockets of Docker and Podman, or only the socket in `DOCKER_HOST` if that is set. Does blocking I/O."""
+def find_engines(*, explain_missing: bool = True) -> EngineSockets:
+    """Finds the sockets of Docker and Podman, or only the socket in `DOCKER_HOST` if that is set. Does blocking I/O.
+
+    `explain_missing` also searches for containers that no socket shows, which costs more than finding the sockets.
+    """
     if machine().is_isolated:
         return EngineSockets([], [])
     if configured := os.environ.get("DOCKER_HOST", ""):
         return _configured_socket(configured)
     uid = os.geteuid()
     found, notes = _default_sockets(uid)
+    if not explain_missing:
+        return EngineSockets(found, notes)
     has_podman_socket = any("podman" in str(path) for path in found)
     if not has_podman_socket:
         note = _podman_note(uid, bool(found))

@@ -224,7 +224,7 @@ def _containers_changed_ns() -> int | None:
     Returns None if the host has another engine, which must be polled. Polling Podman is avoided, because each request
     starts its service and adds lines to the journal.
     """
-    if any("podman" not in str(path) for path in find_engines().found):
+    if any("podman" not in str(path) for path in find_engines(explain_missing=False).found):
         return None
     if os.geteuid() == 0:
         exits = Path("/run/libpod/exits")
