@@ -39,6 +39,7 @@ BACK_WITHIN_S = 180  # states.md: a host that was shut down
 POWER_CUT_S = 180  # alerts.md: the wait for all hosts
 JOB_HEALTH_S = 300  # jobs.md: a host has to be as well as before
 MISSED_S = 10  # patches.md: from the close of a window that couldn't begin to its row
+JOB_GRACE_S = 30  # jobs.md: a host's alerts stay muted this long after its turn
 JOB_REBOOT_S = 600  # jobs.md: a host has to be back
 
 

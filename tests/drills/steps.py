@@ -286,6 +286,12 @@ def heartbeat(name: str, every: str, grace: str, more: str = "") -> str:
     return f'[[check]]\nname = "{name}"\nheartbeat = "{every}"\ngrace = "{grace}"\n{more}\n'
 
 
+def move_backup_to_last_minute(lab: Lab) -> None:
+    """Reschedules the heartbeat to a time of day that has just passed, 10 to 70 seconds ago."""
+    at = time.gmtime(time.time() - 10)
+    lab.operator.apply(heartbeat("backup", f"{at.tm_min} {at.tm_hour} * * *", "5s", 'timezone = "UTC"'))
+
+
 def site(directives: str, certificate: str = "") -> Action:
     """Has the laptop's nginx answer like this; with TLS, if one of the `certificates` is named."""
     files = f"ssl_certificate /srv/{certificate}/cert.pem; ssl_certificate_key /srv/{certificate}/key.pem;"

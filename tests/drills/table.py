@@ -12,6 +12,7 @@ from tests.drills.bounds import (
     DISK_S,
     EXPECTED_S,
     HANG_S,
+    JOB_GRACE_S,
     JOB_HEALTH_S,
     JOB_REBOOT_S,
     LIST_S,
@@ -27,8 +28,6 @@ from tests.drills.steps import boot, check, freeze, on, pause, qd, shown, site, 
 from tests.hosts.patch_lab import shop
 
 CHECK_S = check_notice_s(s.EVERY_S)
-# The issues that make the other drills pass.
-CHECKS_ISSUE = "Moving in takes five minutes"
 
 SHOP = check("shop", f"http://{s.SITE}/", 'contains = "welcome"')
 NGINX = check("shop", "http://web-3/")
@@ -205,7 +204,7 @@ PATCHES = [
           do=(s.open_window(spec=NGINX), s.upgraded),
           cure=("chmod 755 /var/www/html", pause(CHECK_S), s.cancel_job, qd("resume web-3")),
           rings=job_failed("check shop, 403, shop 1 → 2", JOB_HEALTH_S),
-          then=((), check_failed("shop", "403", JOB_HEALTH_S + CHECK_S))),
+          then=((), check_failed("shop", "403", JOB_HEALTH_S + JOB_GRACE_S + CHECK_S))),
     Drill("package-script-hangs", prepare=s.package_upgrade(s.shop_with_script("until test -e /run/go; do sleep 1; done")),
           do=(s.open_window("1m"), s.upgraded), cure="touch /run/go", rings=job_failed("still runs", 60),
           after_cure="patch report"),
@@ -271,7 +270,9 @@ ORDINARY = [
     Drill("full-cpu", prepare=s.agent_setting("Environment=QD_CPU_BUDGET=10"),
           do=("systemd-run chrt --idle 0 timeout 120 sh -c 'while :; do :; done'", shown("nodes", "degraded"))),
     Drill("laptop-sleeps", prepare=s.OPEN_CONSOLE, do=(freeze("console", "laptop"), pause(70), thaw("console", "laptop"))),
-    Drill("schedule-moved", not_yet=f"the heartbeat rings at once ({CHECKS_ISSUE})"),
+    Drill("schedule-moved", spec=s.heartbeat("backup", "1d", "5s"),
+          do=(s.TAKES_REPORTS, "qd heartbeat backup", pause(80), s.move_backup_to_last_minute),
+          verify=shown("checks", " up ")),
     Drill("summer-time-begins", prepare=s.change_clocks_soon("1 - CET", "2 - CEST"), spec=EACH_MINUTE,
           do=(s.TAKES_REPORTS, s.REPORT_EACH_MINUTE, pause(120)), verify=shown("checks", " up ")),
     Drill("summer-time-ends", prepare=s.change_clocks_soon("2 - CEST", "1 - CET"), spec=EACH_MINUTE,
