@@ -69,9 +69,9 @@ def search(fleet: Fleet, seen: Seen, terminal: int, text: str) -> tuple[float, f
     used_s = _used_s(fleet)
     began = time.monotonic()
     os.write(terminal, b"\r")
-    seen.until("Enter goes there")
+    seen.until("Enter open")
     took_ms = 1000 * (time.monotonic() - began)
-    while "answers missing" in seen.screen.text:
+    while ", waiting for" in seen.screen.text:
         seen.read(0.5)
     used_ms = 1000 * (_used_s(fleet) - used_s)
     os.write(terminal, b"\x1b")
