@@ -120,7 +120,7 @@ def test_agent_bound_to_an_interface_waits_for_it_follows_it_and_uses_no_other(t
         a.argv.remove("--no-mdns")
         assert "vpn0" in a.start().wait("address.awaited")["reason"]
         assert sockets("-tul") == {"127.0.0.1:7420"}
-        assert "its setting bind, vpn0" in one.qd("doctor", "--via", "a").stdout
+        assert "its bind address, vpn0" in one.qd("doctor", "--via", "a").stdout
 
         vpn.plug(one.namespace, 1, "vpn0")
         b.wait("node.joined", node="a")
@@ -128,7 +128,7 @@ def test_agent_bound_to_an_interface_waits_for_it_follows_it_and_uses_no_other(t
 
         ip(one, "link del vpn0")
         vpn.plug(one.namespace, 111, "vpn0")
-        a.wait("node.moved", reason="now reached at 10.77.1.111:7420, no longer at 10.77.1.1:7420")
+        a.wait("node.moved", reason="now reachable at 10.77.1.111:7420, no longer at 10.77.1.1:7420")
         wait_until(lambda: two.qd("cordon", "a", "--yes", "--via", "b").returncode == 0, "b reaches a again")
         assert sockets("-tul", "sport = 7420") == {"127.0.0.1:7420", "10.77.1.111:7420"}
         wait_until(lambda: sockets("-tul", "sport = 5353"), "mDNS runs")

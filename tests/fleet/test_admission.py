@@ -115,7 +115,7 @@ def test_expired_unknown_or_mistyped_invitation_is_refused_in_one_line(fleet: Fl
     assert_refused(other.qd("join", token[:-3]), 2, "mistyped")
     assert_refused(other.qd("join", unknown), 1, "invitation_unknown", "qd invite")
     assert a.wait("admission.refused")["reason"] == "invitation_unknown"
-    assert_refused(other.qd("join", encode_token(stranger)), 1, "another host key", "nothing was sent")
+    assert_refused(other.qd("join", encode_token(stranger)), 1, "a different host key", "nothing was sent")
     wait_until(lambda: time.time() * 1000 > given["expires_at_ms"] + 100, "the invitation is over")
     assert_refused(other.qd("join", token), 1, "invitation_expired", "expired")
     assert a.wait("admission.refused", reason="invitation_expired")
@@ -259,7 +259,7 @@ def test_two_key_rotations_make_no_member_suspect(fleet: Fleet, tmp_path: Path) 
         try:
             reported = fleet.qd("rotate-key", "--mesh", "alpha", "--via", "a", "--retire", "60s")
             assert reported.returncode == 0 and "generation 2; 3 nodes use it" in reported.stdout, reported
-            assert "away: d; they can come back within 60 s" in reported.stderr
+            assert "away: d; they can rejoin within 60 s" in reported.stderr
             for one in (a, b, c):
                 one.wait("keys.rotated", stage="switched")
                 stages = [e["stage"] for e in one.of("keys.rotated")]

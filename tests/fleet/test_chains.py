@@ -374,7 +374,7 @@ def test_node_with_other_initial_operators_is_named(fleet: Fleet, tmp_path: Path
         for agent, theirs, home in ((a, "b", fleet), (b, "a", other)):
             assert theirs in agent.wait("roster.differs", other=theirs)["reason"]
             (check,) = [c for c in home.ask(agent, lambda client: client.checks()) if c["what"] == "chains"]
-            assert check["ok"] is False and f"{theirs}: started with other operators" in check["text"]
+            assert check["ok"] is False and f"{theirs}: started with different operators" in check["text"]
 
 
 def test_host_set_back_to_an_old_disk_takes_up_its_cordon_again(fleet: Fleet, tmp_path: Path) -> None:

@@ -162,7 +162,7 @@ def test_host_that_does_not_answer_is_named_by_confirm_and_audit(two: Fleet) -> 
         b.signal(signal.SIGCONT)
     assert confirm.returncode == 3 and "confirm b: nothing was confirmed there" in confirm.stderr
     assert audit.returncode == 0 and (
-        "no answer from 1 node: b" in audit.stderr or two.agents["a"].of("node.changed", to="dead")
+        "no response from 1 node: b" in audit.stderr or two.agents["a"].of("node.changed", to="dead")
     )
     wait_until(
         lambda: (row := two.rows("a")["b"])["state"] != "dead" and not row["suspect"], "a hears from b again"
@@ -184,7 +184,7 @@ def test_condition_without_a_way_back_is_refused(two: Fleet) -> None:
         "run", "b", "--confirm", "5m", "--undo", "no-such-program", "--via", "a", "--", "echo", "ran"
     )
     assert done.returncode and "--undo no-such-program: no such program" in done.stdout
-    assert "nothing waits" in two.qd("confirm").stderr
+    assert "nothing is awaiting confirmation" in two.qd("confirm").stderr
 
 
 def spec_file(path: Path, name: str) -> str:
@@ -219,7 +219,7 @@ def test_spec_is_not_confirmed_while_a_host_does_not_answer(two: Fleet, tmp_path
     wait_until(lambda: {each["node"] for each in waiting(two)} == {"a", "b"}, "both have it")
     b.signal(signal.SIGSTOP)
     kept = two.qd_json("confirm", row["confirm_id"], "--via", "a")
-    assert {each["code"] for each in kept} == {"no_answer"} and "b: no answer" in kept[0]["reason"]
+    assert {each["code"] for each in kept} == {"no_answer"} and "b: no response" in kept[0]["reason"]
     b.signal(signal.SIGCONT)
     two.converged([a, b])
     wait_until(lambda: two.qd("confirm", "--yes", "--via", "a").returncode == 0, "both answer", step_s=0.2)

@@ -68,7 +68,8 @@ def test_second_process_is_refused_and_says_if_the_first_one_hangs(tmp_path: Pat
         home.run_file("lab", "web-1").write_bytes(msgspec.json.encode(entry))
         try:
             with pytest.raises(
-                LocalError, match=f"its process {hung.pid} hangs: .*qd spawn --mesh lab --name web-1"
+                LocalError,
+                match=f"its process {hung.pid} is running but doesn't respond; .*qd spawn --mesh lab --name web-1",
             ):
                 opened(home)
         finally:
