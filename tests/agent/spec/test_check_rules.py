@@ -65,7 +65,7 @@ def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) 
         ('heartbeat = "@reboot"', 7, "@reboot is not a time"),
         (URL + 'on = "web-1 web-2"', 8, "node=web-1,web-2"),
         ('heartbeat = "4s"', 7, "at least 5s"),
-        ('heartbeat = "1d"\ntimezone = "Mars/Base"', 8, "no time zone"),
+        ('heartbeat = "1d"\ntimezone = "Mars/Base"', 8, "unknown time zone"),
         ('heartbeat = "1d"\nevery = "1m"', 8, "only for a check with a `url`"),
         (URL + 'on = "web-2"', 8, 'on = "node=web-2"'),
         (URL + 'status = ["299-200"]', 8, "ascending ranges"),
@@ -82,7 +82,7 @@ def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) 
         (URL + 'headers = { authorization = "hunter2" }', 8, "write secrets = { authorization ="),
         (URL + 'headers = { Cookie = "hunter2" }', 8, "every node could read"),
         (URL + 'headers = { X-A = "a\\nb" }', 8, "one line"),
-        (URL + "headers = { X-A = 1 }", 8, "values in quotes"),
+        (URL + "headers = { X-A = 1 }", 8, "quoted values"),
         (URL + 'headers = { Content-Length = "1" }', 8, "automatically"),
         (URL + 'headers = { X-A = "1" }\nsecrets = { x-a = "a" }', 8, "also in `secrets`"),
         (URL + "redirects = 11", 8, "<= 10"),
@@ -94,7 +94,7 @@ def test_heartbeat_is_a_schedule_or_a_period(schedule: str, period: int | None) 
         (URL + 'pause = { schedule = "0 4 * * *", duration = "1h" }', 8, "did you mean `pause.for`"),
         (URL + 'pause = { schedule = "4:00", for = "1h" }', 8, "as in a crontab"),
         (URL + 'pause = { schedule = "@daily", for = 0 }', 8, "too short"),
-        (URL + 'pause = { schedule = "@daily", for = "1h", timezone = "Mars" }', 8, "no time zone"),
+        (URL + 'pause = { schedule = "@daily", for = "1h", timezone = "Mars" }', 8, "unknown time zone"),
         (URL + "good = [0]", 8, "only for a check with a `heartbeat`"),
         ('heartbeat = "1d"\nfailures = 3', 8, "only for a check with a `url`"),
         ('heartbeat = "1d"\ngood = [256]', 8, "good = [0, 24]"),
@@ -138,7 +138,7 @@ def test_new_key_is_read_and_named_as_too_new_for_0_4_0(keys: str) -> None:
 def test_second_use_of_a_name_and_check_number_1001_are_refused_with_their_lines() -> None:
     with pytest.raises(LocalError, match=r"^line 6: check first: `name` appears twice"):
         read_spec(FIRST * 2)
-    with pytest.raises(LocalError, match=r"^line 4001: check: 1001 of them; 1000 at most"):
+    with pytest.raises(LocalError, match=r"^line 4001: check: 1001 entries; the limit is 1000"):
         read_spec(FIRST * 1001)
 
 

@@ -36,7 +36,7 @@ def test_narrower_route_lists_the_loss(keys, expected):
 def test_hours_that_nobody_covers_are_listed_also_for_another_season():
     spec = route("a", **DISK, **DAY) + route("b", **DISK, hours="20:00-06:00", timezone="UTC")
     assert warnings(spec, spec) == [
-        "nobody covers 07:00-08:00 Europe/Berlin, so these alerts wait: disk full"
+        "no contact covers 07:00-08:00 Europe/Berlin, so these alerts wait: disk full"
     ]
 
 

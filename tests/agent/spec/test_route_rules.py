@@ -27,7 +27,7 @@ def test_examples_of_the_manual_are_valid():
         (route("a", hours="08:00-24:01", timezone="UTC"), "`hours`: .* not a time range"),
         (route("a", hours="", timezone="UTC"), "`hours`: .* not a time range"),
         (route("a", hours="08:00-8:00", timezone="UTC"), "`hours`: .* at the same time"),
-        (route("a", hours="08:00-22:00", timezone="Berlin"), "`timezone`: no time zone"),
+        (route("a", hours="08:00-22:00", timezone="Berlin"), "`timezone`: unknown time zone"),
         (route("a", after="0s"), "`after`: not between"),
     ],
 )

@@ -54,7 +54,7 @@ def test_address_is_read(text: str, endpoint: Endpoint, header: str) -> None:
         ("http://me:secret@a/", "leave out user and password"),
         ("http://a/\r\nX: y", "not an address"),
         ("x" * 3000 + ":1", "not an address"),
-        ("http://a\u00a8b", "no host"),
+        ("http://a\u00a8b", "invalid host name"),
         ("web..example:80", "invalid host name"),
         (".example:80", "invalid host name"),
         (f"{'a' * 64}.example:80", "invalid host name"),

@@ -95,7 +95,7 @@ def test_what_a_line_takes_from_a_visitor_is_taken(options: str, without: set[st
         ('from="10.0.0.1",from="10.0.0.2"', "appears twice"),
         ("environment", "needs a value"),
         ("from=10.0.0.1", "can't parse the options"),
-        ('from="10.0.0.1', "quote that isn't closed"),
+        ('from="10.0.0.1', "unclosed quote"),
         ('from=""', "not an address"),
         ('from="*.example.com"', "host names are not supported"),
         ('from="!bastion"', "not an address"),

@@ -83,7 +83,7 @@ def test_settings_tags_may_be_a_table(tmp_path: Path) -> None:
 
 
 def test_settings_too_many_tags_are_refused() -> None:
-    with pytest.raises(LocalError, match=r"--tag: 17 of them; 16 at most"):
+    with pytest.raises(LocalError, match=r"--tag: 17 items; the limit is 16"):
         load({"mesh": "a", "tag": tuple(f"k{i}=v" for i in range(17))}, None, {})
 
 
