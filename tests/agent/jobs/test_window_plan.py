@@ -85,7 +85,7 @@ def test_wrong_entry_is_refused_by_its_key_with_advice(key, value):
 def test_preview_has_the_hosts_the_local_time_and_the_reboot():
     assert preview(entry(), [B, A, record("desk", workstation=True)], START - HOUR).text == (
         "patch night: all upgrades on a, b; next on Sun 2027-03-28 03:00 CEST (Europe/Berlin), for 3h; "
-        "each reboots if it needs to; then on Mon 2027-03-29 02:30 CEST and Tue 2027-03-30 02:30 CEST"
+        "hosts reboot if needed; then on Mon 2027-03-29 02:30 CEST and Tue 2027-03-30 02:30 CEST"
     )
 
 

@@ -73,7 +73,7 @@ def test_alert_is_read_with_its_durations() -> None:
         ({"for": '"soon"'}, "`for`: not a duration"),
         ({"again": "0"}, "`again`: less than a second"),
         ({"run": '["bin/page"]'}, "is relative"),
-        ({"fro": '"30s"'}, "no key `fro`; did you mean `for`?"),
+        ({"fro": '"30s"'}, "unknown key `fro`; did you mean `for`?"),
     ],
 )
 def test_invalid_alert_is_refused_in_one_line(keys: dict[str, str], printed: str) -> None:
