@@ -207,7 +207,7 @@ ORDINARY = [
     Drill("new-kernel", usually_on=NEW,
           prepare=(EXT4_ON_C, mounted("ext4", "LABEL=data"), KERNEL_UPGRADE),
           do=(lambda lab: lab.operator.begin("patch", "web-3"), shown("jobs", "patch"), s.job_is_done), quiet_s=QUIET_S,
-          verify=("test $(uname -r) != $(cat /srv/old-kernel)", shown("status", "all is well"))),
+          verify=("test $(uname -r) != $(cat /srv/old-kernel)", shown("status", "all healthy"))),
 ]
 # fmt: on
 

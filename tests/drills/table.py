@@ -101,7 +101,7 @@ HOST = [
           cure=unplug("clone"), rings=Rings("not watched", "web-3", "10.98.0.14, 10.98.0.15", UNWATCHED_S, at_once=True)),
     Drill("snapshot-restored", prepare=(f"cp -a {s.STATE} /srv/snapshot", qd("run web-3 -- true"), pause(10)),
           do=unplug("web-3"), cure=(s.restore_snapshot, boot("web-3")), rings=host_down("no answer"),
-          verify=(qd("run web-3 -- true"), shown("status", "all is well"), "! qd doctor | grep WRONG")),
+          verify=(qd("run web-3 -- true"), shown("status", "all healthy"), "! qd doctor | grep WRONG")),
 ]
 
 SERVICES = [

@@ -57,7 +57,7 @@ def test_reboot_waits_for_a_look_without_an_answer_but_not_for_a_missing_logind(
         monkeypatch.setattr("agent.jobs.reboot_blockers.package_managers", hangs)
         managers, logind = await reboot_blockers()
         os.kill(there.bus_pid, signal.SIGCONT)
-        assert "/var/lib does not answer" in managers and logind.startswith("logind")
+        assert "/var/lib does not respond" in managers and logind.startswith("logind")
 
     monkeypatch.setattr("agent.jobs.reboot_blockers.package_managers", list)
     run_scenario(socket_folder, monkeypatch, scenario)

@@ -103,4 +103,4 @@ def test_counts_stay_when_the_reader_gives_no_answer(make_watch, monkeypatch):
     monkeypatch.setattr(patch_watch, "stamp_files", lambda folder: "changed")
     monkeypatch.setattr(patch_watch, "READ_TIMEOUT_S", 0.001)
     (row,), _, _, (unread,) = asyncio.run(watch.patches(Query()))
-    assert (row.pending, row.security, unread.source) == (2, 1, "packages") and "no answer" in row.reason
+    assert (row.pending, row.security, unread.source) == (2, 1, "packages") and "no response" in row.reason

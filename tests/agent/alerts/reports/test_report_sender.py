@@ -28,7 +28,7 @@ async def test_report_is_sent_on_time_and_not_repeated_by_the_next_sender(cluste
     first, _, third = await start(cluster)
     cluster.pushes_records = False
     assert await cluster.titles(45) == []
-    assert await cluster.titles(10) == ["n1 to a: report: alpha, 3 hosts: all is well"]
+    assert await cluster.titles(10) == ["n1 to a: report: alpha, 3 hosts: all healthy"]
     await third.chain.sync(first, ALERTS)
     await first.die()
     assert await cluster.titles(60) == []
@@ -131,7 +131,7 @@ async def test_report_with_an_unreadable_list_does_not_say_that_all_is_well(clus
     cluster.broken_lists.add("disks")
     [(_, report)] = await cluster.notifications(60)
     assert "disks" in report.text
-    assert not report.title.endswith("all is well")
+    assert not report.title.endswith("all healthy")
 
 
 @virtual_time

@@ -38,7 +38,7 @@ def patches(node: str, security: int | None, **more: Any) -> dict[str, Any]:
 
 def test_quiet_week_takes_three_lines() -> None:
     report = make_report(fleet_of({}, {}), MeshLists({}, []), Tally(SINCE_MS, NOW_MS), "Europe/Berlin")
-    assert (report.title, report.type) == ("report: lab, 2 hosts: all is well", "info")
+    assert (report.title, report.type) == ("report: lab, 2 hosts: all healthy", "info")
     assert report.text.splitlines()[1] == "Since Mon 2026-03-02 08:00 CET: no alerts, no patches."
 
 
