@@ -78,7 +78,7 @@ THERE_BEFORE = "was there before this node"
 EVIDENCE_TEXT = {
     Evidence.LEFT: "left",
     Evidence.EXITED: "process gone (or a firewall closed its port)",
-    Evidence.SILENT: "no response: the host is down, suspended or unreachable",
+    Evidence.SILENT: "no answer: the host is down, suspended or unreachable",
 }
 
 _J, _A, _D, _U, _R, _L, _X = State

@@ -57,7 +57,7 @@ class Reading(Generic[T]):
             yield
         except (Refused, Unreachable, OSError) as error:
             refuses = isinstance(error, Refused) or isinstance(error.__cause__, ConnectionRefusedError)
-            reason = str(error) or f"{self.source}: no response in time"
+            reason = str(error) or f"{self.source}: no answer in time"
             self.fail(reason, is_absent=refuses and self.read_at == NEVER)
 
     async def refresh(self, read: Callable[[], Awaitable[None]], wait_s: float) -> None:
@@ -98,7 +98,7 @@ class Reading(Generic[T]):
         if self.ago_ms is None:
             return []
         since_ms = round((self.clock() - (self.failed_at if self.reason else self.late_at)) * 1000)
-        reason = self.reason or f"{self.source}: no response in time"
+        reason = self.reason or f"{self.source}: no answer in time"
         return [Unread(self.source, reason, since_ms, self.age_ms, self.is_absent)]
 
 

@@ -319,9 +319,7 @@ def _evidence(member: Member, by: list[str], now: float) -> DeathEvidence:
     if member.evidence is Evidence.EXITED:
         text = f"{text}: refused to {', '.join(by)}" if by else text
     elif member.evidence is Evidence.SILENT:
-        text = (
-            f"no response for {round(now - member.last_seen)} s: the host is down, suspended or unreachable"
-        )
+        text = f"no answer for {round(now - member.last_seen)} s: the host is down, suspended or unreachable"
     return {"kind": member.evidence.value, "by": by, "text": text}
 
 

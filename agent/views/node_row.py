@@ -333,7 +333,7 @@ class NodeRow:
             if names and kind == "exited":
                 return f"process has exited, or a firewall closed its port; seen by {names}"
             if names and kind == "silent":
-                return f"no response to {names}: host down, frozen or disconnected"
+                return f"no answer to {names}: host down, frozen or disconnected"
             description = text or kind
             return f"{description}: by {names}" if description and names else description or names
         return self.evidence.text if self.away else self.fields.reason or ""

@@ -100,7 +100,7 @@ def test_stopped_node_is_shown_dead_as_silent_and_alive_again(fleet: Fleet) -> N
     with console(fleet) as screen:
         screen.shows("● b", "alive")
         b.signal(signal.SIGSTOP)
-        screen.shows("✕ b", "no response to")
+        screen.shows("✕ b", "no answer to")
         b.signal(signal.SIGCONT)
         # An alert about the outage may still mark the host.
         screen.until(lambda text: "● b" in text or "! b" in text, "shows that b is back")

@@ -80,7 +80,7 @@ def test_sigstop_is_dead_as_silent_and_alive_again_after_sigcont(fleet: Fleet) -
     for one in (a, b):
         assert one.wait("node.changed", node="c", to="dead")["source"] == "silent"
     row = fleet.rows(a)["c"]
-    assert row["evidence"]["kind"] == "silent" and "no response for" in row["evidence"]["text"]
+    assert row["evidence"]["kind"] == "silent" and "no answer for" in row["evidence"]["text"]
     c.signal(signal.SIGCONT)
     for one in (a, b):
         one.wait("node.changed", node="c", frm="dead", to="alive")

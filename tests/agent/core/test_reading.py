@@ -18,7 +18,7 @@ def test_failure_keeps_the_value_and_its_start_until_the_next_good_answer() -> N
         with reading.attempt():
             raise TimeoutError
     assert reading.value == "rows"
-    assert reading.unread() == [Unread("systemd", "systemd: no response in time", 20_000, 30_000)]
+    assert reading.unread() == [Unread("systemd", "systemd: no answer in time", 20_000, 30_000)]
     reading.succeed("new")
     assert reading.unread() == []
 

@@ -193,7 +193,7 @@ def test_row_with_old_load_shows_none() -> None:
 def test_evidence_of_silent_node_says_how_long() -> None:
     dead = member()
     dead.state, dead.evidence = State.DEAD, Evidence.SILENT
-    assert "no response for 12 s" in view().row(dead, 112.0, others=2)["evidence"]["text"]
+    assert "no answer for 12 s" in view().row(dead, 112.0, others=2)["evidence"]["text"]
 
 
 def test_deadline_counts_down_from_arrival_of_record() -> None:

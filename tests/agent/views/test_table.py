@@ -339,7 +339,7 @@ def test_evidence_of_a_death_reads_as_what_is_known() -> None:
         for kind in ("exited", "silent")
     )
     assert exited.reason == "process has exited, or a firewall closed its port; seen by x.1, y.2"
-    assert silent.reason.startswith("no response to x.1, y.2")
+    assert silent.reason.startswith("no answer to x.1, y.2")
 
 
 # -- forecasts

@@ -281,7 +281,7 @@ def test_cursor_stays_on_its_node_while_rows_move() -> None:
                     ]
                 )
             )
-            await here.shows("no response to broker.11c3a0")
+            await here.shows("no answer to broker.11c3a0")
             assert here.app.navigator.current.cursor_id() == on
 
     asyncio.run(main())
