@@ -90,15 +90,19 @@ def test_phone_receives_a_test_notification(user: User, receivers: Receivers) ->
 
 
 def test_services_logs_and_disks_are_shown(user: User, hosts: list[NspawnHost]) -> None:
-    assert "nginx" in user.types("qd services web-1 --all")
+    # On a busy test machine, a list can be incomplete because a host's systemd or agent responds too late.
+    wait_until(lambda: "nginx" in user.types("qd services web-1 --all"), "nginx is listed", 60)
     with user.opens("qd logs web-1/nginx --follow") as log:
         log.shows("Started")
         hosts[0].output("systemctl reload nginx")
         log.shows("Reloaded")
         log.keys("C-c")
         log.shows("LEFT")
-    disks = user.types("qd disks")
-    assert all(re.search(rf"{name} .* \d+%", disks) for name in HOSTS), disks
+    wait_until(
+        lambda: set(re.findall(r"(web-\d|db-1) .* \d+%", user.types("qd disks"))) == set(HOSTS),
+        "the disk usage of every host is listed",
+        60,
+    )
     assert "/var/lib/" in user.types("qd du web-1:/var")
 
 
