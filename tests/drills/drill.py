@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
+from subprocess import CompletedProcess
 from typing import Any
 
 from tests.drills.bounds import CRASH_S, bound_s
@@ -27,6 +28,8 @@ LATE_S = 60
 END_S = 150
 """The time from the cure to `over:`. Docker may wait a minute to restart a container, which counts as failed for another."""
 AFTER_END_S = 15
+LOGGED_IN = "logged-in"
+SSH_FAILED = 255
 
 
 @dataclass(frozen=True)
@@ -115,9 +118,20 @@ class Outcome:
     records: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
 
 
+def run_script(lab: Lab, script: str) -> None:
+    """Runs a script on web-3, at most once. Repeats the login, which sshd on a slowed host occasionally drops."""
+
+    def attempt() -> CompletedProcess[str] | None:
+        done = lab.host.ssh(f"echo {LOGGED_IN}\nset -e\n{script}")
+        return done if LOGGED_IN in done.stdout or done.returncode != SSH_FAILED else None
+
+    done = wait_until(attempt, "a login on web-3", 60, 1)
+    assert done.returncode == 0, f"web-3: {script}: exit {done.returncode}\n{done.stdout}{done.stderr}"
+
+
 def act(lab: Lab, action: Action) -> None:
     if isinstance(action, str):
-        lab.host.output(f"set -e\n{action}")
+        run_script(lab, action)
     elif isinstance(action, tuple):
         for each in action:
             act(lab, each)

@@ -41,9 +41,16 @@ def pause(seconds: float) -> Action:
 
 def shown(line: str, word: str) -> Action:
     """Waits until the output of `qd LINE` has a word."""
-    return lambda lab: wait_until(
-        lambda: word in lab.operator.shell(f"qd {line}").stdout, f"`qd {line}` shows {word}", 120, 2
-    )
+
+    def wait(lab: Lab) -> None:
+        wait_until(
+            lambda: word in lab.operator.shell(f"qd {line}").stdout,
+            lambda: f"`qd {line}` shows {word}:\n{lab.operator.shell(f'qd {line} 2>&1').stdout}",
+            120,
+            2,
+        )
+
+    return wait
 
 
 # Hosts
