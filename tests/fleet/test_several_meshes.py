@@ -95,6 +95,7 @@ def mesh_problems(laptop, *argv):
 
 def test_mesh_wide_change_asks_a_person_and_tells_a_script(laptop):
     assert "`qd contacts add NAME URL --mesh shop`" in laptop.qd("status", "--mesh", "shop").stdout
+    assert "`qd contacts add NAME URL --mesh shop`" in laptop.qd("doctor").stdout
     add = ("contacts", "add", "--no-test", "--no-builtin")
     url = f"json://127.0.0.1:{closed_port()}/"
     assert "using mesh lab" in laptop.qd(*add, "scripted", url).stderr

@@ -20,6 +20,7 @@ import msgspec
 
 from agent.core.api.doctor import DOCTOR, HostRuntime
 from agent.core.api.nodes import HELLO, Hello, NodeInfo
+from agent.core.suggested_commands import with_mesh_option
 from agent.process.home import Home, RunEntry, read_identity
 from agent.process.home.host_home import LOST_KEYS, deployed_home, has_lost_keys
 from discovery.errors import LocalError, QuarterdeckError, Refused
@@ -93,7 +94,7 @@ async def _doctor(scope: Scope, self_test: bool) -> int:
     elif scope.via is not None:
         asked = time.time()
         async with await scope.attach() as client:
-            checks = await _checks_of_agent(client, asked)
+            checks = await _checks_of_agent(scope.home, client, asked)
     else:
         checks = await _of_home(scope)
     wrong = any(check["ok"] is False for check in checks)
@@ -187,7 +188,7 @@ async def _ask_a_host(scope: Scope, mesh: str) -> list[Check]:
             client.hello = await client.ask(
                 HELLO, Empty()
             )  # the search for a host is no part of its response time
-            return [*await _checks_of_agent(client, asked), *await _cut_off_hosts(scope, client)]
+            return [*await _checks_of_agent(scope.home, client, asked), *await _cut_off_hosts(scope, client)]
     except QuarterdeckError as error:
         return [_check("hosts", False, str(error))]
 
@@ -399,7 +400,7 @@ async def _ask(home: Home, entry: RunEntry) -> list[Check]:
             text = hanging_text(entry).removeprefix(f"{entry.name}: ")
         return [_check("answers", False, text, entry.name)]
     async with client:
-        return await _checks_of_agent(client, asked)
+        return await _checks_of_agent(home, client, asked)
 
 
 async def _cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
@@ -421,7 +422,7 @@ async def _cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
     ]
 
 
-async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
+async def _checks_of_agent(home: Home, client: Client, asked: float) -> list[Check]:
     """Returns the checks that a node reports, its response time and its clock. `asked` is the Unix time of the
     question."""
     from agent.core.unanswered import Unanswered
@@ -446,6 +447,10 @@ async def _checks_of_agent(client: Client, asked: float) -> list[Check]:
         )
     except QuarterdeckError as error:
         checks.append(_check("its own checks", None, f"not available: {error}", name))
+    if len(home.meshes()) > 1:
+        # Without --mesh, a suggested command would change the default mesh.
+        for check in checks:
+            check["text"] = with_mesh_option(check["text"], client.mesh)
     return checks
 
 
