@@ -165,7 +165,11 @@ def _configured_service(url: str, **sender_names: Any) -> Any:
     """Returns the Apprise service for a URL, with the agent's timeouts and without retries; None for an invalid URL."""
     import apprise
 
-    service = service_of(THREAD_ID.sub(r"\1=", url), apprise.AppriseAsset(async_mode=False, **sender_names))
+    asset = apprise.AppriseAsset(async_mode=False, **sender_names)
+    if scheme_of(url) in ("ntfy", "ntfys"):
+        # The phone would download Apprise's default icon from GitHub, even with a self-hosted server.
+        asset.image_url_mask = ""
+    service = service_of(THREAD_ID.sub(r"\1=", url), asset)
     if service is None:
         return None
     # The agent does the retrying, and must see every failure.

@@ -166,6 +166,14 @@ def test_service_hides_no_failure_and_keeps_timeouts_from_the_url(monkeypatch, q
     assert (service.socket_connect_timeout, service.socket_read_timeout) == timeouts_s
 
 
+def test_ntfy_notification_links_to_no_external_icon():
+    code = (
+        "from apprise import NotifyType; from agent.alerts import apprising;"
+        "print(apprising._configured_service('ntfy://127.0.0.1/a').image_url(NotifyType.INFO))"
+    )
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "None\n"
+
+
 @pytest.mark.parametrize(("status", "is_closed"), [(202, True), (404, False), (None, False)])
 def test_incident_counts_as_closed_only_after_a_successful_response(monkeypatch, status, is_closed):
     def post(url, **options):
