@@ -227,9 +227,7 @@ class NodeResolver:
         ago = f"{max(0, round(time.monotonic() - tombstone.at))} s ago"
         if tombstone.evidence is Evidence.LEFT:
             return Refused("gone", f"{tombstone.name}: left {ago}")
-        return Refused(
-            "gone", f"{tombstone.name}: dead and removed from the list; {EVIDENCE_TEXT[tombstone.evidence]}"
-        )
+        return Refused("gone", f"{tombstone.name}: dead; {EVIDENCE_TEXT[tombstone.evidence]}")
 
 
 def _ambiguous(text: str, names: list[str]) -> Refused:

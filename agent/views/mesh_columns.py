@@ -153,7 +153,7 @@ MESHES: tuple[Column[MeshRow], ...] = (
         "time until the publisher must renew, or how long it is overdue",
     ),
     Column("epoch", "TAKEOVERS", "number", (9,), 4, _figure("epoch"), lambda m, now: m.figure("epoch"),
-        "how often another node took over as publisher", right=True,
+        "how often a node became its publisher, including the first", right=True,
     ),
     Column("cpu", "CPU", "share", (4,), 2, _load("cpu"), lambda m, now: m.figure("cpu"),
         "CPU load, average of its nodes", right=True,

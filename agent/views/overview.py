@@ -325,10 +325,10 @@ def _alerts(
             names.setdefault(alert.name, []).append(alert)
     found = []
     for name, of in names.items():
-        title, word = (f"alert {name}", "fires") if for_scripts else (name, "")
+        title, word = (f"alert {name}", "firing") if for_scripts else (name, "")
         why = f"{of[0].subject} is healthy again; {END_WAITS}" if of[0].note == END_WAITS else of[0].reason
         if len(of) > 1:
-            word = f"fires {len(of)} times" if for_scripts else f"({len(of)} alerts)"
+            word = f"firing ({len(of)} alerts)" if for_scripts else f"({len(of)} alerts)"
             why = name_list([alert.subject for alert in of], NAMES_MAX)
         cases = tuple(_case(alert, title, now) for alert in of)
         found.append(TroubleLine(FIRING, "dead", (title,), word, "", why, "alerts", cases))

@@ -25,7 +25,7 @@ REJECT_TEXTS = {
         "forged",
         "unknown_key",
     ): ("packets with another key dropped", "another mesh uses this port, or a host has an old key"),
-    ("login", "rate", "flood"): ("agent logins refused", "Events shows whose"),
+    ("login", "rate", "flood"): ("logins refused", "see `qd view events`"),
     (
         "journal_replaced",
         "records_damaged",

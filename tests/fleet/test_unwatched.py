@@ -50,7 +50,7 @@ def test_check_that_loses_its_verdict_is_named_beside_all_is_well_and_rings(
         assert [row["subject"] for row in status["unwatched"] if row["lost"]] == ["api"]
         (pending,) = wait_until(lambda: fleet.qd_json("alerts"), "the pending alert")
         assert (pending["reason"], pending["held_until"]) == (
-            "it hasn't lasted long enough",
+            "the problem is too recent",
             "it has lasted for 15 min",
         )
 

@@ -109,7 +109,9 @@ def failure_of_error(error: OSError, url: str) -> SendFailure:
                 why = without_url(cause.verify_message, url).rstrip(".")
                 return SendFailure(f"its certificate is not trusted: {why}")
             case ssl.SSLError():
-                return SendFailure("no TLS connection: the service may not use TLS on this port")
+                return SendFailure(
+                    "no TLS connection: if the service has no TLS on this port, drop the scheme's final s"
+                )
             case socket.gaierror():
                 return SendFailure("the server name can't be resolved", unreached=True, never_connected=True)
             case requests.ConnectTimeout():

@@ -18,7 +18,7 @@ class Hold(NamedTuple):
         return {"reason": self.why, "held_until": self.until}
 
 
-TOO_SHORT = Hold("it hasn't lasted long enough", "it has lasted for {}")
+TOO_SHORT = Hold("the problem is too recent", "it has lasted for {}")
 NOT_READ = Hold("its source doesn't respond", "the source responds, or `not watched` fires")
 RECOVERING = Hold("its crash loop may have been fixed", "the service crashes again")
 OWN_NETWORK = Hold("the sender's own network may be the cause", "the other hosts respond, or count as dead")

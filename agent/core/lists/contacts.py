@@ -73,6 +73,6 @@ class AlertGap(msgspec.Struct, frozen=True):
 _SENTENCES = {
     "no_contact": "no contact would be notified of problems; add one: `qd contacts add NAME URL`",
     "no_sender": "no contact would be notified of problems: no host can send alerts; see `qd doctor` and `qd contacts test`",
-    "one_sender": "only one host can send alerts, but not if it fails itself; "
+    "one_sender": "only one host can send alerts, so its own failure may go unnoticed; "
     "add a host, or `qd contacts add NAME URL --ping 1m`",
 }

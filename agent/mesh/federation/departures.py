@@ -95,7 +95,7 @@ class Departures:
         _, name, evidence, at = self.gone[node]
         if evidence is Evidence.LEFT:
             return f"{name}: left {max(0, round(now - at))} s ago"
-        return f"{name}: dead and removed from the list; {EVIDENCE_TEXT[evidence]}"
+        return f"{name}: dead; {EVIDENCE_TEXT[evidence]}"
 
 
 def _parse_evidence(word: str | None) -> Evidence:

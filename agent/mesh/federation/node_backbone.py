@@ -40,6 +40,7 @@ from discovery.member import Addr, Member
 from discovery.seal import BACKBONE, Keyring, Opener, Replayed, SealError
 from discovery.summary import SignedSummary
 from discovery.swim.effects import Effect, Evicted, Joined, PushPull
+from discovery.wording import counted
 
 if TYPE_CHECKING:
     from discovery.backbone.gossip_backbone import GossipBackbone
@@ -145,10 +146,11 @@ class NodeBackbone:
         """The state of the backbone, for `qd doctor`."""
         if self.mode is None:
             return (
-                self._problem or "not used by this node: only gateways and consoles connect to the backbone"
+                self._problem
+                or "not used by this node: only gateways, consoles and the mesh's publisher connect to it"
             )
         present = sum(m.present for m in self._pool.members.values()) if self._pool is not None else None
-        members = "" if present is None else f", {present} other members"
+        members = "" if present is None else f", {counted(present, 'other member')}"
         return f"{self.mode}{members}" + (f": {self._problem}" if self._problem else "")
 
     def start(self) -> None:

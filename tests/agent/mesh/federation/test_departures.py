@@ -37,7 +37,7 @@ def test_changed_rows_are_events_and_departed_nodes_are_remembered() -> None:
         ("node.joined", "new", id_text(1)),
     ]
     assert departed.describe(4) == "left: left 0 s ago"
-    assert (departed.describe(5) or "").startswith("lost: dead and removed from the list")
+    assert (departed.describe(5) or "").startswith("lost: dead; ")
     assert departed.describe(3) is None
     assert departed.by_mesh() == {"beta": [(4, "left"), (5, "silent")]}
     members[4] = row("left", ALIVE)
