@@ -14,7 +14,7 @@ CLOCK = "clock 1h ahead of the others"
 def test_counters_become_sentences_only_if_somebody_can_act() -> None:
     assert reject_text({"backbone_push_pull_failed": 19, "relay_no_route": 2, "paused": 4}) == []
     printed = reject_text({"login": 2, "flood": 1, "forged": 9, "second_key": 1, "relay_no_route": 40})
-    assert [text.split()[:2] for text, _ in printed] == [["9", "packets"], ["3", "agent"]]
+    assert [text.split()[:2] for text, _ in printed] == [["9", "packets"], ["3", "logins"]]
     assert all("_" not in what + why for what, why in printed)
 
 

@@ -40,7 +40,7 @@ def test_answer_to_a_read_only_key_says_that_it_has_no_uuids():
     [
         ({"status": "paused"}, "paused"),
         ({"schedule": "Mon..Fri 12:00"}, "OnCalendar"),
-        ({"filter_http_body": True}, "keywords"),
+        ({"filter_http_body": True}, "keyword"),
         ({"schedule": "0 3 * * *", "tz": "Mars/Olympus"}, "unknown time zone"),
     ],
 )
