@@ -49,7 +49,12 @@ class Announcements:
         alerts = parts.api.methods.alerts
         if not alerts.spec or parts.base.life.stopping or now < self._announced_s + APART_S:
             return
-        state = await self._own_troubles(), parts.workload.checks.verdicts()  # checks belong to no node
+        # Checks and duplicate node keys belong to no single node, so they aren't among this node's rows.
+        state = (
+            await self._own_troubles(),
+            parts.workload.checks.verdicts(),
+            parts.workload.chains.duplicates.problems(),
+        )
         if state != self._announced:
             self._announced, self._announced_s = state, now
             parts.gossip.swim.update_self(now)
