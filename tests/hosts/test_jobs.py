@@ -96,7 +96,7 @@ def test_reboot_waits_for_an_inhibitor_and_names_the_services_that_it_would_end(
     wait_until(lambda: "copying" in first.output("systemd-inhibit"), "the inhibitor blocks")
     boot = first.output(BOOT_ID)
     operator.begin("reboot", "web-2", "web-1", "--settle", "1s")
-    waits = "waits for backup (inhibitor: copying)"
+    waits = "waiting for backup (inhibitor: copying)"
     wait_until(lambda: waits in operator.qd("jobs").stdout, "the job says for whom it waits", 60)
     assert (
         "gone after a reboot: backup.service, byhand.service\n" in (operator.home / "begun.log").read_text()
