@@ -31,7 +31,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
     write_logs(fleet, last.name)
     with on_terminal(Path(str(fleet.home.root)), ["--via", first.name], *SIZE) as (process, terminal):
         seen = Seen(process, terminal)
-        seen.until(f"{nodes} nodes")
+        seen.until(f"Hosts {nodes}")
         for what, text in (("all logs have", "page{}/"), ("one other node's log has", "disk {} is")):
             took, spent = [], []
             for run in range(runs):
@@ -64,7 +64,7 @@ def search(fleet: Fleet, seen: Seen, terminal: int, text: str) -> tuple[float, f
     os.write(terminal, b"L")
     seen.until("Search everything")
     os.write(terminal, b"\x15" + text.encode())
-    seen.until(f"> {text}")
+    seen.until(text)
     seen.rest()
     used_s = _used_s(fleet)
     began = time.monotonic()
