@@ -17,6 +17,7 @@ from bench.views import Seen
 BAR_MS = 1000.0
 SIZE = (160, 45)
 LINES = 10_000
+HIT_TIMEOUT_S = 60
 PROGRAM = """
 i=0; while [ $i -lt {lines} ]; do i=$((i+1)); echo "GET /page$((i % 100))/$i from 10.0.0.7, 200, 13 ms"; done
 [ $QD_NODE_NAME != {last} ] || for disk in 0 1 2 3 4 5 6 7 8 9; do echo "disk $disk is failing"; done
@@ -65,11 +66,16 @@ def search(fleet: Fleet, seen: Seen, terminal: int, text: str) -> tuple[float, f
     seen.until("Search everything")
     os.write(terminal, b"\x15" + text.encode())
     seen.until(text)
+    seen.until("Enter search")
     seen.rest()
     used_s = _used_s(fleet)
     began = time.monotonic()
     os.write(terminal, b"\r")
-    seen.until("Enter open")
+    # The first hit replaces this hint. "Enter open" proves nothing, because the footer behind the dialog has it too.
+    while "Enter search" in seen.screen.text:
+        if time.monotonic() - began > HIT_TIMEOUT_S:
+            raise RuntimeError(f"no hit for {text!r} in {HIT_TIMEOUT_S} s")
+        seen.read(0.01)
     took_ms = 1000 * (time.monotonic() - began)
     while ", waiting for" in seen.screen.text:
         seen.read(0.5)
