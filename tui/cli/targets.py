@@ -14,6 +14,7 @@ from discovery.errors import QuarterdeckError
 from discovery.wording import counted, some_names
 from tui.cli.mesh_client import default_mesh
 from tui.cli.send_op import Missed, asks, require_yes
+from tui.client.all_nodes import all_nodes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
 from tui.ops.scope import Scope, say
@@ -21,6 +22,7 @@ from tui.ops.scope import Scope, say
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
     from agent.views.locator import Locator
+    from tui.client.client import Client
     from tui.ops.sender import Target, TargetResolver
 
 MARKS = ":><="
@@ -97,7 +99,7 @@ async def select_targets(
     if warning:
         say(f"{verb}: {warning}")
     missed: Missed = []
-    elsewhere = left_out = ""
+    elsewhere = left_out = offline = ""
     if names:
         targets, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
     else:
@@ -109,12 +111,15 @@ async def select_targets(
             meshes = await client.mesh_names()
         else:
             meshes = [await default_mesh(client, verb)]
-        rows = [
-            row for row in await client.nodes(named_mesh) if row.get("mesh") in meshes and row.get("state")
-        ]
+        response = await client.nodes_answer(named_mesh)
+        rows = [row for row in response["rows"] if row.get("mesh") in meshes and row.get("state")]
         able = _filtered(resolver, rows, locator, acts)
         targets = [target_of(row, client) for row in able]
         left_out = _left_out([row for row in rows if row not in able], locator)
+        away = response.get("away")
+        if acts and away and away["count"]:
+            offline_rows = await _offline_rows(client, meshes, rows)
+            offline = _skipped_offline(_filtered(resolver, offline_rows, locator, acts), locator)
         if named_mesh is None:
             elsewhere = await matches_elsewhere(resolver, meshes, locator, acts)
     by_id = {target.id: target for target in targets}
@@ -125,12 +130,15 @@ async def select_targets(
         kept.sort(key=targets.index if names else _name)
     if not kept and not missed:
         hint = (
-            left_out
+            offline
+            or left_out
             or elsewhere
             or suggest_correction(VIEWS["fleet"], seen, locator)
             or "`qd nodes` lists all nodes"
         )
         raise Fail(USAGE, f"{verb} {' '.join(words)}: no node is selected; {hint}")
+    if offline:
+        say(f"{verb}: {offline}")
     if terms and confirm_with is not None:
         confirm_added_hosts(confirm_with, verb, locator, seen)
     return Selection(kept, missed, elsewhere)
@@ -170,6 +178,22 @@ def _left_out(rows: Sequence[NodeInfo], locator: Locator) -> str:
         return ""
     some = ", ".join(names[:NAMED_IN_A_MESH]) + " …" * (len(names) > NAMED_IN_A_MESH)
     return f"filters exclude consoles and workstations; select {some} by name"
+
+
+async def _offline_rows(client: Client, meshes: Sequence[str], members: Sequence[NodeInfo]) -> list[NodeInfo]:
+    """Returns the offline nodes of `meshes` that are no longer in the member list, so that no filter selects them."""
+    member_ids = {row["id"] for row in members}
+    response = await all_nodes(client, meshes[0] if len(meshes) == 1 else None)
+    offline = [row for row in response["rows"] if row["away"] and row["mesh"] in meshes]
+    return [row for row in offline if row["id"] not in member_ids]
+
+
+def _skipped_offline(offline_rows: Sequence[NodeInfo], locator: Locator) -> str:
+    """Returns a warning that names the offline nodes that match the filter, or an empty string if none does."""
+    from agent.views.registry import VIEWS
+
+    names = sorted(node.name for node in VIEWS["fleet"].select_rows(offline_rows, locator))
+    return f"the filter skips offline hosts: {some_names(names, LISTED)}" if names else ""
 
 
 async def matches_elsewhere(

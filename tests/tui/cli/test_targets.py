@@ -34,7 +34,9 @@ class TwoMeshes(CannedAgent):
 
     async def _both(self, link: Any, params) -> Any:
         rows = [row for row in self.rows if params.get("mesh") in (None, row["mesh"])]
-        yield {"rows": rows, "answered_by": self.name, "meshes": ["alpha", "beta"]}
+        away = {"count": sum(bool(row.get("away")) for row in rows), "named": []}
+        rows = [row for row in rows if params.get("all") or not row.get("away")]
+        yield {"rows": rows, "answered_by": self.name, "meshes": ["alpha", "beta"], "away": away}
 
     async def _processes(self, link: Any, params) -> Any:
         self.asked.append(params)
@@ -77,6 +79,20 @@ def test_nodes_of_other_meshes_that_match_are_named(seen: TwoMeshes, qd: Qd, wor
     for mesh_was_meant in (["--mesh", "alpha", "kind:compute"], ["alpha.compute.c1"]):
         qd("drain", *mesh_was_meant)
         assert "beta" not in qd.err
+
+
+def test_offline_hosts_that_match_are_named_and_skipped(seen: TwoMeshes, qd: Qd) -> None:
+    seen.rows += [
+        row("nas", "f1" * 8, kind="compute", state="leaving", away=True),
+        row("queue", "f2" * 8, kind="broker", state="dead", away=True),
+    ]
+    assert qd("drain", "kind:compute") == 0
+    assert "drain: the filter skips offline hosts: nas\n" in qd.err
+    assert len(seen.ops) == 1
+    assert qd("drain", "state:alive") == 0
+    assert "offline" not in qd.err
+    assert qd("drain", "node:queue") == 2
+    assert "no node is selected; the filter skips offline hosts: queue" in one_line(qd.err)
 
 
 @pytest.mark.parametrize("verb", ["kill", "forget"])
