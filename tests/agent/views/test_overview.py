@@ -14,6 +14,7 @@ from agent.views.alerts import AlertRow, Alerts
 from agent.views.chains import Chains
 from agent.views.daemons import Daemons
 from agent.views.fleet import Fleet
+from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
 from agent.views.overview import NOTED, TroubleLine, notice, recovered
 from agent.views.spans import line_text
@@ -110,6 +111,21 @@ def test_one_cause_under_two_alerts_is_one_line_and_a_longer_name_hides_none() -
     assert "host down: web-1 sees only" in line
     failed = Daemons.read([daemon("proxy", "web-1", 1, state="crash_looping")])
     assert len(overview([], 0.0, daemons=failed, alerts=alerts)) == 2
+
+
+def test_mesh_that_only_other_meshes_miss_is_a_note_until_the_alert_fires() -> None:
+    def problems(state: str, expired: bool) -> list[TroubleLine]:
+        alert = {"name": "mesh down", "builtin": True, "subject": "shop", "state": state}
+        alerts = Alerts.read([{**alert, "id": mesh, "mesh": mesh} for mesh in ("lab", "home")])
+        shop = MeshRow({"mesh": "shop", "expired": expired}, 0.0)
+        return overview([], 0.0, alerts=alerts, meshes={"shop": shop})
+
+    [note] = problems("pending", expired=False)
+    assert note.is_note and note.brief == "mesh shop is unreachable from home, lab"
+    [problem] = problems("firing", expired=False)
+    assert not problem.is_note
+    assert problems("pending", expired=True) == []
+    assert problems("over", expired=False) == []
 
 
 def test_cause_of_a_crash_comes_before_the_time_of_its_restart() -> None:
