@@ -450,8 +450,8 @@ class Aggregator:
         if not on and self.roster.pool():
             return Verdict(UNKNOWN, "the hosts that can reach it are offline")
         if on:
-            return Verdict(UNKNOWN, f"no host that may probe is up and matches {on}")
-        return Verdict(UNKNOWN, "no host that may probe is up")
+            return Verdict(UNKNOWN, f"no host that matches {on} is available to probe it")
+        return Verdict(UNKNOWN, "no host is available to probe it")
 
     def _evaluate_runs(self, status: CheckStatus, now: Now) -> Verdict:
         """Returns the state of a heartbeat, computed from the job's reported runs."""

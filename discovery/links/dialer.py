@@ -34,6 +34,7 @@ from discovery.links.ssh_channel import (
 from discovery.links.tcp_options import set_tcp_options
 from discovery.member import Addr, addr_text
 from discovery.sshkey import fingerprint
+from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
 
@@ -107,6 +108,12 @@ async def wait_for_touch(signing: Awaitable[bytes], what: str, on_person: OnTouc
         telling.cancel()
 
 
+def _key_name(key: Key) -> str:
+    """Returns the comment of a key, or else its fingerprint."""
+    pair = asyncssh.load_keypairs([key])[0]
+    return one_line(pair.get_comment() or fingerprint(pair.public_data))
+
+
 def _with_time_for_touch(
     key: Key, limit: asyncio.Timeout, pin: _HostKeyClient, on_person: OnTouchNeeded
 ) -> asyncssh.SSHKeyPair:
@@ -116,7 +123,7 @@ def _with_time_for_touch(
 
     async def sign(data: bytes) -> bytes:
         signing = by_itself(data) if by_itself else asyncio.to_thread(pair.sign, data)
-        what = pair.get_comment() or fingerprint(pair.public_data)
+        what = _key_name(pair)
         try:
             with paused_timeout(limit):
                 return await wait_for_touch(signing, what, on_person)
@@ -178,10 +185,10 @@ async def dial(
         raise Unreachable(f"{where}: no response within {timeout_s:g} s") from error
     except asyncssh.ChannelOpenError as error:
         logger.debug("%s refused the channel", where)
-        raise _dial_error(pin.lost or error, where, pin) from error
+        raise _dial_error(pin.lost or error, where, pin, keys) from error
     except (OSError, asyncssh.Error) as error:
         logger.debug("connection to %s failed: %s", where, type(error).__name__)
-        raise _dial_error(error, where, pin) from error
+        raise _dial_error(error, where, pin, keys) from error
 
 
 def _options(
@@ -311,7 +318,7 @@ async def _open(
     return link
 
 
-def _dial_error(why: Exception, where: str, pin: _HostKeyClient) -> QuarterdeckError:
+def _dial_error(why: Exception, where: str, pin: _HostKeyClient, keys: Sequence[Key]) -> QuarterdeckError:
     match why:
         case asyncssh.HostKeyNotVerifiable() if pin.shown_key:
             return Refused(
@@ -321,7 +328,8 @@ def _dial_error(why: Exception, where: str, pin: _HostKeyClient) -> QuarterdeckE
         case asyncssh.PermissionDenied() if pin.refusal is not None:
             return Refused(pin.refusal.code, f"{where}: {pin.refusal.sentence} ({pin.refusal.code})")
         case asyncssh.PermissionDenied():
-            return Refused("login", f"{where} does not accept the key used for this login")
+            tried = some_names([_key_name(key) for key in keys])
+            return Refused("login", f"{where} does not accept the key used for this login: {tried}")
         case asyncssh.DisconnectError(code=asyncssh.DISC_TOO_MANY_CONNECTIONS):
             return Refused("busy", f"{where} is not accepting more connections")
         case asyncssh.ConnectionLost() | ConnectionResetError() | BrokenPipeError():

@@ -273,6 +273,8 @@ def no_agent_text(home: Home, start: str) -> str:
             f"`{service_command('systemctl', 'start')}` starts it. `qd deploy` from your own machine repairs its files"
         )
     others = other_agents(home)
+    if not others and not home.meshes():
+        return f"no agent runs on this machine; {start}. If you already have hosts, restore {home.config} from a backup"
     if not others:
         return f"no agent runs on this machine; {start}"
     other = others[0]
