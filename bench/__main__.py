@@ -1,7 +1,8 @@
 """Runs benchmarks and prints a table: `python -m bench [NAME…] [--quick] [--nodes N] [--json FILE]`. Results are
 kept in bench/out.
 
-A figure over its limit is marked and fails nothing: timings on a shared machine are for reading.
+A figure over its limit is marked and fails nothing: timings on a shared machine are for reading. The exit status is 1 if a
+benchmark could not run to its end.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ def main() -> int:
     if failed:
         print(f"\nnot measured: {', '.join(failed)}")
     keep(figures, options.json)
-    return 0
+    return 1 if failed else 0
 
 
 def keep(figures: list[Figure], also: str | None) -> None:

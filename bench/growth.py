@@ -10,7 +10,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from statistics import mean, median
 
@@ -30,9 +29,13 @@ from tests.fleet.web_site import WebSite
 from tests.waiting import wait_until
 from tui.client.connect import attach_entry
 
-REAL, SIMULATED = (25, 100), (100, 1_000)
+FEW_AGENTS = 25
+MANY_AGENTS = 50
+"""Default for `--nodes`. A hundred agents can overload two cores for minutes."""
+SIMULATED = (100, 1_000)
 LISTED = ("disks", "patches", "checks")
 PENDING = 20
+ATTEMPTS = 4
 RUNS, LIST_RUNS = 5, 15
 SPREAD = 1.25
 """Factor by which a figure may grow faster than the number of hosts before that is more than noise."""
@@ -40,7 +43,7 @@ SPREAD = 1.25
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
     yield from simulated(hangar)
-    yield from real(hangar, (4, 10) if hangar.quick else REAL)
+    yield from real(hangar, (4, 10) if hangar.quick else (FEW_AGENTS, hangar.nodes(MANY_AGENTS)))
 
 
 def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
@@ -52,7 +55,6 @@ def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
             fleet = hangar.empty()
             fleet.env |= apt.env
             fleet.boot(size)
-            wait_until_calm()
             _give_checks(fleet.home, size, site, receiver)
             wait_until_calm()
             _wait_for_packages(fleet.home, size)
@@ -72,7 +74,6 @@ def simulated(hangar: Hangar) -> Iterator[Figure]:
             apt, home = StandInApt(Path(place, "apt")), Home.open(Path(place, "home"))
             apt.offer(PENDING)
             with _played(home, size, apt) as player:
-                wait_until_calm()
                 _give_checks(home, size, site, receiver)
                 _wait_for_packages(home, size)
                 time.sleep(hangar.runs(20, 5))
@@ -130,11 +131,20 @@ def _give_checks(home: Home, size: int, site: WebSite, receiver: AlertReceiver) 
     """Gives the mesh a contact, and a check for each of its future hosts."""
     spec = Path(str(home.root), "spec.toml")
     spec.write_text("".join(f'[[check]]\nname = "site-{n}"\nurl = "{site.url}/{n}"\n' for n in range(size)))
-    via = home.running()[0].name
-    for words in (["contacts", "add", "phone", receiver.url, "--no-test"], ["apply", str(spec), "--yes"]):
-        argv = [str(BIN / "qd"), "--home", str(home.root), "--via", via, *words]
-        run = partial(subprocess.run, argv, env=environment(home), capture_output=True)
-        wait_until(lambda run=run: run().returncode == 0, f"qd {words[0]} succeeds")  # type: ignore[misc]
+    _run_when_idle(home, "contacts", "add", "phone", receiver.url, "--no-test")
+    _run_when_idle(home, "apply", str(spec), "--yes")
+
+
+def _run_when_idle(home: Home, *arguments: str) -> None:
+    """Runs `qd`, with retries. A change gives all agents work at once, so each attempt waits for an idle machine."""
+    argv = [str(BIN / "qd"), "--home", str(home.root), "--via", home.running()[0].name, *arguments]
+    for _ in range(ATTEMPTS):
+        wait_until_calm()
+        result = subprocess.run(argv, env=environment(home), capture_output=True, text=True, check=False)
+        if result.returncode == 0:
+            return
+        print(" ", *result.stderr.splitlines()[-1:], file=sys.stderr)
+    raise RuntimeError(f"qd {arguments[0]} failed {ATTEMPTS} times")
 
 
 def _wait_for_packages(home: Home, size: int) -> None:

@@ -18,7 +18,7 @@ import psutil
 
 from agent.core.api.nodes import NodeInfo
 from bench.figures import Figure
-from bench.fleet import Hangar
+from bench.fleet import Hangar, wait_until_calm
 from tui.client.client import Client
 from tui.client.connect import attach_entry
 from tui.demo.demo_fleet import Fleet, FleetNode, parse_plan
@@ -88,6 +88,7 @@ async def _changes(meshes: int, runs: int) -> list[Figure]:
             sender = OpSender(client, await find_signer(fleet.home, None))
             everybody = {n.id for n in fleet.nodes}
             await seen.until(lambda: everybody <= seen.rows.keys())
+            await asyncio.to_thread(wait_until_calm)
             of = f"{meshes} meshes of 5 nodes"
             figures = [await _ops(fleet, seen, sender, runs, of)]
             figures += await _takeovers(fleet, seen, sender, of)
@@ -103,11 +104,12 @@ async def _ops(fleet: Fleet, seen: Seen, sender: OpSender, runs: int, of: str) -
     samples = []
     for run in range(runs):
         target = targets[run % len(targets)]
-        for verb, state in (("drain", "draining"), ("resume", "alive")):
+        # A resumed node may still be degraded by the CPU load from the start of all agents.
+        for verb, states in (("drain", {"draining"}), ("resume", {"alive", "degraded"})):
             await asyncio.sleep(0.3)
             began = time.perf_counter()
             answer = asyncio.create_task(sender.act(verb, target.id))
-            at = await seen.until(lambda t=target, s=state: seen.rows[t.id]["state"] == s)  # type: ignore[misc]
+            at = await seen.until(lambda t=target, s=states: seen.rows[t.id]["state"] in s)  # type: ignore[misc]
             assert (await answer)["result"] in ("done", "accepted")
             samples.append((at - began) * 1000)
     return Figure(f"change in one mesh → console of another, {of}", "ms", samples, BAR_MS, note="op included")
