@@ -329,7 +329,7 @@ def _dial_error(why: Exception, where: str, pin: _HostKeyClient, keys: Sequence[
             return Refused(pin.refusal.code, f"{where}: {pin.refusal.sentence} ({pin.refusal.code})")
         case asyncssh.PermissionDenied():
             tried = some_names([_key_name(key) for key in keys])
-            return Refused("login", f"{where} does not accept the key used for this login: {tried}")
+            return Refused("login", f"{where} does not accept the key used for this login ({tried})")
         case asyncssh.DisconnectError(code=asyncssh.DISC_TOO_MANY_CONNECTIONS):
             return Refused("busy", f"{where} is not accepting more connections")
         case asyncssh.ConnectionLost() | ConnectionResetError() | BrokenPipeError():

@@ -50,7 +50,7 @@ def test_dial_with_a_key_that_may_not_enter_is_refused_and_told() -> None:
             assert why.value.code == "login"
             await async_wait_until(lambda: bool(refused))
             assert listener.counters["login"] == 1
-            assert why.value.sentence.endswith(f"this login: {refused[0][1]}")
+            assert why.value.sentence.endswith(f"this login ({refused[0][1]})")
 
     asyncio.run(run())
     code, shown = refused[0]
