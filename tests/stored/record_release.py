@@ -1,7 +1,7 @@
 """Records the home and the interface of a released version, for the tests in this folder.
 
     unshare --net --uts --pid --fork --mount-proc \\
-        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.5.0'
+        sh -c 'ip link set lo up; hostname host1; python -m tests.stored.record_release 0.6.0'
 
 Writes `home.tar.xz` and `surface.json` into the folder of that version. The home holds the path of that Python, the
 running processes, and lists of packages, mounts and files in /etc. So record it on a fresh system.
@@ -30,6 +30,7 @@ from tests.stored.surface import (
     QUESTIONS,
     QUESTIONS_0_3,
     QUESTIONS_0_4,
+    QUESTIONS_0_6,
     answer,
     shape,
 )
@@ -104,6 +105,65 @@ when = "disks size>900000GB"
 to = ["oncall"]
 """
 """Added to the spec since 0.5.0."""
+SETTINGS_0_6 = """
+[[host]]
+on = "tag.zone=a"
+ignore_services = ["scratch-*"]
+never_restart = ["postgresql@*"]
+disk_full = 99
+
+[[route]]
+to = ["pager"]
+severity = "critical"
+alerts = ["host down"]
+after = "1d"
+
+[[route]]
+to = ["pager"]
+on = "tag.zone=a"
+checks = ["queue*"]
+hours = "08:00-22:00"
+timezone = "UTC"
+
+[[silence]]
+on = "tag.zone=a"
+schedule = "0 3 29 2 *"
+for = "1m"
+timezone = "UTC"
+
+[[alert]]
+name = "long queue"
+when = "checks state:warning"
+severity = "warning"
+for = 0
+to = ["pager"]
+
+[[check]]
+name = "queue"
+command = ["sh", "-c", "echo '12 mails wait | mails=12'; exit 1"]
+on = "node=n1"
+user = "nobody"
+every = "2s"
+failures = 1
+severity = "warning"
+
+[[check]]
+name = "wiki"  # paused while it moves
+url = "https://127.0.0.1:9/"
+tls_name = "wiki.example"
+status = ["200-299", 401]
+enabled = false
+"""
+"""Added to the spec since 0.6.0."""
+REMOVED_CHECK = """
+[[check]]
+name = "retired"
+url = "tcp://127.0.0.1:9"
+every = "2s"
+"""
+"""A check that has a history but is no longer in the spec, since 0.6.0."""
+OTHER_MESH = "edge"
+"""Name of a mesh that the stored node has seen and that is down, since 0.6.0."""
 PING_TOKEN = "stored-ping-token"
 """Value of the secret `nas-ping`, since 0.5.0."""
 PING_ADDRESS = "127.0.0.1:9420"
@@ -113,6 +173,8 @@ SECRET = "open sesame"
 """Value of the secret `db`, since 0.4.0."""
 CHECK_PAGES = "checks.json"
 """Name of the file in the home with the answer of `qd check` for each check, since 0.4.0."""
+CHECK_PAGES_0_6 = "checks-0.6.json"
+"""Name of the same kind of file for the command check and the removed check, since 0.6.0."""
 INCIDENT = "stored.incident"
 """Name of the incident file in the home, since 0.3.0."""
 CONSOLE_TOML = 'tag = ["zone=a"]\n[console]\ntheme = "dark"\n'
@@ -122,6 +184,7 @@ class ReleasedBuild:
     """Runs the code of a released version with a home of its own."""
 
     def __init__(self, code: Path, home: Path) -> None:
+        self.code = code
         self.home = home
         self.env = environment(code, home)
 
@@ -134,8 +197,8 @@ class ReleasedBuild:
         return done.stdout
 
     @contextlib.contextmanager
-    def agent(self, name: str = "n1", *more: str):
-        words = ("--mesh", "lab", "--kind", "compute", "--name", name, "--bind", "127.0.0.1", "--port", "0")
+    def agent(self, name: str = "n1", *more: str, mesh: str = "lab", kind: str = "compute"):
+        words = ("--mesh", mesh, "--kind", kind, "--name", name, "--bind", "127.0.0.1", "--port", "0")
         budgets = ("--no-mdns", "--cpu-budget", "100", "--mem-budget", "100")
         log = (self.home.parent / "agent.log").open("a")
         process = subprocess.Popen(
@@ -143,7 +206,7 @@ class ReleasedBuild:
         )
         try:
             until = time.monotonic() + 20
-            while not list((self.home / "run").glob(f"lab.{name}.json")) and time.monotonic() < until:
+            while not list((self.home / "run").glob(f"{mesh}.{name}.json")) and time.monotonic() < until:
                 time.sleep(0.1)
             yield process
         finally:
@@ -162,7 +225,13 @@ class ReleasedBuild:
 
 def spec_of(version: str) -> str:
     """Returns the spec that is in force in the home of that version."""
-    additions = {"0.1.0": SPEC, "0.2.0": ALERTS, "0.4.0": CHECKS, "0.5.0": CHECKS_0_5}
+    additions = {
+        "0.1.0": SPEC,
+        "0.2.0": ALERTS,
+        "0.4.0": CHECKS,
+        "0.5.0": CHECKS_0_5,
+        "0.6.0": SETTINGS_0_6,
+    }
     return "".join(text for first, text in additions.items() if is_since(version, first))
 
 
@@ -197,6 +266,8 @@ def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object
         qd.qd("operators", "revoke", "ops3", "--yes")
         if is_since(version, "0.5.0"):
             qd.qd("secrets", "set", "nas-ping", text=PING_TOKEN)
+        if is_since(version, "0.6.0"):
+            qd.qd("contacts", "add", "pager", "json://127.0.0.1:9/pager", "--no-test")
         qd.qd("apply", str(old), "--yes")
         qd.qd("apply", str(spec), "--yes")
         qd.qd("put", str(motd), "--name", "motd", "--replicas", "1")
@@ -217,6 +288,11 @@ def fill_home(qd: ReleasedBuild, folder: Path, version: str) -> dict[str, object
             found |= answer_keys(qd, QUESTIONS_0_4 | HOST_QUESTIONS_0_4)
         if is_since(version, "0.5.0"):
             fill_features_of_0_5(qd)
+        if is_since(version, "0.6.0"):
+            fill_features_of_0_6(qd, folder, spec)
+            found |= answer_keys(qd, QUESTIONS_0_6)
+            found |= answer_keys(qd, {"apply --check": ("apply", "--check", str(spec))})
+        if is_since(version, "0.5.0"):
             output["headers"] = {command: piped_headers(command, qd.qd) for command in TABLE_COMMANDS}
         qd.qd("cordon", "n1", "--yes")
         qd.qd("audit", "--export", str(qd.home / "audit"))
@@ -280,6 +356,30 @@ def fill_features_of_0_5(qd: ReleasedBuild) -> None:
     qd.wait("check", "api", until=lambda page: page["state"] == "down")
 
 
+def fill_features_of_0_6(qd: ReleasedBuild, folder: Path, spec: Path) -> None:
+    """Creates what 0.6.0 added besides the spec: the history of a removed check, and another mesh that is down."""
+    qd.wait("check", "queue", until=lambda page: page["state"] == "warning" and page["history"]["changes"])
+
+    longer_spec = folder / "longer.toml"
+    longer_spec.write_text(spec.read_text() + REMOVED_CHECK)
+    qd.qd("apply", str(longer_spec), "--yes")
+    qd.wait("checks", until=lambda rows: any(row["name"] == "retired" for row in rows))
+    qd.wait("check", "retired", until=lambda page: page["state"] == "down" and page["history"]["changes"])
+    pages = {name: json.loads(qd.qd("check", name, "--json")) for name in ("queue", "retired")}
+    (qd.home / CHECK_PAGES_0_6).write_text(json.dumps(pages))
+    qd.qd("apply", str(spec), "--yes")
+
+    other = ReleasedBuild(qd.code, folder / "other")
+    other.home.mkdir()
+    other.qd("init", "--mesh", OTHER_MESH)
+    shutil.copy2(qd.home / "config" / "backbone.key", other.home / "config")
+    address = json.loads((qd.home / "run" / "lab.n1.json").read_text())["addr"]
+    with other.agent("edge-1", "--backbone", address, mesh=OTHER_MESH, kind="gateway") as process:
+        qd.wait("meshes", until=lambda rows: any(row["mesh"] == OTHER_MESH for row in rows))
+        process.kill()
+    qd.wait("meshes", until=lambda rows: any(row["mesh"] == OTHER_MESH and row["expired"] for row in rows))
+
+
 def pack(home: Path, file: Path) -> None:
     """Archives the home without names and times, so that equal content gives equal archives. Leaves out the files that
     only reserve disk space: `reserve`, and since 0.4.0 `reserve.N`, whose random bytes can't be compressed."""
@@ -292,7 +392,7 @@ def pack(home: Path, file: Path) -> None:
         return info
 
     with tarfile.open(file, "w:xz", preset=9) as archive:
-        archive.add(home, "home", filter=plain)
+        archive.add(home, home.name, filter=plain)
 
 
 def main(version: str) -> None:

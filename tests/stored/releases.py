@@ -14,7 +14,14 @@ import pytest
 from tests.fleet.stand_in_apt import NO_SOURCES
 from tests.needs import need
 
-COMMITS = {"0.1.0": "56eb9d7", "0.2.0": "2996f54", "0.3.0": "1c5a708", "0.4.0": "f7532ca", "0.5.0": "19ee47b"}
+COMMITS = {
+    "0.1.0": "56eb9d7",
+    "0.2.0": "2996f54",
+    "0.3.0": "1c5a708",
+    "0.4.0": "f7532ca",
+    "0.5.0": "19ee47b",
+    "0.6.0": "ef58695",
+}
 ROOT = Path(__file__).parents[2]
 
 

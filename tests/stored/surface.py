@@ -68,6 +68,8 @@ HOST_QUESTIONS_0_4: dict[str, tuple[str, ...]] = {
     "patches": ("patches",),
 }
 """Lists of 0.4.0 whose rows depend on the machine. The tests compare their keys with the declared ones."""
+QUESTIONS_0_6: dict[str, tuple[str, ...]] = {"config": ("config",)}
+"""Further commands, which exist since 0.6.0."""
 RUNTIME_CLASSES = ("agent.programs.engine_runtime:EngineRuntime", "agent.programs.loop:MeshLoop")
 """The daemon runtime, and the class of its `loop`."""
 

@@ -25,8 +25,11 @@ from tests.fleet.harness import Agent, Fleet
 from tests.needs import wrong_clock
 from tests.stored.record_release import (
     CHECK_PAGES,
+    CHECK_PAGES_0_6,
     INCIDENT,
+    OTHER_MESH,
     PING_TOKEN,
+    REMOVED_CHECK,
     REPORT_SCHEDULE,
     SECRET,
     SPEC,
@@ -282,7 +285,7 @@ def test_incident_file_order_and_job_of_0_3_0_open(opened: OpenedHome) -> None:
     assert (fleet.qd_json("jobs")[-1]["state"], fleet.qd_json("jobs")[-1]["done"]) == ("done", 1)
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
 def test_stored_secret_and_contact_have_their_values(tmp_path: Path, version: str) -> None:
     with Fleet(unpack_home(version, tmp_path)) as fleet:
         fleet.agent("n1", mesh="lab").start().wait("node.ready")
@@ -300,7 +303,7 @@ def test_stored_secret_and_contact_have_their_values(tmp_path: Path, version: st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
 def test_stored_check_history_and_heartbeat_run_are_known(tmp_path: Path, version: str) -> None:
     """Both expire, so the clock is set to an hour after the recording."""
     home = unpack_home(version, tmp_path)
@@ -329,8 +332,9 @@ def test_stored_check_history_and_heartbeat_run_are_known(tmp_path: Path, versio
     assert [(run["node"], run["ok"]) for run in backup["results"]] == [("n1", True)]
 
 
-def test_report_schedule_and_ping_token_of_0_5_0_still_apply(tmp_path: Path) -> None:
-    with Fleet(unpack_home("0.5.0", tmp_path)) as fleet:
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+def test_stored_report_schedule_and_ping_token_still_apply(tmp_path: Path, version: str) -> None:
+    with Fleet(unpack_home(version, tmp_path)) as fleet:
         node = fleet.agent("n1", "--metrics", "0", mesh="lab").start()
         node.wait("node.ready")
         address = node.wait("metrics.ready")["addr"]
@@ -346,3 +350,74 @@ def test_report_schedule_and_ping_token_of_0_5_0_still_apply(tmp_path: Path) -> 
             return page["state"] == "up" and page["last_lines"] == ["again"]
 
         wait_until(is_ping_recorded, "exit status 24 counts as a success")
+
+
+@pytest.fixture(scope="module")
+def fleet_of_0_6(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    with Fleet(unpack_home("0.6.0", tmp_path_factory.mktemp("stored"))) as fleet:
+        fleet.agent("n1", mesh="lab").start().wait("node.ready")
+        yield fleet
+
+
+def test_host_settings_of_0_6_0_still_apply(fleet_of_0_6: Fleet) -> None:
+    def settings_from_spec() -> dict[str, Any]:
+        rows = fleet_of_0_6.qd_json("config")
+        return {row["key"]: row["value"] for row in rows if row["source"] == "spec"}
+
+    assert wait_until(settings_from_spec, "the settings of [[host]]") == {
+        "ignore_services": ["scratch-*"],
+        "never_restart": ["postgresql@*"],
+        "disk_full": 99,
+    }
+
+
+def test_command_check_severity_and_disabled_check_of_0_6_0_still_apply(fleet_of_0_6: Fleet) -> None:
+    def warnings() -> list[dict[str, Any]]:
+        return [row for row in fleet_of_0_6.qd_json("alerts") if row["name"] == "long queue"]
+
+    wait_until(lambda: fleet_of_0_6.qd_json("check", "queue")["state"] == "warning", "the command runs")
+    assert "12 mails wait" in fleet_of_0_6.qd_json("check", "queue")["reason"]
+    [alert] = wait_until(warnings, "the alert about the command check")
+    assert alert["severity"] == "warning"
+    assert fleet_of_0_6.qd_json("check", "wiki")["state"] == "disabled"
+
+
+def test_route_of_0_6_0_still_selects_its_contact(fleet_of_0_6: Fleet) -> None:
+    expected = {"host down": ["oncall", "pager"], "check failed": ["phone", "weekly"]}
+
+    def is_routed() -> bool:
+        contacts = {row["name"]: row["to"] for row in fleet_of_0_6.qd_json("alerts")}
+        return all(contacts.get(alert) == names for alert, names in expected.items())
+
+    wait_until(is_routed, "`pager` gets only the alerts of its routes")
+
+
+def test_saved_spec_of_0_6_0_can_be_applied_with_its_maintenance_window(fleet_of_0_6: Fleet) -> None:
+    saved = fleet_of_0_6.home / "config/specs/lab.toml"
+    assert saved.read_text() == spec_of("0.6.0")
+    applied = fleet_of_0_6.qd("apply", str(saved), "--yes")
+    assert applied.returncode == 0, applied.stderr
+    assert "nothing changes" in applied.stderr
+    assert "silence tag.zone=a mutes n1 from" in applied.stderr
+
+
+def test_mesh_that_0_6_0_has_seen_is_still_down(fleet_of_0_6: Fleet) -> None:
+    meshes = {row["mesh"]: row for row in fleet_of_0_6.qd_json("meshes")}
+    assert meshes[OTHER_MESH]["expired"]
+    assert meshes[OTHER_MESH]["hosts"]["total"] == 1
+
+
+@pytest.mark.slow
+def test_histories_of_a_command_check_and_a_removed_check_of_0_6_0_are_known(tmp_path: Path) -> None:
+    """Both expire, so the clock is set to an hour after the recording."""
+    home = unpack_home("0.6.0", tmp_path)
+    stored = json.loads((home / CHECK_PAGES_0_6).read_text())
+    recorded_s = stored["retired"]["history"]["changes"][0]["at_ms"] / 1000
+    spec = tmp_path / "spec.toml"
+    spec.write_text(spec_of("0.6.0") + REMOVED_CHECK)
+    with Fleet(home, **wrong_clock(f"{recorded_s + 3600 - time.time():+.0f}")) as fleet:
+        fleet.agent("n1", mesh="lab").start().wait("node.ready")
+        assert fleet.qd("apply", str(spec), "--yes").returncode == 0
+        wait_until(lambda: "retired" in {row["name"] for row in fleet.qd_json("checks")}, "the check is back")
+        for name, page in stored.items():
+            assert page["history"]["changes"][0] in fleet.qd_json("check", name)["history"]["changes"], name

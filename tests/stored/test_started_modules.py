@@ -1,4 +1,4 @@
-"""Tests of the 14 modules that a running agent of 0.4.0 or 0.5.0 starts by name, and of the SDK.
+"""Tests of the 16 modules that a running agent of 0.4.0 or later starts by name, and of the SDK.
 
 After an upgrade has replaced its files, such an agent starts today's modules. The command lines and requests here are
 the released ones, written out, so that they don't follow a change of today's code. The released code decodes the answers.
@@ -115,7 +115,7 @@ def env(tmp_path: Path) -> dict[str, str]:
     return Fleet(tmp_path).env | environment(ROOT, tmp_path) | {"PATH": str(tmp_path / "bin")}
 
 
-@pytest.fixture(scope="module", params=["0.4.0", "0.5.0"])
+@pytest.fixture(scope="module", params=["0.4.0", "0.5.0", "0.6.0"])
 def version(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -130,6 +130,8 @@ def decode(version: str, tmp_path_factory: pytest.TempPathFactory) -> Decode:
     def decode_as(kind: str, text: str) -> Any:
         if version == "0.4.0":
             kind = kind.replace("agent.patches.", "agent.host.patches.")
+        if is_since(version, "0.6.0"):
+            kind = kind.replace("agent.alerts.send_attempt", "agent.alerts.records.send_attempt")
         return json.loads(
             run([sys.executable, "-P", "-c", DECODER, kind], environment(code(), folder), text).stdout
         )
@@ -255,6 +257,23 @@ def test_replaced_code_returns_the_stale_units(env: dict[str, str], decode: Deco
     assert json.loads(answer).keys() >= {"pids", "restartable", "error"}
     if is_since(version, "0.5.0"):
         assert decode("agent.patches.package_state:StaleUnits", answer)["restartable"] == []
+
+
+def test_restart_forecast_returns_a_list(env: dict[str, str]) -> None:
+    """Agents start it since 0.6.0."""
+    request = {"manager": "apt", "packages": [], "never": ["*"]}
+    answer = read(env, "agent.patches.restart_forecast:forecast_restarts", request, "")
+    assert isinstance(json.loads(answer), list)
+
+
+def test_server_names_returns_the_sites_of_a_web_server(env: dict[str, str], tmp_path: Path) -> None:
+    """Agents start it since 0.6.0."""
+    config = tmp_path / "nginx.conf"
+    config.write_text("http { server { listen 8080; server_name shop.example; } }\n")
+    with subprocess.Popen(["sh", "-s", "--", "-c", str(config)], stdin=subprocess.PIPE) as server:
+        answer = read(env, "agent.checks.server_names:read_sites", {"kind": "nginx", "pid": server.pid}, "")
+    [site] = json.loads(answer)["sites"]
+    assert (site["name"], site["port"], site["uses_tls"]) == ("shop.example", 8080, False)
 
 
 def patch(env: dict[str, str], folder: Path, step: str, *options: str, status: int = 0) -> list[str]:
