@@ -11,7 +11,7 @@ from discovery.wording import some_names
 if TYPE_CHECKING:
     from discovery.member import Record
 
-LEVEL = 6
+LEVEL = 7
 """Level of this version. Raise it with a release that can do something which others have to know of."""
 JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = KEEPING_COPIES = 3
 STANDING_IN = 2
@@ -50,6 +50,8 @@ HOST_FILTERS = 6
 """A node's filters know wildcards, lists of tag values, and the tags of a row's host."""
 HOST_JOURNAL = 6
 """A node serves the log `journal`."""
+LOCK_OUTS = 7
+"""A node enforces lock-outs, lists the keys that it accepts, and has disabled the keys that earlier versions copied."""
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:

@@ -120,6 +120,7 @@ RIGHTS: dict[str, Right] = {
     "own_greet": Right(MEMBERS),
     # Between nodes.
     **_each(Right(MEMBERS), "push_pull", "gossip", "by_relay", "echo", "keyring", "watched_meshes"),
+    "own_lock_out": Right(MEMBERS),
     **_each(
         Right(MEMBERS), "machine", "inventory", "ages", "reads_spec", "job_begin", "job_lacks", "connect_back"
     ),

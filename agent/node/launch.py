@@ -161,6 +161,7 @@ async def launch(parts: Parts, stack: PartStack) -> None:
         ("addresses", network.advertised.watch),
         ("names", network.name_conflicts.run),
         ("keys", network.keys.run),
+        ("operators", workload.access.copied_lines.run),
         ("chains", workload.chains.replicas.run),
         ("chains", workload.chains.follow_admin_chain),
         ("copies", workload.chains.users.run),

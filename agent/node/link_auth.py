@@ -18,6 +18,7 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.ssh_join import SshJoin
 from agent.process.event_log import wall_ms
 from agent.process.home import read_identity
+from agent.process.home.own_keys import file_version
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, Refused
@@ -75,15 +76,23 @@ class LinkAuth:
         self.own_calls = 0
         """Connections that logged in with this node's own key: from itself, or from a copy of its disk."""
         self._visitors: SshConsole | None = None
-        self._client_pub = self._read_client_pub()
+        self._client_key_version: object = ()
+        self._client_key: bytes | None = None
+        self._client_pub()
 
-    def _read_client_pub(self) -> bytes | None:
-        """Returns the key with which commands of this home log in, if the home has one."""
-        try:
-            return read_identity(self._context.home.client_key_file, "client key").pub
-        except LocalError as error:
-            self._context.events.emit("login.refused", reason=str(error))
-            return None
+    def _client_pub(self) -> bytes | None:
+        """Returns the key with which commands of this home log in, if the home has one. A replaced key stops working at
+        once."""
+        path = self._context.home.client_key_file
+        version = file_version(path)
+        if version != self._client_key_version:
+            self._client_key_version = version
+            try:
+                self._client_key = read_identity(path, "client key").pub
+            except LocalError as error:
+                self._client_key = None
+                self._context.events.emit("login.refused", reason=str(error))
+        return self._client_key
 
     def authorise(self, key_line: str, username: str, peer: Addr) -> Login | None:
         """A member, the home's own client, an operator, a newcomer with an invitation, a listed mesh, or a member of
@@ -107,7 +116,7 @@ class LinkAuth:
             return self._member("member", self._swim.members.get(node_id(pub)), pub, key_line)
         if username == "backbone":
             return self._member("backbone", self._federation.backbone.member(node_id(pub)), pub, key_line)
-        if username == "home" and pub == self._client_pub:
+        if username == "home" and pub == self._client_pub():
             return Login("home", None, pub, print_, None, key_line)
         if username == "join" and self._invitations.admits_key(pub, peer):
             return Login("join", None, pub, print_, None, key_line)
@@ -136,7 +145,7 @@ class LinkAuth:
             self._connections.add_link(link)
         elif link.login.kind == "backbone":
             self._federation.backbone.add_link(link)
-        elif link.login.kind in ("op", "mesh"):
+        elif link.login.kind in ("op", "mesh", "home"):
             watch = asyncio.get_running_loop().create_task(self._watch(link))
 
             def unwatch() -> None:

@@ -80,6 +80,7 @@ from agent.rpc.missing_daemons import MissingDaemons
 from agent.rpc.node_page import NodePages
 from agent.rpc.node_table import NodeTable
 from agent.rpc.op_methods import OpMethods
+from agent.rpc.operator_methods import OperatorMethods
 from agent.rpc.past_usage import PastUsage
 from agent.rpc.reach_methods import ReachMethods
 from agent.rpc.read_methods import ReadMethods
@@ -194,7 +195,7 @@ class NodeMethods:
             forwarder,
             processor=ops,
             authority=workload.chains.authority,
-            invitations=self._network.invitations,
+            invitations=workload.access.invitations,
             duplicates=workload.chains.duplicates,
         )
         self._job_methods = JobMethods(workload.jobs, forwarder)
@@ -305,7 +306,10 @@ class NodeMethods:
         serve(CHECKS, gather=workload.checks.gather)
         serve(JOBS, gather=self._job_methods.jobs)
         serve(PATCHES, workload.patches.patches)
-        serve(OPERATORS, gather=self._chain_methods.operators)
+        operators = OperatorMethods(
+            workload.chains, workload.access.copied_lines, self._fanout.inventory, self.lists
+        )
+        serve(OPERATORS, operators.own_operators, operators.operators)
         serve(ORDERS, gather=self._chain_methods.orders)
         serve(CONTACTS, self._contact_methods.own_contacts, self._contact_methods.contacts)
         serve(SECRETS, gather=self._chain_methods.secrets)
@@ -468,7 +472,13 @@ class NodeMethods:
     def table(self) -> dict[str, Handler]:
         """Returns every method of the node, each behind the check of its rights."""
         me = self._context
-        guard = Guard(me.id, me.name, me.settings.max_role, self._record_refusal)
+        guard = Guard(
+            me.id,
+            me.name,
+            me.settings.max_role,
+            self._record_refusal,
+            self._workload.access.lock_outs.is_expelled,
+        )
         masking = MASK_SECRETS.serve(partial(mask_secrets, guard, me.place.secrets))
         return guard.protect({**self._for_nodes(), **self._for_people(), **masking})
 
@@ -486,7 +496,8 @@ class NodeMethods:
             **network.paths.methods(),
             **network.federation.directory_server.methods(),
             **network.keys.methods(),
-            **network.invitations.methods(),
+            **workload.access.invitations.methods(),
+            **workload.access.lock_outs.methods(),
             **GreetMethods(network.seeds, network.federation.backbone, self._fanout).methods(),
             **network.federation.inventory_sync.methods(),
             **network.federation.watch.sync.methods(),

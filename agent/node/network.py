@@ -1,4 +1,4 @@
-"""Network stage of a start: links to members, routes to any node, the mesh's keys, invitations."""
+"""Network stage of a start: links to members, routes to any node, the mesh's keys."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ from functools import partial
 
 import msgspec
 
-from agent.mesh.admission.invitations import Invitations
-from agent.mesh.admission.join_bundle import JoinBundles
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.known_meshes import KnownMeshes
@@ -33,7 +31,6 @@ class Network(msgspec.Struct, frozen=True):
     advertised: AdvertisedAddrs
     seeds: Seeds
     ssh_join: SshJoin
-    invitations: Invitations
     router: Router
     nat: NatWatch
     paths: PathChecks
@@ -59,14 +56,6 @@ def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
     stack.add(keys)
 
     advertised = AdvertisedAddrs(context, pool)
-    invitations = Invitations(
-        mesh=context.mesh,
-        host_pub=context.identity.pub,
-        facts=context.journal,
-        addrs=advertised.external_addrs,
-        bundles=JoinBundles(context, swim, keys, advertised.refresh),
-        emit=context.events.emit,
-    )
     seeds = Seeds(context, pool, base.tasks.of("seeds"), advertised)
 
     meshes, name_of = KnownMeshes(context, swim), gossip.names.name_of
@@ -88,7 +77,6 @@ def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
         advertised,
         seeds,
         SshJoin(context, pool, keys, base.tasks.of("links")),
-        invitations,
         router,
         NatWatch(pool, connections),
         PathChecks(swim, connections, router, advertised),

@@ -56,7 +56,7 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
         connections=connections,
         federation=federation,
         authority=workload.chains.authority,
-        invitations=network.invitations,
+        invitations=workload.access.invitations,
         ssh_join=network.ssh_join,
     )
     listener = Listener(

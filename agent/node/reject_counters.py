@@ -46,7 +46,7 @@ class RejectCounters(msgspec.Struct, frozen=True):
         connections = self.listener.counters - self.link_auth.routine_refusals
         found.update({code: n for code, n in connections.items() if code not in ACCEPTED})
         found.update({code: n for code, n in workload.ops.counters.items() if code.startswith("refused")})
-        found.update(self.network.invitations.counters)
+        found.update(self.workload.access.invitations.counters)
         data = workload.data.counters().items()
         found.update({code: n for code, n in data if "refused" in code or "damaged" in code})
         found.update(workload.chains.counters())

@@ -112,6 +112,12 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("patches", settings_changed, lambda new: parts.workload.patches.rescan_units())
     latest("members", settings_changed, announce_settings)
 
+    access = parts.workload.access
+    latest("keys", topics.admin_state_changed, access.lock_outs.admin_changed)
+    latest("keys", network.keys.replaced, access.lock_outs.expel_all)
+    latest("seeds", network.keys.replaced, seeds.greet_all)
+    latest("operators", topics.admin_state_changed, access.copied_lines.admin_changed)
+
     latest("secrets", topics.members_changed, parts.workload.secrets.members_changed)
     latest("placement", topics.secrets_changed, assignments.evaluate_soon)
     latest("alerts", topics.secrets_changed, alerts.contacts_changed)

@@ -27,6 +27,7 @@ from agent.jobs.job_handlers import JobHandlers
 from agent.jobs.job_manager import JobManager
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.federation.fanout import Fanout
+from agent.node.access import Access, make_access
 from agent.node.base import Base
 from agent.node.data_setup import make_data_service
 from agent.node.gossip import Gossip
@@ -88,6 +89,7 @@ class Workload(msgspec.Struct, frozen=True):
     jobs: JobManager
     secrets: SecretSync
     checks: CheckManager
+    access: Access
 
 
 def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack) -> Workload:
@@ -140,11 +142,13 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         is_reporter=partial(_reports_host, swim, context.settings.kind),
         on_change=set_failed_services,
     )
+    access = make_access(context, gossip, network, chains, fanout)
     node_handlers = NodeHandlers(
         context,
         life,
         engine,
-        invitations=network.invitations,
+        invitations=access.invitations,
+        lock_outs=access.lock_outs,
         keys=network.keys,
         tags=NodeTags(context, gossip.pool, assignments.evaluate_soon),
     )
@@ -211,6 +215,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         jobs,
         secrets,
         checks,
+        access,
     )
 
 

@@ -7,9 +7,11 @@ import contextlib
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import Spec, parse_grant
 from agent.core.ops.job_args import JobArgs
-from agent.core.ops.message import ApplySpec, Forget, Grant, Op
+from agent.core.ops.message import ApplySpec, Forget, Grant, Op, Revoke
+from agent.core.ops.operators_file import Line
 from agent.core.ops.order_args import OrderArgs
 from agent.core.rights import max_role_for
+from agent.mesh.access.key_policy import has_admin
 from agent.process.event_log import wall_ms
 from agent.programs.build_support import BuildSupport
 from agent.programs.spec_trial import SpecTrial
@@ -39,6 +41,8 @@ class CommitChecks:
             await self._build_support.refuse_unread(content)
         if isinstance(op.args, Grant):
             self._check_grant(op.args)
+        if isinstance(op.args, Revoke):
+            self._require_admin(op.args.fingerprint, None)
         if isinstance(op.args, OrderArgs):
             self._build_support.refuse_old_host(int(op.args.node, 16))
             self._build_support.refuse_limited(int(op.args.node, 16), max_role_for(op.args.op), op.args.op)
@@ -69,16 +73,30 @@ class CommitChecks:
         await self._build_support.refuse_unanswered(spec.confirm.id, hosts)
 
     def _check_grant(self, args: Grant) -> None:
-        """Raises Refused for a key that has expired already, and for a role that older nodes don't know."""
+        """Raises Refused for a key that has expired or was revoked, and for a role that older nodes don't know."""
         with contextlib.suppress(LocalError):  # the fold reports a bad line
             grant, line = parse_grant(args.line)
-            if line.expires_s is not None and line.expires_s * 1000 <= wall_ms():
+            if line.has_expired(wall_ms()):
                 raise Refused(
                     "bad_line", f"the key of {grant.comment} has expired; give it a later expiry-time"
                 )
+            if grant.fingerprint in self._admin.state().cuts:
+                raise Refused("revoked_key", "that key was revoked; a new one is needed")
+            self._require_admin(grant.fingerprint, line)
             if grant.role == "append":
                 held = self._admin.state().roster.get(grant.fingerprint)
                 self._build_support.refuse_role_append(instead=held is not None and held.role != grant.role)
+
+    def _require_admin(self, changed_key: str, new_line: Line | None) -> None:
+        """Raises Refused `last_admin` if this change of one key leaves no unexpired admin. The fold can't check that,
+        because its result must not depend on the time."""
+        state = self._admin.state()
+        others = [key for key in state.roster if key != changed_key and key not in state.cuts]
+        lines = [parse_grant(state.roster[key].line)[1] for key in others]
+        if new_line is not None:
+            lines.append(new_line)
+        if not has_admin(lines, wall_ms()):
+            raise Refused("last_admin", "no operator with the role admin would be left")
 
     def _check_forget(self, args: Forget) -> None:
         """Raises Refused if the node to forget is present."""

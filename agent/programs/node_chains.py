@@ -34,10 +34,11 @@ from agent.core.lists.list_spec import Row
 from agent.core.ops.message import NAMESPACE, Op, role_suffices
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
-from agent.mesh.admission.bootstrap import restore_genesis
+from agent.mesh.admission.genesis_file import restore_genesis
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.duplicate_identity import PROCESS, TWINS, DuplicateIdentity, encode_process
 from agent.process.event_log import wall_ms
+from agent.process.home.own_keys import WatchedFingerprint
 from agent.process.shutdown import Shutdown
 from agent.process.tasks import Tasks
 from agent.process.ticker import relaxed, tick_or_event
@@ -138,7 +139,9 @@ class NodeChains:
             genesis,
             limit_bytes=me.settings.admin_chain_limit,
         )
-        self.authority = Authority(Operators(me.home.operators_file), self.admin.state)
+        self.authority = Authority(
+            Operators(me.home.operators_file), self.admin.state, WatchedFingerprint(me.home.operator_key_file)
+        )
         """Judges keys by this host's operators file and the mesh's roster."""
         self.audit = AuditReader(self.admin, self.store, me.journal, own=node_chain(me.id), me=me.id)
         self.spec = FleetSpec()
@@ -443,6 +446,11 @@ class NodeChains:
     def problems(self) -> list[str]:
         """Returns damage, disagreements and lack of room, one line each."""
         found = [*self._damage(), *self.duplicates.problems(), *filter(None, [self.admin.size_warning()])]
+        lock_out = self.admin.state().lock_out
+        if lock_out is not None and lock_out.generation is None:
+            found.append(
+                "a lock-out was interrupted, so no other node can join; repeat the command with --stolen"
+            )
         if others := sorted(self._name_of(node) for node in self._other_genesis):
             names = some_names(others, MAX_NAMED)
             path = self._context.home.mesh_genesis_file(self._context.mesh)

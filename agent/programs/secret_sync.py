@@ -23,6 +23,7 @@ from agent.core.api.copies import (
 from agent.mesh.federation.fanout import Fanout
 from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import Refused, RemoteError
+from discovery.identity import id_text
 from discovery.levels import SECRETS, supports
 from discovery.links import Handler, Link
 from discovery.member import Member
@@ -41,6 +42,7 @@ class SecretSync:
 
     def __init__(self, context: NodeContext, fanout: Fanout) -> None:
         self._store = context.place.secrets
+        self._own_id = id_text(context.id)
         self._changed = context.topics.secrets_changed
         self._fanout = fanout
         self._news = asyncio.Event()
@@ -48,7 +50,13 @@ class SecretSync:
 
     def admin_changed(self, state: AdminState) -> None:
         """Deletes the values that are no longer in force, and has the new ones fetched."""
-        if self._store.follow(state.secrets, state.contacts):
+        secrets = state.secrets
+        contacts = state.contacts
+        if state.is_locked_out(self._own_id):
+            # Without its contacts, this node also can't report the other hosts as down.
+            secrets = {}
+            contacts = {}
+        if self._store.follow(secrets, contacts):
             self.members_changed()
             self._changed.publish()
 

@@ -1,4 +1,4 @@
-"""Methods that read chains: the spec in force, the mesh's operators, and the records of users."""
+"""Methods that read chains: the spec in force, orders, secrets, and the records of users."""
 
 from __future__ import annotations
 
@@ -153,7 +153,3 @@ class ChainMethods:
             )
             for name, secret in sorted(self._chains.admin.state().secrets.items())
         )
-
-    async def operators(self, query: Query) -> Listing:
-        """Returns the operators of the mesh, with those whose rights were revoked."""
-        return Listing(self._chains.operators())

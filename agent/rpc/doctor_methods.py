@@ -15,6 +15,7 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.defects import DEFECTS, ListedDefect
 from agent.core.lists.listing import UNREAD, Listing, Query, Report
+from agent.core.lists.operators import OPERATORS
 from agent.core.lists.problem import Problem
 from agent.core.lists.services import SERVICES
 from agent.core.rights import role_of
@@ -30,6 +31,7 @@ from agent.process.host_text import with_host_text
 from agent.process.installation import RunningCode, running_code
 from agent.process.system.interpreter import running_python
 from agent.programs.node_chains import NodeChains
+from agent.rpc.access_checks import access_checks
 from agent.rpc.disk_check import disk_check
 from agent.rpc.judged_rows import mesh_problems
 from agent.rpc.lists import Lists
@@ -77,10 +79,11 @@ class DoctorMethods:
         """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
         others = self._fanout.live_members()
         mesh = self._swim.local.record.mesh
-        way, troubles, services, of_alerts, pages = await asyncio.gather(
+        way, troubles, services, keys, of_alerts, pages = await asyncio.gather(
             self._paths.check(others),
             mesh_problems(self._lists.gather, mesh, role_of(link.login), brief=False),
             self._lists.gather(SERVICES, Query(mesh=mesh)),
+            self._lists.gather(OPERATORS, Query(all=True)),
             self._alert_checks(),
             self._fanout.ask(
                 others,
@@ -116,6 +119,7 @@ class DoctorMethods:
                 way,
                 *self._name_conflicts.checks(),
                 *self._adoption_checks(daemons, notes[None]),
+                *access_checks(keys, wall_ms()),
                 *of_alerts,
                 *(DoctorCheck(what="services", ok=None, text=text, of_mesh=True) for text in notes[UNREAD]),
                 *(check for name, found in troubles.items() for check in _list_checks(name, found)),

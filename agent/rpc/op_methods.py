@@ -22,9 +22,10 @@ from agent.core.api.operations import (
     OpResponse,
     TargetRequest,
 )
-from agent.core.ops.message import VERBS, peek_op
+from agent.core.ops.message import NAMESPACE, VERBS, peek_op
 from agent.core.rights import CARRIERS, HOME
 from agent.mesh.access.authority import Authority
+from agent.mesh.access.authorization import verify_sshsig
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.network.duplicate_identity import DuplicateIdentity
@@ -150,7 +151,8 @@ class OpMethods:
         if result["result"] != "done":
             raise Refused(str(result["code"]), f"invite: {result['reason']} ({result['code']})")
         by = "this machine" if link.login.kind == HOME else link.login.fingerprint
-        return {**self._invitations.claim_token(str(result["op_id"]), by), "op_id": result["op_id"]}
+        author = verify_sshsig(request["message"], request["signature"], NAMESPACE).blob
+        return {**self._invitations.claim_token(str(result["op_id"]), by, author), "op_id": result["op_id"]}
 
     async def op(self, link: Link, request: OpRequest) -> OpResponse:
         """Judges an op for this node, or forwards the signed bytes to the node that it is for."""

@@ -94,6 +94,7 @@ KIND_TEXTS = {
     "node.renamed": "was renamed",
     "node.taken_up": "restored its cordon, drain or maintenance after the restart",
     "node.twins": "is running twice",
+    "operators.disabled": "",
     "roster.differs": "",
     "spec.kept": "keeps its previous spec",
     "spec.superseded": "a spec applied during a network split was replaced",

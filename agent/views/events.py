@@ -199,7 +199,7 @@ _LOUD_WORDS = frozenset(
     }
     | {"stale", "twins", "unreadable"}
 )
-_LOUD_KINDS = frozenset({"roster.differs", "spec.kept", "spec.superseded", "spec.void"})
+_LOUD_KINDS = frozenset({"operators.disabled", "roster.differs", "spec.kept", "spec.superseded", "spec.void"})
 """Kinds of events, and last words of kinds, that need attention."""
 
 

@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 from agent.core.formatting import date
-from agent.core.lists.operators import OPERATORS, ListedOperator, Revocation
+from agent.core.lists.operators import ADDED, COPIED, MESH, OPERATORS, OWN, ListedOperator, Revocation
 from agent.core.safe_text import elide
 from agent.views.list_view import Fields, ListRow, list_view
 from agent.views.table import Column, text_cell, text_column
 from agent.views.view_spec import PolledView
 
 OperatorRow = ListRow[ListedOperator]
+SOURCES = {
+    MESH: "its copy of the list",
+    OWN: "its own key",
+    ADDED: "authorized_operators",
+    COPIED: "an earlier version",
+}
+"""Shown in place of the granting operator, for a key that only one host accepts."""
 
 
 def _last_change(row: OperatorRow) -> Revocation:
     """Returns who revoked the key and when, or else who granted it."""
     key = row.fields
     return key.revoked or {"by": key.by, "at_ms": key.at_ms}
+
+
+def _origin(row: OperatorRow) -> str:
+    return SOURCES.get(row.fields.source or "") or _last_change(row).get("by") or "qd init"
 
 
 def _limits(row: OperatorRow, wall_ms: float | None = None) -> str:
@@ -35,13 +46,15 @@ COLUMNS: tuple[Column[OperatorRow], ...] = (
         "its role, or `revoked`", kind="word",
     ),
     field("fingerprint", "KEY", (20, 50), 3),
-    text_column(
-        "by", "BY", (8, 32), 2, lambda row: _last_change(row).get("by") or "qd init", "who granted or revoked it",
-    ),
+    text_column("by", "BY", (8, 32), 2, _origin, "who granted or revoked it"),
     field("at_ms", "SINCE", cell=text_cell(lambda row: date(_last_change(row).get("at_ms")))),
     text_column(
         "only", "ONLY", (8, 200), 1, _limits, "until when and from where the key is valid", needs="only",
         cell=lambda row, context, cells: [(elide(_limits(row, context.wall_ms), cells), "text")],
+    ),
+    text_column(
+        "node", "WHERE", (9, 64), 0, lambda row: row.fields.node or "", "the only host that accepts the key",
+        needs="node", cell=text_cell(lambda row: row.fields.node or "all hosts"),
     ),
 )  # fmt: skip
 
@@ -50,7 +63,7 @@ VIEW: PolledView[OperatorRow] = list_view(
     *(COLUMNS[0], field.mesh(), *COLUMNS[1:]),
     printed=COLUMNS,
     values={},
-    order=lambda row: (bool(row.fields.revoked), row.name, row.id),
+    order=lambda row: (bool(row.fields.revoked), row.fields.node or "", row.name, row.id),
     none="no keys",
     noun=("key", "keys"),
 )

@@ -268,6 +268,15 @@ class Swim:
         self._set_time(now)
         self._joiner.join(addrs)
 
+    def admit_only(self, admits: Callable[[int], bool]) -> None:
+        """Refuses the records of nodes for which `admits` returns False. Current members stay until they are expelled."""
+        self.view.admits = admits
+
+    def expel(self, node: int, now: float) -> None:
+        """Removes a member from this node's view."""
+        self._set_time(now)
+        self.view.expel(node)
+
     def send_hello(self, node: int, now: float) -> None:
         """Sends a hello to one member that seems to have forgotten this node."""
         self._set_time(now)

@@ -136,6 +136,8 @@ class MemberTable:
         """
         self.hash = self._record_hash(record)
         self.delegate: Delegate | None = None
+        self.admits: Callable[[int], bool] = lambda node: True
+        """Returns False for a node whose records are refused."""
         self.on_own_record: Callable[[Record], None] = lambda record: None
         self.on_record_updated: Callable[[Member, bool], None] = lambda member, reborn: None
         self.on_member_removed: Callable[[int], None] = lambda node: None
@@ -338,6 +340,9 @@ class MemberTable:
             self.count("wrong_mesh", sender, addr)
             return None
         node = record.id
+        if node != self.id and not self.admits(node):
+            self.count("locked_out", sender, addr)
+            return None
         held = self.members.get(node)
         tomb = self.tombstones.get(node)
         pinned = (
@@ -488,6 +493,13 @@ class MemberTable:
         member = self.members.get(node)
         if member is not None and member.state is State.DEAD:
             self._remove(node, member.evidence or Evidence.SILENT, member.record, member.evidence_by)
+
+    def expel(self, node: int) -> None:
+        """Removes a member at once, whatever its state. If the node is admitted again, it refutes its tombstone."""
+        member = self.members[node]
+        if member.state is not State.DEAD:
+            self.add_tombstone(Tombstone(member.record, member.signed, Evidence.SILENT, self.now))
+        self._remove(node, member.evidence or Evidence.SILENT, member.record, member.evidence_by)
 
     def _remove(self, node: int, evidence: Evidence, record: Record, by: tuple[int, ...]) -> None:
         member = self.members.get(node)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.core.api.admission import ADMISSION, JOIN, KEYS, KeysResponse, MeshPreview
-from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
+from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.rpc import Empty, Method, Response
 from discovery.wording import counted, some_names, span_text, with_advice
 from tui.cli.common import STDIN, document, out, read_text, run, scoped
@@ -19,7 +19,7 @@ from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import asks, print_failure, require_yes, send_op
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, require_mesh, say
 
 if TYPE_CHECKING:
     from agent.core.api.admission import MeshPreview
@@ -61,14 +61,15 @@ def invite(scope: Scope) -> None:
 
 async def _invite(scope: Scope) -> None:
     from agent.mesh.admission.invitations import TTL_MAX_MS, TTL_MIN_MS
-    from tui.ops.mesh_keys import ask_token
+    from tui.ops.mesh_keys import ask_token, pin_first_keys
 
     ttl_ms = int(scope.more["ttl"])
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
         raise Fail(USAGE, "invite: a token's lifetime must be from 1 s to 24 h; change --ttl")
     async with await scope.attach() as client:
-        _of_mesh(client, scope.mesh, "invite")
+        require_mesh(client, scope.mesh, "invite")
         given = await ask_token(scope, client, ttl_ms)
+    given["token"] = await pin_first_keys(scope, given["token"])
     if scope.json:
         document(given)
         return
@@ -82,15 +83,6 @@ async def _invite(scope: Scope) -> None:
         say(
             f"{client.name} listens on loopback only, so the token works only on this host; start it "
             "with --bind :: to admit other hosts"
-        )
-
-
-def _of_mesh(client: Client, mesh: str | None, what: str) -> None:
-    """Refuses to manage the keys of another mesh than the agent's own."""
-    if mesh is not None and client.mesh != mesh:
-        raise Fail(
-            USAGE,
-            f"{what}: {client.name} is a node of mesh {client.mesh}; name a node of mesh {mesh} with --via",
         )
 
 
@@ -134,6 +126,7 @@ def join_with(scope: Scope, text: str) -> str:
 
 async def _join(scope: Scope, token: Token) -> None:
     from agent.mesh.admission.bootstrap import has_same_mesh, join_mesh, make_folders
+    from agent.mesh.admission.genesis_file import check_first_keys
     from agent.process.home.permissions import fix_permissions
 
     home, mesh = scope.home, token.mesh
@@ -166,6 +159,7 @@ async def _join(scope: Scope, token: Token) -> None:
     finally:
         await link.close()
     try:
+        check_first_keys(bundle.genesis, token.first_keys, mesh, preview.node)
         joining = join_mesh(home, mesh, bundle, met)
     except LocalError as error:
         text = with_advice(str(error), "see `qd doctor`")
@@ -266,7 +260,7 @@ def _joined(home: Home, joining: JoinPlan, by: str) -> dict[str, object]:
         "changed": [str(path) for path in joining.changed],
         "by": by,
         "generation": joining.generation,
-        "operators": {"added": joining.operators_added, "had": joining.operators_had},
+        "operators": {"added": 0, "had": 0},
         "seeds": [addr_text(addr) for addr in joining.seeds],
         "operator": joining.operator_fingerprint,
         "grant": _grant(home),
@@ -289,8 +283,6 @@ def _joining_text(home: Home, joining: JoinPlan, by: str) -> str:
     lines = [f"mesh {mesh} {done}, invited by {by}, in {home.config}"]
     lines += [f"  created {path}" for path in joining.made]
     lines += [f"  changed {path}" for path in joining.changed]
-    added, had = joining.operators_added, joining.operators_had
-    lines.append(f"  operators: {added} added, {had} already listed")
     lines.append(
         f"  your key on this machine is {joining.operator_fingerprint}; it can control the nodes on this machine."
     )
@@ -320,7 +312,7 @@ def rotate_key(scope: Scope) -> int:
     """Give the mesh a new key. Every running node gets it, then the old key stops working after --retire.
 
     A node that is offline during the rotation can rejoin as long as the old key works; later it needs a new
-    invitation. To lock out a host that was stolen or copied, stop its agent if you can, and use --retire 1s.
+    invitation. To lock out a host that was stolen or copied, use `qd forget HOST --stolen` instead.
 
     \b
     Example:
@@ -331,13 +323,14 @@ def rotate_key(scope: Scope) -> int:
 
 async def _rotate(scope: Scope) -> int:
     from tui.client.all_nodes import all_nodes
+    from tui.ops.mesh_keys import take_new_key
     from tui.ops.sender import Target
 
     retire_ms = int(scope.more["retire"])
     _check_retire(retire_ms)
     loop = asyncio.get_running_loop()
     async with await scope.attach() as client:
-        _of_mesh(client, scope.mesh, "rotate-key")
+        require_mesh(client, scope.mesh, "rotate-key")
         before = await client.ask(KEYS, Empty())
         signer = await scope.signer()
         away_summary = (await all_nodes(client, client.mesh, away=False)).get("away")
@@ -356,23 +349,12 @@ async def _rotate(scope: Scope) -> int:
         after = before
         if result["result"] == "accepted":
             after = await _wait_switched(client, before["generation"] + 2, began + scope.timeout_s)
-            await _take_new_key(scope, client)
+            await take_new_key(scope, client)
         result["took_ms"] = round((loop.time() - began) * 1000, 1)
     if scope.json:
         document([{**result, "keys": after}])
     failed = print_failure("rotate-key", client.name, result)
     return failed or _tell_rotated(scope, client.mesh, after, before, retire_ms)
-
-
-async def _take_new_key(scope: Scope, client: Client) -> None:
-    """Gets the new key for this machine, unless a node here has got it."""
-    from tui.ops.mesh_keys import bundle_of_agent, update_own_keys
-
-    if client.entry is None and client.mesh in scope.home.meshes():
-        try:
-            update_own_keys(scope.home, client.mesh, await bundle_of_agent(scope, client))
-        except QuarterdeckError as error:
-            say(f"this machine keeps the old key, so its console will attach to a host: {error}")
 
 
 async def _without_the_dead(client: Client, keys: KeysResponse) -> KeysResponse:

@@ -295,19 +295,13 @@ def _operators(home: Home) -> Check:
         return _check(
             "operators",
             False,
-            f"{path}: missing, so no key can control the nodes on this machine; `qd init` creates it",
+            f"{path}: missing, so only the mesh's operators can control the nodes on this machine; `qd init` creates it",
         )
     operators = Operators(path)
     count = len(operators.lines)
     problems = [str(problem) for problem in operators.problems]
     if problems:
         return _check("operators", False, "; ".join(problems))
-    if not count:
-        return _check(
-            "operators",
-            False,
-            f"{path}: empty, so no key can control the nodes on this machine; add a public key",
-        )
     return _check("operators", True, f"{counted(count, 'key')} in {path}")
 
 

@@ -6,9 +6,10 @@ import click
 
 from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
+from tui.cli.operators import keep_option
 from tui.cli.send_op import report, send_op
 from tui.cli.targets import require_names, resolve_targets
-from tui.exit_codes import OK
+from tui.exit_codes import OK, USAGE, Fail
 from tui.ops.op_result import TAKEN, blank_result
 from tui.ops.scope import Scope
 
@@ -17,18 +18,31 @@ VERB = "forget"
 
 @click.command(cls=QdCommand)
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
+@click.option(
+    "--stolen",
+    is_flag=True,
+    help="NODEs were stolen or compromised, and may be online. Revoke the operator keys stored on them and the keys "
+    "that those granted, and replace the mesh key. Needs the role admin.",
+)
+@keep_option
 @scoped("dry_run", "yes", "timeout")
-def forget(scope: Scope, nodes: tuple[str, ...]) -> int:
+def forget(scope: Scope, nodes: tuple[str, ...], stolen: bool, keep: tuple[str, ...]) -> int:
     """Remove permanently offline NODEs from all lists.
 
     Other nodes may then run the daemons that were stopped there. The keys of NODEs stay valid, so they could still
-    come back: `qd rotate-key --retire 1s` prevents that.
+    come back. To lock them out, add --stolen.
 
     \b
     Example:
       qd forget web-3
     """
     require_names(VERB, nodes)
+    if keep and not stolen:
+        raise Fail(USAGE, "forget: --keep needs --stolen; without it, no key is revoked")
+    if stolen:
+        from tui.cli.stolen import lock_out_hosts
+
+        return run(lock_out_hosts(scope, nodes, keep))
     return run(_forget(scope, nodes))
 
 

@@ -81,7 +81,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "meshes": ("tui.cli.meshes:meshes", "List the meshes, with their problems."),
     "node": ("tui.cli.show:node", "Show one host: its problems, load, disks and services."),
     "nodes": ("tui.cli.show:nodes", "List all hosts, with their state and load."),
-    "operators": ("tui.cli.audit:operators", "List, add and remove the operator keys of a mesh."),
+    "operators": ("tui.cli.operators:operators", "List, add and remove the operator keys of a mesh."),
     "orders": ("tui.cli.orders:orders", "List commands that are queued for offline hosts."),
     "patch": ("tui.cli.patch:patch", "Install upgrades and reboot, one host at a time."),
     "patches": ("tui.cli.patch:patches", "List pending upgrades, and the hosts that need a reboot."),

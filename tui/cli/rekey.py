@@ -7,10 +7,10 @@ import shlex
 import click
 
 from agent.process.home import Home
-from tui.cli.common import document, out, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope
+from tui.ops.scope import Scope, say
 
 
 @click.command(cls=QdCommand)
@@ -20,7 +20,8 @@ def rekey(scope: Scope, node: str) -> None:
     """Give a node on this machine a new key, while its agent is stopped.
 
     Use this command when a cloned disk has given two hosts the same key, when the key is damaged, or when other nodes
-    refuse the records of this node.
+    refuse the records of this node. It also replaces this machine's client key and operator key, and keeps a backup of
+    each. An operator key that a mesh lists is kept.
 
     NODE: its --name, or its kind if it has none. Other nodes see a new node with the same name; a cordon or drain
     remains in effect.
@@ -29,7 +30,7 @@ def rekey(scope: Scope, node: str) -> None:
     Example:
       qd rekey gateway
     """
-    from agent.mesh.admission.rekey import rekey as give_new_key
+    from agent.mesh.admission.rekey import replace_node_key, replace_shared_keys
     from agent.process.home.host_home import deployed_home, service_command
     from tui.model.did_you_mean import suggest
 
@@ -47,9 +48,23 @@ def rekey(scope: Scope, node: str) -> None:
         )
     if len(meshes) > 1:
         raise Fail(USAGE, f"{node}: exists in several meshes, {', '.join(meshes)}; name one with --mesh")
-    done = give_new_key(home, meshes[0], node)
+    done = replace_node_key(home, meshes[0], node)
+    shared = run(replace_shared_keys(home))
+    backups = [str(path) for path in shared.backups]
+    if backups:
+        say(
+            f"replaced keys are in {' and '.join(backups)}; on a clone, delete those files, because the original "
+            "still accepts the keys"
+        )
+    if shared.kept is not None:
+        say(
+            f"kept the operator key {shared.kept}, because it has a role in {', '.join(shared.listed_by)}; to replace "
+            f"it, grant another key with `qd operators grant`, run `qd operators revoke {shared.kept}`, and repeat "
+            "this command"
+        )
     if scope.json:
-        document({"node": node, "mesh": meshes[0], "before": done.before, "id": done.after})
+        identities = {"node": node, "mesh": meshes[0], "before": done.before, "id": done.after}
+        document({**identities, "backups": backups, "kept": shared.kept})
         return
     was = f"; it was {done.before}" if done.before else ""
     how = f": `{service_command('systemctl', 'start')}`" if home == deployed else ""

@@ -30,13 +30,13 @@ from agent.core.api.operations import CHALLENGE, OP, Challenge, OpRequest, OpRes
 from agent.core.api.watch import WATCH, WatchFrame, WatchRequest
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.list_spec import ListSpec, R, Row
-from agent.core.lists.listing import Listing, Query
+from agent.core.lists.listing import Listing, Note, Query
 from agent.core.lists.services import SERVICES
 from agent.core.unanswered import Unanswered
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity
-from discovery.levels import SKIPPED_CHANGES, if_old, supports, too_old
+from discovery.levels import LOCK_OUTS, SKIPPED_CHANGES, if_old, supports, too_old
 from discovery.links import Link, dial
 from discovery.rpc import Empty, Method, Request, Response, StreamMethod
 
@@ -203,6 +203,8 @@ class Client:
             raise Refused("old_build", too_old(self.name, to="skip rows"))
         parts = await self._request_list(spec, query)
         listing = _join_parts([*parts, {"rows": [], "answered_by": self.name}])
+        if spec.name == "operators" and query.all and not supports(self.hello, LOCK_OUTS):
+            listing.notes.append(Note(self.name, too_old(to="ask the hosts for their keys")))
         rows = listing.rows
         if query.nodes is not None and "node_id" in spec.fields:
             # Agents of 0.3.0 ignore the node filter in some lists.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +10,7 @@ import click
 
 from agent.core.suggested_commands import with_mesh_option
 from agent.process.home import Home
+from discovery.errors import Refused
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -45,6 +46,10 @@ class Scope:
             self._signers.append(await find_signer(self.home, self.operator_key))
         return self._signers[0]
 
+    def with_key(self, operator_key: Path) -> Scope:
+        """Returns the scope for logging in and signing with another key."""
+        return replace(self, operator_key=operator_key, _signers=[])
+
     def resolver(self) -> TargetResolver:
         from tui.ops.sender import TargetResolver
 
@@ -70,6 +75,15 @@ class Scope:
         return meshes
 
 
+def require_mesh(client: Client, mesh: str | None, command: str) -> None:
+    """Raises Refused `unknown_mesh` if the agent belongs to another mesh than `--mesh`, on which it would then act."""
+    if mesh is not None and client.mesh != mesh:
+        raise Refused(
+            "unknown_mesh",
+            f"{command}: {client.name} is a node of mesh {client.mesh}; name a node of mesh {mesh} with --via",
+        )
+
+
 def suggest_mesh(mesh: str) -> None:
     """Has `say` add `--mesh` to the commands that it suggests, for the rest of this command."""
     context = click.get_current_context(silent=True)
@@ -77,11 +91,16 @@ def suggest_mesh(mesh: str) -> None:
         context.meta[SUGGESTED_MESH] = mesh
 
 
-def say(line: str) -> None:
-    """Prints one line for people, always on stderr."""
+def for_operator(line: str) -> str:
+    """Returns a line without control characters, and with `--mesh` in the commands that it suggests."""
     from agent.core.safe_text import clean
 
     context = click.get_current_context(silent=True)
     if context is not None and SUGGESTED_MESH in context.meta:
         line = with_mesh_option(line, context.meta[SUGGESTED_MESH])
-    click.echo(clean(line), err=True)
+    return clean(line)
+
+
+def say(line: str) -> None:
+    """Prints one line for people, always on stderr."""
+    click.echo(for_operator(line), err=True)

@@ -28,11 +28,12 @@ import msgspec
 from agent.chain.admin.admin_record import AdminEvent
 from agent.chain.admin.admin_rules import Rules, VoidReason, VoidRecord
 from agent.chain.admin.admin_state import AdminState, Cut, Folded, genesis_roster
+from agent.chain.admin.genesis import first_state, saved_rows
 from agent.chain.hlc import BEGINNING, Position, is_too_far_ahead, stamp_after
 from agent.core.ops.message import VERBS, ulid_bytes
 from discovery.errors import Refused
 
-FOLD_VERSION = 15
+FOLD_VERSION = 16
 """Version of the result. A change that gives the same records another state needs a new version, which makes
 all stored checkpoints void."""
 CHECKPOINT_EVERY = 32
@@ -93,7 +94,7 @@ class AdminFold:
     ) -> None:
         self._genesis = genesis
         self._every = checkpoint_every
-        base = base or Checkpoint(0, BEGINNING, Folded(roster=genesis_roster(genesis)))
+        base = base or Checkpoint(0, BEGINNING, first_state(genesis))
         self._first = base.count
         """Number of records before the held ones."""
         self._tops = dict(base.tops)
@@ -176,6 +177,8 @@ class AdminFold:
             now.contacts,
             now.contacts_since_ms,
             now.forgotten_meshes,
+            now.lock_out,
+            now.stolen,
         )
 
     @property
@@ -325,7 +328,8 @@ class AuthorityCheck:
     def __init__(self, genesis: str | list[str], cuts: Mapping[str, Cut], forks: Mapping[int, int]) -> None:
         self.cuts, self.forks = dict(cuts), dict(forks)
         self.end = BEGINNING
-        self.state = Folded(roster=genesis_roster(genesis), cuts=dict(cuts))
+        self.state = first_state(genesis)
+        self.state.cuts |= cuts
         self._rules = Rules(forks)
         self._ids = _OpIds(b"")
         self._last = BEGINNING
@@ -386,6 +390,7 @@ def checkpoint_key(mesh: str, genesis: str | list[str]) -> bytes:
     or another first roster. It also differs for a build with other verbs, which has to read the records again
     that the earlier build could not."""
     lines = sorted(grant.line for grant in genesis_roster(genesis).values())
+    lines += saved_rows(genesis)
     verbs = " ".join(sorted(VERBS))
     return hashlib.sha256("\n".join([f"{FOLD_VERSION} {mesh}", verbs, *lines]).encode()).digest()[:16]
 

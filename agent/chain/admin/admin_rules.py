@@ -23,6 +23,7 @@ from agent.chain.admin.admin_state import (
     Folded,
     Grant,
     Job,
+    LockOut,
     Planned,
     Silence,
     Spec,
@@ -33,6 +34,7 @@ from agent.chain.admin.secrets import Contact, Secret, past_limit
 from agent.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.chain.hlc import FUTURE_MAX_MS, Position
 from agent.core.ops.job_args import JobArgs, JobRef
+from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.message import (
     VERBS,
     Ack,
@@ -70,6 +72,8 @@ SPECS_KEPT_MS = 90 * 24 * 3_600_000
 SPECS_MAX = 1_000
 JOBS_KEPT = 50
 """Number of the last jobs that stay listed."""
+EVERY_INCARNATION = 2**62
+"""The highest incarnation. A stolen node stays forgotten, however often it restarts."""
 
 
 class VoidRecord(Refused):
@@ -117,7 +121,7 @@ class Rules:
         message, position = op.message, event.position
         for key in event.keys:
             cut = state.cuts.get(key)
-            if cut is not None and position > cut.upto and position != cut.set_at:
+            if cut is not None and position > cut.upto and not _is_revocation_of(cut, event):
                 raise VoidRecord("revoked", f"the key was revoked by {cut.by}")
         if message.op_id in counted:
             raise VoidRecord("op_id_reused", "an earlier command has the same id")
@@ -173,14 +177,16 @@ class Rules:
                 was, stopped=stopped, changed=event.position
             )
         elif isinstance(args, Forget):
-            # the node's stopped daemons held their places there; now other nodes may run them
-            was = state.nodes.get(args.node, Desired())
-            ended = Ended(at_ms, args.incarnation)
-            state.nodes[args.node] = msgspec.structs.replace(was, stopped={}, ended=ended)
-            state.jobs = {job_id: _without_node(job, args.node) for job_id, job in state.jobs.items()}
-            for op_id in waiting_for(state.orders, args.node, at_ms):
-                why = f"{by} has forgotten or replaced its host"
-                state.orders = with_end(state.orders, op_id, "withdrawn", why) or state.orders
+            _forget_node(state, args.node, Ended(at_ms, args.incarnation), by)
+        elif isinstance(args, LockOutArgs):
+            state.lock_out = LockOut(message.op_id, frozenset(args.hosts))
+            state.stolen |= frozenset(args.stolen)
+            for node in args.stolen:
+                _forget_node(state, node, Ended(at_ms, EVERY_INCARNATION), by)
+        elif isinstance(args, FinishLockOutArgs):
+            if state.lock_out is None or state.lock_out.op_id != args.lock_out:
+                raise VoidRecord("superseded", "another lock-out was started in the meantime")
+            state.lock_out = msgspec.structs.replace(state.lock_out, generation=args.generation)
         elif isinstance(args, ForgetMesh):
             _forget_mesh(state, args.name, event.position)
         elif isinstance(args, Ack):
@@ -219,6 +225,9 @@ class Rules:
         cut = state.cuts.get(grant.fingerprint)
         if cut is not None and cut.at < event.position:
             raise VoidRecord("revoked_key", "that key was revoked; a new one is needed")
+        earlier = state.roster.get(grant.fingerprint)
+        granters = {*event.keys, *(earlier.granted_by if earlier else ())} - {grant.fingerprint}
+        grant = msgspec.structs.replace(grant, granted_by=tuple(sorted(granters)))
         roster = {**state.roster, grant.fingerprint: grant}
         if not _has_admin(roster):
             raise VoidRecord("last_admin", "no operator with the role admin would be left")
@@ -246,6 +255,24 @@ class Rules:
         if line is None:
             line = self._lines[grant.line] = parse_grant(grant.line)[1]
         return line
+
+
+def _is_revocation_of(cut: Cut, event: AdminEvent) -> bool:
+    """Returns True if the event is the revocation that made this cut. A cut from the genesis has no position."""
+    if event.position == cut.set_at:
+        return True
+    args = event.op.args if event.op else None
+    return isinstance(args, Revoke) and (args.fingerprint, event.op_id) == (cut.fingerprint, cut.op_id)
+
+
+def _forget_node(state: Folded, node: str, ended: Ended, by: str) -> None:
+    # the node's stopped daemons held their places there; now other nodes may run them
+    was = state.nodes.get(node, Desired())
+    state.nodes[node] = msgspec.structs.replace(was, stopped={}, ended=ended)
+    state.jobs = {job_id: _without_node(job, node) for job_id, job in state.jobs.items()}
+    for op_id in waiting_for(state.orders, node, ended.at_ms):
+        why = f"{by} has forgotten or replaced its host"
+        state.orders = with_end(state.orders, op_id, "withdrawn", why) or state.orders
 
 
 def _apply_spec(state: Folded, new: Spec, base: str | None, counted: Container[str]) -> None:
@@ -457,6 +484,8 @@ _BRANCHES = (
     Service,
     Forget,
     ForgetMesh,
+    LockOutArgs,
+    FinishLockOutArgs,
     Ack,
     Silencing,
     OrderArgs,

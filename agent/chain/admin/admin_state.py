@@ -29,6 +29,9 @@ class Grant(msgspec.Struct, frozen=True):
     """Operator who granted it, or None for a key of the first roster."""
     at_ms: int | None = None
     op_id: str | None = None
+    granted_by: tuple[str, ...] = ()
+    """Fingerprints of all other keys that have granted this key a role. Earlier grants count too, so that a key can't
+    hide its origin by granting itself again."""
 
 
 class Cut(msgspec.Struct, frozen=True):
@@ -180,6 +183,16 @@ class Job(msgspec.Struct, frozen=True):
         return max(self.args.level, levels.SETTLING) if self.retries else self.args.level
 
 
+class LockOut(msgspec.Struct, frozen=True):
+    """The latest lock-out of stolen machines. See `agent.mesh.access.lock_out`."""
+
+    op_id: str
+    hosts: frozenset[str]
+    """Ids of the hosts that get the new mesh key."""
+    generation: int | None = None
+    """Generation of the new mesh key; None until the key is replaced."""
+
+
 class AdminState(msgspec.Struct, frozen=True):
     """The result of the admin chain's fold. `nodes` is keyed by id text, `roster` and `cuts` by fingerprint. It
     is never changed after it was returned."""
@@ -209,6 +222,15 @@ class AdminState(msgspec.Struct, frozen=True):
     """Time since which the mesh has had a contact that gets messages; None if it has none."""
     forgotten_meshes: dict[str, int] = {}
     """Serial number of the last `forget_mesh` for each mesh name. A later op has a higher number."""
+    lock_out: LockOut | None = None
+    stolen: frozenset[str] = frozenset()
+    """Ids of the nodes that are never admitted again."""
+
+    def is_locked_out(self, node: str) -> bool:
+        """Returns True if a node was stolen, or is left out of a lock-out whose key hasn't been replaced yet."""
+        lock_out = self.lock_out
+        is_left_out = lock_out is not None and lock_out.generation is None and node not in lock_out.hosts
+        return is_left_out or node in self.stolen
 
     def desired(self, node: str) -> Desired:
         """Returns the desired state of a node. Without any op it is the default."""
@@ -235,6 +257,8 @@ class Folded(msgspec.Struct):
     contacts: dict[str, Contact] = {}
     contacts_since_ms: int | None = None
     forgotten_meshes: dict[str, int] = {}
+    lock_out: LockOut | None = None
+    stolen: frozenset[str] = frozenset()
 
     def copy(self) -> Folded:
         return Folded(
@@ -253,6 +277,8 @@ class Folded(msgspec.Struct):
             self.contacts,
             self.contacts_since_ms,
             self.forgotten_meshes,
+            self.lock_out,
+            self.stolen,
         )
 
 

@@ -157,14 +157,17 @@ def operator_rows(state: AdminState, last_of: Mapping[str, Position | None]) -> 
             "at_ms": grant.at_ms,
             "last": position_json(last_of.get(grant.fingerprint)),
             "revoked": None,
+            "granted_by": list(grant.granted_by),
         }
         for grant in sorted(state.roster.values(), key=lambda g: (g.comment, g.fingerprint))
+        if grant.fingerprint not in state.cuts  # a rebuilt mesh has cuts for keys of its genesis
     ]
     for cut in sorted(state.cuts.values(), key=lambda c: c.at):
         gone = {"by": cut.by, "at_ms": _revoked_ms(cut), "op_id": cut.op_id, "upto": position_json(cut.upto)}
         listed.append(
             dict.fromkeys(("role", "line", "by", "at_ms", "last"))
             | {"fingerprint": cut.fingerprint, "comment": cut.held and cut.held.comment, "revoked": gone}
+            | {"granted_by": list(cut.held.granted_by) if cut.held else []}
         )
     return listed
 

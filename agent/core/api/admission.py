@@ -23,7 +23,7 @@ class MeshPreview(msgspec.Struct, frozen=True, kw_only=True):
     """`key_checksum` of the backbone key."""
     wall_ms: int
     state: str
-    """`open`, `used` or `expired`."""
+    """`open`, `used`, `expired` or `withdrawn`."""
 
 
 class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,7 +35,7 @@ class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):
     """The identity key of the mesh, in OpenSSH format."""
     backbone: bytes | None
     operators: list[str]
-    """Lines for `authorized_operators`."""
+    """Always empty, and ignored. Versions up to 0.6.0 sent the inviter's `authorized_operators`, and require the key."""
     seeds: list[tuple[str, int]]
     """Last known addresses of members."""
     genesis: str = ""
@@ -66,9 +66,18 @@ class KeysResponse(TypedDict):
     """Names of the dead members."""
 
 
+class LockOutStatus(msgspec.Struct, frozen=True):
+    op_id: str | None
+    """The lock-out that limits the node's members now, or None."""
+    generation: int
+    """Generation of the node's key ring."""
+
+
 ADMISSION = Method("admission", Empty, MeshPreview)
 """Describes the mesh to the holder of an invitation, which stays valid."""
 JOIN = Method("join", Empty, JoinBundle)
 """Redeems the invitation with which the caller logged in."""
 KEYS = Method("keys", Empty, KeysResponse)
 """Returns the progress of the key rotation, as this node knows it."""
+OWN_LOCK_OUT = Method("own_lock_out", Empty, LockOutStatus)
+"""Confirms to another member that this node enforces a lock-out."""

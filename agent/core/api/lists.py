@@ -72,6 +72,8 @@ class OwnExtras(TypedDict, total=False):
     """`unwatched`: the rows that are about the mesh, and not about the responding host."""
     now_ms: int | None
     """`contacts`: the host's time; None if the host knows that its clock is wrong."""
+    own_key: str | None
+    """`operators`: the fingerprint of the operator key that is stored on the host."""
     cut: dict[str, int]
     """The number of listed rows, for each node that has more. Set by a list that has a limit of its own."""
 
@@ -100,6 +102,13 @@ class ListExtras(TypedDict, total=False):
     """`contacts`: read with `AlertGap.read`."""
     wall_ms: int
     """`specs`: the responding node's time."""
+    own_keys: dict[str, str]
+    """`operators`, with `all`: the fingerprint of the operator key that is stored on each host, by node id. An empty
+    string stands for no key. Hosts whose version doesn't report the key are left out."""
+    forgotten: dict[str, str]
+    """`operators`, with `all`: the names of the forgotten nodes, by node id."""
+    stolen: list[str]
+    """`operators`, with `all`: the ids of the nodes that were locked out as stolen."""
     pending_meshes: list[str]
     """Set by a client: the meshes that have yet to respond, in a partial listing of several."""
 

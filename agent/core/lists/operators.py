@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypedDict
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Annotated, TypedDict
 
 import msgspec
 
-from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Row
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 from agent.core.ops.message import ROLES
+
+if TYPE_CHECKING:
+    from agent.core.ops.operators_file import Line
+
+MESH = "mesh"
+OWN = "own"
+ADDED = "added"
+COPIED = "copied"
 
 
 class Revocation(TypedDict, total=False):
@@ -33,6 +42,21 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
         msgspec.field(default=None, name="from")
     )
     mesh: Mesh = None
+    granted_by: Annotated[list[str] | None, Doc("fingerprints of the keys that have granted it a role")] = (
+        None
+    )
+    node: Annotated[
+        str | None, Doc("with `--all`, the only host that this row applies to; null: all hosts")
+    ] = None
+    node_id: NodeId = None
+    source: Annotated[
+        str | None,
+        Doc(
+            "why that host accepts the key; `own` is the host's own key, `added` a line that a person added, and "
+            "`copied` a line that an earlier version may have copied",
+            words=(MESH, OWN, ADDED, COPIED),
+        ),
+    ] = None
 
     @staticmethod
     def derived(row: Row) -> Row:
@@ -44,12 +68,19 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
         return {}
 
 
+def roster_lines(keys: Iterable[ListedOperator]) -> list[Line]:
+    """Returns the parsed lines of the mesh's operators among these rows."""
+    from agent.core.ops.operators_file import parse_operators  # late: loads cryptography
+
+    return parse_operators("\n".join(key.line for key in keys if key.line and key.node is None))[0]
+
+
 OPERATORS = ListSpec(
     "operators",
     ListedOperator,
     "the operator keys of a mesh, including revoked ones",
-    identity=("mesh", "fingerprint"),
-    asks="nobody",
+    identity=("mesh", "fingerprint", "node_id", "line"),
+    asks="nodes",
     other_meshes=None,
     single_key="operators",
 )

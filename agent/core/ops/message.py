@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from agent.core.ops.exec_args import SIZE_MAX_BYTES, Confirm, ConfirmArgs, CopyArgs, RunArgs
 from agent.core.ops.job_args import JobArgs, JobRef
+from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
@@ -269,6 +270,8 @@ Args = (
     | SetSecret
     | AddContact
     | SecretRef
+    | LockOutArgs
+    | FinishLockOutArgs
 )
 
 
@@ -383,6 +386,9 @@ VERBS: dict[str, Verb] = {
         own_method=True, once=True),
     "invite": Verb("invite", "admin", "invite", "invited", "a host", Invite, once=True, changes_host=False, own_event=True),
     "rotate_key": Verb("rotate_key", "admin", "change", "changed", "the mesh key", Retire, mesh_wide=True, once=True),
+    "lock_out": Verb("lock_out", "admin", "lock", "locked", "out a stolen machine", LockOutArgs, mesh_wide=True),
+    "finish_lock_out": Verb("finish_lock_out", "admin", "replace", "replaced", "the mesh key after a theft",
+        FinishLockOutArgs, mesh_wide=True),
     "apply": Verb("apply_spec", "admin", "apply", "applied", "a spec", ApplySpec, mesh_wide=True),
     "set_secret": Verb("set_secret", "admin", "set", "set", "a secret", SetSecret, mesh_wide=True),
     "remove_secret": Verb("remove_secret", "admin", "remove", "removed", "a secret", SecretRef, mesh_wide=True),

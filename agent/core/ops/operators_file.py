@@ -125,6 +125,11 @@ class Line(msgspec.Struct):
     seen: set[str] = msgspec.field(default_factory=set)
     newer: list[str] = msgspec.field(default_factory=list)
     """Parts of the line that versions up to 0.2.0 can't read."""
+    raw: str = ""
+    """The whole line, with its options."""
+
+    def has_expired(self, now_ms: int) -> bool:
+        return self.expires_s is not None and now_ms > self.expires_s * 1000
 
 
 class VoidLine(Exception):
@@ -147,6 +152,7 @@ def parse_operators(text: str) -> tuple[list[Line], list[str]]:
 
 
 def _parse_line(number: int, line: str) -> Line:
+    raw = line
     options: list[tuple[str, str | None]] = []
     if _BLANKS.split(line, 1)[0] not in KEY_TYPES | CERT_TYPES:
         head, line = _split_options(line)
@@ -158,7 +164,7 @@ def _parse_line(number: int, line: str) -> Line:
         raise VoidLine(f"not a key of a supported type ({words[0][:40] or 'nothing'})")
     key = PublicKey.parse(blob_of(line))
     comment = _printable(words[2].strip())[:128] if len(words) > 2 else ""
-    found = Line(number, key, comment or key.fingerprint, line)
+    found = Line(number, key, comment or key.fingerprint, line, raw=raw)
     for name, value in options:
         _apply(found, name.lower(), name, value)
     if found.principals is not None and not found.authority:
@@ -392,7 +398,7 @@ def _judge_line(
 ) -> Operator:
     if certificate is not None:
         _judge_certificate(line, certificate, peer_addr, now_ms)
-    if line.expires_s is not None and now_ms > line.expires_s * 1000:
+    if line.has_expired(now_ms):
         raise Refused("key_expired", f"the key of {line.comment} expired")
     if line.sources is not None and not _may_come_from(line.sources, peer_addr):
         raise Refused(
@@ -472,12 +478,23 @@ class Operators:
         self._looked_at: float | None = None
         self._version: tuple[int, ...] | None = None
         self._lines: list[Line] = []
+        self._text = ""
 
     @property
     def lines(self) -> list[Line]:
         """The current valid lines."""
         self._refresh()
         return self._lines
+
+    @property
+    def text(self) -> str:
+        """The text that `lines` was read from."""
+        self._refresh()
+        return self._text
+
+    def reload(self) -> None:
+        """Makes the next access check the file, without the usual delay."""
+        self._looked_at = None
 
     @property
     def problems(self) -> list[str]:
@@ -522,16 +539,16 @@ class Operators:
         try:
             info = self.path.stat()
             if not stat.S_ISREG(info.st_mode):
-                self._refuse_all(f"{self.path}: not a regular file; no operator can control this node")
+                self._refuse_all(f"{self.path}: not a regular file; no operator in it can control this node")
             elif _version(info) != self._version:
                 self._read()
         except FileNotFoundError:
             self._refuse_all(
-                f"{self.path}: missing, so no operator can control this node; create it with `qd init`"
+                f"{self.path}: missing, so only the mesh's operators can control this node; create it with `qd init`"
             )
             self._missing = True
         except OSError as error:
-            self._refuse_all(f"{self.path}: {error.strerror}; no operator can control this node")
+            self._refuse_all(f"{self.path}: {error.strerror}; no operator in it can control this node")
 
     def _read(self) -> None:
         with self.path.open("rb") as file:
@@ -548,6 +565,7 @@ class Operators:
         if wrong:
             self._refuse_all(f"{self.path}: {wrong}; no operator in it can control this node")
         else:
+            self._text = text
             self._lines, found = parse_operators(text)
             self._problems = [f"{self.path} {problem}" for problem in found]
             self._missing = False
@@ -555,6 +573,7 @@ class Operators:
 
     def _refuse_all(self, problem: str) -> None:
         self._lines = []
+        self._text = ""
         self._version = None
         self._problems = [problem]
         self._missing = False

@@ -13,6 +13,7 @@ import msgspec
 from agent.core.redaction import Redact, masked
 from agent.core.rights import (
     ADMIN,
+    MEMBER,
     MESH,
     OP,
     OPERATE,
@@ -34,8 +35,14 @@ class Guard:
     """Refuses the calls that the table of rights, or the `max_role` of the node `name`, doesn't allow."""
 
     def __init__(
-        self, node: int, name: str, max_role: str = ADMIN, record: RecordRefusal | None = None
+        self,
+        node: int,
+        name: str,
+        max_role: str = ADMIN,
+        record: RecordRefusal | None = None,
+        is_expelled: Callable[[int], bool] = lambda node: False,
     ) -> None:
+        self._is_expelled = is_expelled
         self._node = node
         self._name = name
         self._max_role = max_role
@@ -81,6 +88,8 @@ class Guard:
         try:
             if login.kind not in right.logins:
                 raise Refused("login", f"a {login.kind} login may not call this")
+            if login.kind == MEMBER and login.node is not None and self._is_expelled(login.node):
+                raise Refused("login", "the calling node was locked out of the mesh")
             if login.kind in (OP, MESH) and right.role is not None:
                 require_role(login, right.role)
             if not self._is_other(named):

@@ -10,17 +10,17 @@ import base64
 import contextlib
 import getpass
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
-from agent.chain.journal.journal import Journal
 from agent.core.api.admission import JoinBundle, MeshPreview
 from agent.core.api.greet import SEEDS_MAX
-from agent.core.ops.operators_file import parse_operators
 from agent.core.settings.option_parsers import host_port
+from agent.mesh.admission.genesis_file import load_genesis, require_genesis
 from agent.mesh.admission.invitations import key_checksum
+from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT
 from agent.mesh.admission.keyring import KeyFile, unpack_ring
 from agent.process.event_log import wall_ms
 from agent.process.home import (
@@ -38,11 +38,6 @@ from discovery.errors import LocalError, Refused
 from discovery.identity import Identity, check_mesh, openssh_line, verify
 from discovery.member import Addr, addr_text
 from discovery.sshkey import pub_fingerprint
-
-GENESIS_FACT = "genesis"
-"""Journal fact with the node's copy of the first roster."""
-OPERATORS_MAX_BYTES = 512 * 1024
-"""Maximum size of the operator lines in an invitation; a frame of a link holds twice as much."""
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
@@ -86,10 +81,12 @@ def create_mesh(home: Home, mesh: str, operator_name: str = "") -> BootstrapPlan
     else:
         secret(home.mesh_key_file(mesh))
     identity(home.mesh_identity_file(mesh), f"mesh {mesh}")
-    identity(home.client_key_file, "quarterdeck client of this home")
+    identity(home.client_key_file, CLIENT_KEY_COMMENT)
     operator_name = operator_name or key_comment()
     operator = identity(home.operator_key_file, operator_name)
-    if add_operator(home, openssh_line(operator.pub), "admin", operator_name):
+    # A person may have removed the line of an existing key, and joining a mesh again must not restore it.
+    needs_line = not existed or home.operator_key_file in made or not home.operators_file.exists()
+    if needs_line and add_operator(home, openssh_line(operator.pub), "admin", operator_name):
         made.append(home.operators_file)
     genesis = home.mesh_genesis_file(mesh)
     if not existed and not genesis.exists():
@@ -115,62 +112,6 @@ def add_operator(home: Home, key_line: str, role: str, comment: str) -> bool:
     return True
 
 
-def restore_genesis(home: Home, mesh: str, journal: Journal) -> tuple[str, str | None]:
-    """Returns the first roster of the mesh, and a message for people if its file was lost. The node's journal
-    has a copy, from which the file is written again."""
-    path, copy = home.mesh_genesis_file(mesh), journal.get(GENESIS_FACT, "")
-    there = path.exists() and path.read_bytes().strip() != b""
-    if there:
-        problem = None
-    elif copy:
-        _write(path, str(copy).encode())
-        problem = f"{path}: empty or missing; restored from this node's own copy"
-    else:
-        problem = (
-            f"{path}: empty or missing; using this host's operators instead: compare the file with "
-            f"another host's"
-        )
-    found = load_genesis(home, mesh)
-    with contextlib.suppress(Refused):
-        journal.set(GENESIS_FACT, found, durable=True)
-    return found, problem
-
-
-def load_genesis(home: Home, mesh: str) -> str:
-    """Returns the first roster of the mesh: lines of `authorized_keys`, created by `qd init` and passed on by
-    invitations.
-
-    A home of an earlier build has no such file, and a crash can leave an empty one. Then the current operators
-    of this host are used and stored.
-    """
-    from agent.chain.admin.admin_state import genesis_roster
-
-    path = home.mesh_genesis_file(mesh)
-    try:
-        kept = str(path.read_text(encoding="utf-8"))
-        if genesis_roster(kept):
-            return kept
-    except FileNotFoundError:
-        pass
-    except OSError as error:
-        raise LocalError(f"{path}: {error.strerror}; make it a file that you can read") from error
-    except (UnicodeDecodeError, LocalError) as error:
-        raise LocalError(f"{path}: {error}; copy the file from another host of the mesh") from error
-    lines = []
-    with contextlib.suppress(OSError):
-        text = decode_text(home.operators_file.read_bytes(), "replace")
-        rows = text.split("\n")
-        for line in parse_operators(text)[0]:
-            with contextlib.suppress(LocalError):
-                row = rows[line.number - 1].strip()
-                genesis_roster(row)
-                lines.append(row)
-    found = "".join(f"{line}\n" for line in lines)
-    with contextlib.suppress(OSError):
-        write_private(path, found.encode())
-    return found
-
-
 # --- invitations and joining
 
 
@@ -185,28 +126,10 @@ def make_join_bundle(home: Home, mesh: str, ring: bytes, seeds: Sequence[Addr]) 
         ring=ring,
         identity=identity.to_openssh(),
         backbone=backbone,
-        operators=operator_lines(home.operators_file),
+        operators=[],
         seeds=list(seeds)[:SEEDS_MAX],
-        genesis=load_genesis(home, mesh),
+        genesis=require_genesis(home, mesh),
     )
-
-
-def operator_lines(path: Path) -> list[str]:
-    """Returns the valid lines of an `authorized_operators` file unchanged, as many as fit into an invitation."""
-    try:
-        text = decode_text(path.read_bytes(), "replace")
-    except OSError:
-        return []
-    rows = text.split("\n")
-    found: list[str] = []
-    room = OPERATORS_MAX_BYTES
-    for line in parse_operators(text)[0]:
-        row = rows[line.number - 1].strip()
-        room -= len(row.encode())
-        if room < 0:
-            break
-        found.append(row)
-    return found
 
 
 class JoinPlan(msgspec.Struct, frozen=True):
@@ -218,8 +141,6 @@ class JoinPlan(msgspec.Struct, frozen=True):
     generation: int
     made: tuple[Path, ...]
     changed: tuple[Path, ...]
-    operators_added: int
-    operators_had: int
     seeds: tuple[Addr, ...]
     operator_fingerprint: str
 
@@ -267,7 +188,8 @@ def join_mesh(home: Home, mesh: str, bundle: JoinBundle, met: Sequence[Addr]) ->
     """Stores the data of an invitation, and creates what else a home needs: client key and operator key.
 
     `met` are the addresses at which the inviter answered, best first. The key of the mesh is written last, so
-    no node starts with incomplete data. Raises LocalError if a file can't be written, and RemoteError or
+    no node starts with incomplete data. The operators of the mesh come from its genesis and its admin chain, so
+    `bundle.operators` is ignored. Raises LocalError if a file can't be written, and RemoteError or
     Refused if the data is invalid.
     """
     check_mesh(mesh)
@@ -282,7 +204,7 @@ def join_mesh(home: Home, mesh: str, bundle: JoinBundle, met: Sequence[Addr]) ->
     def put(path: Path, data: bytes) -> None:
         there = path.read_bytes() if path.exists() else None
         if there != data:
-            _write(path, data, write_edited if path == home.operators_file else write_private)
+            _write(path, data)
             (made if there is None else changed).append(path)
 
     identity_file = home.mesh_identity_file(mesh)
@@ -295,13 +217,10 @@ def join_mesh(home: Home, mesh: str, bundle: JoinBundle, met: Sequence[Addr]) ->
     if bundle.backbone is not None:
         put(home.backbone_key_file, base64.b64encode(bundle.backbone) + b"\n")
     genesis = home.mesh_genesis_file(mesh)
-    if bundle.genesis and not genesis.exists():
+    if bundle.genesis and not load_genesis(home, mesh):
         put(genesis, bundle.genesis.encode())
     seeds = tuple(dict.fromkeys([*met, *map(_addr, bundle.seeds), *read_seeds(home, mesh)]))[:SEEDS_MAX]
     put(home.mesh_seeds_file(mesh), "".join(f"{addr_text(addr)}\n" for addr in seeds).encode())
-    text, added, had = merge_operators(home.operators_file, bundle.operators, f"of mesh {mesh}")
-    if added:
-        put(home.operators_file, text.encode("utf-8", errors="surrogateescape"))
     before = key_file.read_bytes() if not created else None
     KeyFile(key_file, mesh).advance(kept, wall_ms())
     if key_file.read_bytes() != before:
@@ -314,8 +233,6 @@ def join_mesh(home: Home, mesh: str, bundle: JoinBundle, met: Sequence[Addr]) ->
         kept.ring.generation,
         tuple(made),
         tuple(changed),
-        added,
-        had,
         seeds,
         founding.operator_fingerprint,
     )
@@ -344,33 +261,9 @@ def read_seeds(home: Home, mesh: str) -> list[Addr]:
     return found[:SEEDS_MAX]
 
 
-def merge_operators(path: Path, lines: Sequence[str], whence: str) -> tuple[str, int, int]:
-    """Returns the text of an `authorized_operators` file with the missing ones of `lines`, how many were added,
-    and how many it had. An existing key stays unchanged, whatever its role."""
-    text = decode_text(path.read_bytes(), "surrogateescape") if path.exists() else ""
-    known = {(line.authority, line.key) for line in parse_operators(text)[0]}
-    offered = "\n".join(lines)
-    rows = offered.split("\n")
-    new: list[str] = []
-    had = 0
-    for line in parse_operators(offered)[0]:
-        if (line.authority, line.key) in known:
-            had += 1
-            continue
-        known.add((line.authority, line.key))
-        new.append(rows[line.number - 1].strip())
-    if new:
-        text += "" if text.endswith("\n") or not text else "\n"
-        text += "".join(
-            f"{row}\n"
-            for row in [f"# Operators {whence}, as listed by the node that sent the invitation.", *new]
-        )
-    return text, len(new), had
-
-
-def _write(path: Path, data: bytes, write: Callable[[Path, bytes], None] = write_private) -> None:
+def _write(path: Path, data: bytes) -> None:
     try:
-        write(path, data)
+        write_private(path, data)
     except OSError as error:
         raise LocalError(f"{path}: {error.strerror}; it needs a writable disk with free space") from error
 

@@ -9,7 +9,7 @@ journal. So an invitation survives a restart, and the stored data admits nobody.
 An invitation is valid once. It is marked as used on disk before any data is sent. If the answer is lost after
 that, a new invitation is needed. Only the agent's clock decides about the expiry. Used and expired invitations
 are remembered for a day, so that the refusal can say which it was (`invitation_used`, `invitation_expired`,
-`invitation_unknown`).
+`invitation_unknown`). An unused invitation stops working when its author or its mesh key does (`invitation_withdrawn`).
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ SECRET_BYTES = 16
 CHECKSUM_BYTES = 4
 TOKEN_MAX_CHARS = 1024
 ADDRS_MAX = 4
+FIRST_KEYS_MAX = 16
 OPEN_MAX = 64
 SPENT_KEPT_MS = 24 * 3600 * 1000
 SPENT_MAX = 256
@@ -62,7 +63,7 @@ Host = Annotated[bytes, Meta(min_length=2, max_length=65)]
 # --- tokens
 
 
-class Token(msgspec.Struct, frozen=True, array_like=True):
+class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The contents of a token. The order of the fields is the wire format."""
 
     mesh: Annotated[str, Meta(max_length=64)]
@@ -74,6 +75,8 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     hosts: Annotated[
         list[tuple[Host, Annotated[int, Meta(ge=1, le=65535)]]], Meta(min_length=1, max_length=ADDRS_MAX)
     ]
+    first_keys: Annotated[tuple[bytes, ...], Meta(max_length=FIRST_KEYS_MAX)] = ()
+    """Hashes of the keys that the agent may name as the mesh's first operators. `qd invite` adds them, not the agent."""
 
     @property
     def addrs(self) -> list[Addr]:
@@ -185,6 +188,17 @@ class Invitation(msgspec.Struct, frozen=True):
     by: str
     used_ms: int | None = None
     used_from: str | None = None
+    author: bytes | None = None
+    """The key or certificate that signed the request. Like `mesh_key`, None before 0.7.0."""
+    mesh_key: bytes | None = None
+    """`key_checksum` of the mesh key at that time."""
+
+
+class Rules(Protocol):
+    """`agent.mesh.access.invitation_rules.InvitationRules`."""
+
+    def current_key(self) -> bytes: ...
+    def withdrawal(self, invitation: Invitation) -> str | None: ...
 
 
 class Invitations:
@@ -199,6 +213,7 @@ class Invitations:
         facts: Facts,
         addrs: Callable[[], Sequence[Addr]],
         bundles: Bundles,
+        rules: Rules,
         emit: Callable[..., Any],
         wall: Callable[[], int] = wall_ms,
         monotonic: Callable[[], float] = boottime_s,
@@ -212,6 +227,7 @@ class Invitations:
         self._facts = facts
         self._addrs = addrs
         self._bundles = bundles
+        self._rules = rules
         self._emit = emit
         self._wall = wall
         self._monotonic = monotonic
@@ -240,7 +256,7 @@ class Invitations:
         self._check_request(ttl_ms)
         self._reserved[op_id] = (ttl_ms, operator)
 
-    def claim_token(self, op_id: str, by: str) -> InvitationToken:
+    def claim_token(self, op_id: str, by: str, author: bytes) -> InvitationToken:
         """Returns the token of an op, once: a later reader of the op gets none. Refused `op_id_reused`, and as
         by `invite`."""
         promised = self._reserved.pop(op_id, None)
@@ -249,13 +265,13 @@ class Invitations:
                 "op_id_reused",
                 "invite: this command has already returned its token; get another one with `qd invite`",
             )
-        return self.invite(promised[0], by, promised[1], op_id)
+        return self.invite(promised[0], by, author, promised[1], op_id)
 
     def invite(
-        self, ttl_ms: int, by: str, operator: str | None = None, op_id: str | None = None
+        self, ttl_ms: int, by: str, author: bytes, operator: str | None = None, op_id: str | None = None
     ) -> InvitationToken:
-        """Returns a new token. `by` is the login that asked, `operator` and `op_id` belong to its op. Refused
-        `bad_ttl`, `too_many_invitations` or `journal_full`."""
+        """Returns a new token. `by` is the login that asked; `author`, `operator` and `op_id` belong to its op.
+        Refused `bad_ttl`, `too_many_invitations` or `journal_full`."""
         self._check_request(ttl_ms)
         made_ms = self._wall()
         addrs = list(self._addrs())[:ADDRS_MAX]
@@ -266,7 +282,9 @@ class Invitations:
             (made_ms + ttl_ms) // 1000,
             [(pack_host(host), port) for host, port in addrs],
         )
-        given = Invitation(token.key().pub, made_ms, made_ms + ttl_ms, by)
+        given = Invitation(
+            token.key().pub, made_ms, made_ms + ttl_ms, by, author=author, mesh_key=self._rules.current_key()
+        )
         self._store({**self._invitations, given.pub: given})
         self._expires_at[given.pub] = self._monotonic() + ttl_ms / 1000
         event_fields = {"by": by, "operator": operator, "op_id": op_id, "expires_at_ms": given.expires_ms}
@@ -308,7 +326,8 @@ class Invitations:
 
     def redeem(self, pub: bytes, addr: Addr) -> JoinBundle:
         """Uses an invitation and returns the data for the new host. Refused `invitation_used`,
-        `invitation_expired`, `invitation_unknown` or `journal_full`; then the invitation is unchanged."""
+        `invitation_expired`, `invitation_withdrawn`, `invitation_unknown` or `journal_full`; then the invitation is
+        unchanged."""
         given = self._invitations.get(pub)
         state = "unknown" if given is None else self._state(given)
         if given is None or state != "open":
@@ -336,12 +355,16 @@ class Invitations:
     def _state(self, given: Invitation) -> str:
         if given.used_ms is not None:
             return "used"
-        return "open" if self._expires_at[given.pub] > self._monotonic() else "expired"
+        if self._expires_at[given.pub] <= self._monotonic():
+            return "expired"
+        return "open" if self._rules.withdrawal(given) is None else "withdrawn"
 
     def _refusal_text(self, given: Invitation | None, state: str) -> str:
         again = "ask for a new one with `qd invite`"
         if given is None:
             return f"invitation: unknown to this node; {again}"
+        if state == "withdrawn":
+            return f"invitation: {self._rules.withdrawal(given)}; {again}"
         if state == "expired":
             ago = self._monotonic() - self._expires_at[given.pub]
             return f"invitation: expired {span_text(ago * 1000)} ago by that host's clock; {again}"

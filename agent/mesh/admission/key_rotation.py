@@ -27,6 +27,7 @@ from agent.mesh.admission.keyring import (
     RingOrder,
     advance_keys,
     pack_ring,
+    start_lock_out,
     start_rotation,
     switch_ring,
     unpack_ring,
@@ -41,6 +42,7 @@ from discovery.lifecycle import State
 from discovery.member import Member
 from discovery.rpc import Call, Empty
 from discovery.seal import KEY_BYTES, Keyring, Opener
+from discovery.topic import Topic
 from discovery.wording import counted
 
 if TYPE_CHECKING:
@@ -93,6 +95,8 @@ class KeyRotation:
         self._members = members
         self._call = call
         self._emit = emit
+        self.replaced: Topic[[]] = Topic()
+        """This node was given a ring that shares no key with its previous one, because it had missed a rotation."""
         self._pool: SealedPool | None = None
         self._member_rings: dict[int, RingOrder] = {}
         """The newest ring that each member is known to have."""
@@ -120,8 +124,13 @@ class KeyRotation:
 
     def secrets(self) -> list[bytes]:
         """Returns all keys that open packets, the sealing one first."""
+        return self._ring.secrets()
+
+    def has_retired_keys_before(self, generation: int) -> bool:
+        """Returns True if no key from before this generation's switch opens packets any more."""
         ring = self._ring
-        return [ring.primary, *([ring.next] if ring.next else []), *(key.raw for key in ring.old)]
+        # A later rotation shortens the older keys' time, and is sent only to members.
+        return ring.generation > generation or (ring.generation == generation and not ring.old)
 
     def bind(self, pool: SealedPool) -> None:
         """Sets the pool that seals and opens with this ring from now on."""
@@ -169,7 +178,14 @@ class KeyRotation:
             raise Refused("bad_retire", "an old key can stay valid for 1 s to 7 days")
         self._signer()
         self._check_file(at_once=True)
-        ring = start_rotation(self._ring, os.urandom(KEY_BYTES), retire_ms)
+        return self._start(start_rotation(self._ring, os.urandom(KEY_BYTES), retire_ms), by, op_id)
+
+    def rotate_for_lock_out(self, generation: int, by: str, op_id: str) -> str:
+        """Starts the rotation that ends a lock-out, and returns a sentence about it. Refused as by `rotate`."""
+        self._signer()
+        return self._start(start_lock_out(self._ring, os.urandom(KEY_BYTES), generation), by, op_id)
+
+    def _start(self, ring: Ring, by: str | None, op_id: str | None) -> str:
         self._advance(advance_keys(self._kept(), ring, wall_ms()), durable=True)
         if self._ring.order != ring.order:
             raise Refused("rotating", f"the key of mesh {ring.mesh} is already being rotated")
@@ -265,8 +281,11 @@ class KeyRotation:
             self._emit("keys.problem", reason=str(error))
             return
         if kept.ring.order > self._ring.order:
+            shares_a_key = not set(kept.ring.secrets()).isdisjoint(self._ring.secrets())
             self._adopt(kept)
             self._emit_stage(_stage(kept.ring), source="file")
+            if not shares_a_key:
+                self.replaced.publish()
 
     def _advance(self, kept: KeptKeys, *, durable: bool) -> None:
         """Stores and adopts a ring, or adopts a newer one that the file already has. A switch is adopted even

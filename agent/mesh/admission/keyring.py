@@ -20,9 +20,7 @@ from __future__ import annotations
 import base64
 import binascii
 import contextlib
-import fcntl
 import hashlib
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated
@@ -30,8 +28,11 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from agent.core.ops.message import RETIRE_MIN_MS
 from agent.core.quantities import DEADLINE_MAX_MS
 from agent.process.home import read_private, write_private
+from agent.process.home.own_keys import file_version
+from agent.process.system.small_files import locked_folder
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.seal import KEY_BYTES, Keyring
 
@@ -77,9 +78,13 @@ class Ring(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         parts = (str(self.generation).encode(), self.primary, self.next or b"")
         return self.generation, hashlib.sha256(RING_CONTEXT + b"|".join(parts)).digest()[:8]
 
+    def secrets(self) -> list[bytes]:
+        """Returns all keys that open packets, the sealing one first."""
+        return [self.primary, *([self.next] if self.next else []), *(key.raw for key in self.old)]
+
     def keyring(self) -> Keyring:
         """Returns the keys in the form that seals and opens packets."""
-        return Keyring([self.primary, *([self.next] if self.next else []), *(key.raw for key in self.old)])
+        return Keyring(self.secrets())
 
 
 def start_rotation(ring: Ring, new: bytes, retire_ms: int) -> Ring:
@@ -95,6 +100,25 @@ def start_rotation(ring: Ring, new: bytes, retire_ms: int) -> Ring:
     old = tuple(OldKey(key.raw, min(key.retire_ms, retire_ms)) for key in ring.old)
     return msgspec.structs.replace(
         ring, generation=ring.generation + 1, next=new, retire_ms=retire_ms, old=old
+    )
+
+
+def start_lock_out(ring: Ring, new: bytes, generation: int) -> Ring:
+    """Returns the ring that distributes the key `new`, and has the given generation after its switch. All other keys
+    retire as early as possible.
+
+    A thief could block an ordinary rotation, by keeping one in progress or by filling the ring with old keys. This ring
+    overrides both.
+    """
+    # Some members may already seal with the next key of an unfinished rotation.
+    old = (OldKey(ring.next, RETIRE_MIN_MS),) if ring.next else ()
+    return Ring(
+        mesh=ring.mesh,
+        generation=generation - 1,
+        primary=ring.primary,
+        next=new,
+        retire_ms=RETIRE_MIN_MS,
+        old=old,
     )
 
 
@@ -215,11 +239,7 @@ class KeyFile:
 
     def version(self) -> tuple[int, ...] | None:
         """Returns a value that differs after every change of the file, or None if there is no file."""
-        try:
-            info = self.path.stat()
-        except OSError:
-            return None
-        return info.st_ino, info.st_mtime_ns, info.st_size
+        return file_version(self.path)
 
     def advance(self, kept: KeptKeys, now_ms: int) -> KeptKeys:
         """Writes `kept` unless the file has a ring at least as new, and returns the ring in the file. Raises
@@ -250,17 +270,14 @@ class KeyFile:
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
-        try:
-            folder = os.open(self.path.parent, os.O_RDONLY)
-        except OSError as error:
-            raise LocalError(
-                f"{self.path.parent}: {error.strerror}; create the mesh with `qd init` or `qd join`"
-            ) from error
-        try:
-            fcntl.flock(folder, fcntl.LOCK_EX)
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(locked_folder(self.path.parent))
+            except OSError as error:
+                raise LocalError(
+                    f"{self.path.parent}: {error.strerror}; create the mesh with `qd init` or `qd join`"
+                ) from error
             yield
-        finally:
-            os.close(folder)
 
 
 def format_key_file(kept: KeptKeys) -> str:

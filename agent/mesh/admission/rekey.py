@@ -1,21 +1,33 @@
-"""Gives a node of this home a new key. For its mesh it is then another node with the same name.
+"""Replaces the keys that a cloned machine shares with its original.
 
-This is the remedy after a disk was copied together with its key. Two hosts then write the same chains, and other
-nodes can't tell whose records count. Settings that operators made for the node are lost with the old key.
+With the same node key, two hosts write the same chains, and other nodes can't tell whose records count. With a new key,
+the node is another node with the same name, and loses the settings that operators made for it. With the same operator key
+and client key, root on either machine can command the other.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import logging
+import sqlite3
+from pathlib import Path
 from typing import NamedTuple
 
+from agent.chain.admin.genesis import first_state
+from agent.chain.admin.stored_state import read_stored_state
 from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
 from agent.context.node_folder import REFUSED_COPY
+from agent.mesh.admission.bootstrap import key_comment
+from agent.mesh.admission.genesis_file import load_genesis
+from agent.mesh.admission.key_replacement import replace_client_key, replace_operator_key
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity, write_private
+from agent.process.home.own_keys import key_fingerprint
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity, id_text
+
+logger = logging.getLogger(__name__)
 
 
 class Rekeyed(NamedTuple):
@@ -25,7 +37,7 @@ class Rekeyed(NamedTuple):
     after: str
 
 
-def rekey(home: Home, mesh: str, node: str) -> Rekeyed:
+def replace_node_key(home: Home, mesh: str, node: str) -> Rekeyed:
     """Replaces the key of the node in `state/<mesh>/<node>`. Refused `runs` while it runs. Raises LocalError if
     its files can't be written. The old journal and key stay beside the new ones."""
     folder = home.node_dir(mesh, node)
@@ -66,3 +78,58 @@ def rekey(home: Home, mesh: str, node: str) -> Rekeyed:
                 f"{folder}: {error.strerror}; it needs a writable disk with free space"
             ) from error
     return Rekeyed(before, id_text(new.id))
+
+
+class SharedKeys(NamedTuple):
+    """The result of `replace_shared_keys`."""
+
+    backups: list[Path]
+    kept: str | None
+    """Fingerprint of the operator key, if it was kept."""
+    listed_by: list[str]
+    """The meshes that list the kept key."""
+
+
+async def replace_shared_keys(home: Home) -> SharedKeys:
+    """Replaces the client key, and the operator key unless a mesh lists it. Raises LocalError."""
+    operator_key = key_fingerprint(home.operator_key_file)
+    listed_by = [
+        mesh for mesh in home.meshes() if operator_key and await _is_listed(home, mesh, operator_key)
+    ]
+    try:
+        backups = [replace_client_key(home)]
+        # A listed key may be the mesh's only admin. Without a key file there is nothing to replace.
+        if not listed_by and home.operator_key_file.exists():
+            backups.append(replace_operator_key(home, Identity.generate(), key_comment()))
+    except OSError as error:
+        raise LocalError(
+            f"{home.config}: {error.strerror}; it needs a writable disk with free space"
+        ) from error
+    return SharedKeys(list(filter(None, backups)), operator_key if listed_by else None, listed_by)
+
+
+async def _is_listed(home: Home, mesh: str, fingerprint: str) -> bool:
+    """Returns True if the mesh has this operator, according to the genesis and the chains of this machine's nodes."""
+    genesis = load_genesis(home, mesh)
+    first = first_state(genesis)
+    granted = set(first.roster)
+    revoked = set(first.cuts)
+    for chains in sorted((home.state / mesh).glob("*/chains.db")):
+        try:
+            identity = read_identity(chains.with_name("identity_ed25519"), "node key")
+            state = await read_stored_state(chains, identity, mesh, genesis)
+        except (LocalError, sqlite3.Error) as error:
+            logger.debug("%s: not read, so its grants are unknown: %s", chains, error)
+            continue
+        granted.update(state.roster)
+        revoked.update(state.cuts)
+    return fingerprint in granted - revoked
+
+
+def local_nodes(home: Home, mesh: str) -> dict[str, str]:
+    """Returns the folder name of each node of a mesh in this home, by node id."""
+    nodes = {}
+    for key_file in sorted((home.state / mesh).glob("*/identity_ed25519")):
+        with contextlib.suppress(LocalError):  # a node with a damaged key can't be a member
+            nodes[id_text(read_identity(key_file, "node key").id)] = key_file.parent.name
+    return nodes

@@ -29,7 +29,7 @@ class KnownMeshes:
         self._swim = swim
         self.identity = _mesh_identity(context)
         """Key of this node's mesh; None if this home doesn't hold it."""
-        self.authorized = AuthorizedMeshes(context.home)
+        self.authorized = AuthorizedMeshes(context.home, context.mesh)
         self.directory = Directory(
             home=context.mesh,
             home_pub=self.identity.pub if self.identity else None,

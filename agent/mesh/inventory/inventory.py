@@ -40,6 +40,7 @@ from agent.mesh.inventory.inventory_entry import (
     with_death,
 )
 from agent.process.event_log import wall_ms
+from agent.process.home.own_keys import key_fingerprint
 from agent.process.machine import machine
 from agent.process.system.os_info import host_facts
 from discovery.bounded_dict import BoundedDict
@@ -67,7 +68,8 @@ class Inventory:
         me = self._context = context
         self._swim = swim
         self._name_of = name_of
-        self._card = HostCard(me.start_ms, machine().facts(host_facts(me.system_name)))
+        operator_key = key_fingerprint(me.home.operator_key_file) or ""
+        self._card = HostCard(me.start_ms, machine().facts(host_facts(me.system_name)), operator_key)
         self._machines: dict[int, tuple[HostFacts, float]] = {me.id: (self._card.machine, time.monotonic())}
         """Host facts of the present nodes, with the time of each by this host's monotonic clock."""
         self.changed_machines: set[int] = set()
@@ -321,6 +323,14 @@ class Inventory:
     def entry(self, node: int) -> Entry | None:
         """Returns the entry of a node, present or away."""
         return self._entries.get(node)
+
+    def operator_keys(self) -> dict[str, str]:
+        """Returns the fingerprint of the operator key that each other host had at its last start, by node id."""
+        keys = {}
+        for entry in self._entries.values():
+            if entry.record.is_host and entry.card is not None and entry.card.operator_key is not None:
+                keys[id_text(entry.id)] = entry.card.operator_key
+        return keys
 
     def is_forgotten(self, record: Record) -> bool:
         """Returns True if a dead node was forgotten or replaced, and must not be shown any more."""

@@ -43,6 +43,8 @@ class HostCard(msgspec.Struct, frozen=True, array_like=True):
 
     start_ms: Time
     machine: HostFacts
+    operator_key: Annotated[str, Meta(max_length=64)] | None = None
+    """Fingerprint of the operator key in the node's configuration folder; empty if there is none. None before 0.7.0."""
 
 
 class SignedHostCard(msgspec.Struct, frozen=True, array_like=True):

@@ -226,6 +226,14 @@ class Router:
     def _is_unresponsive(self, link: Link) -> bool:
         return any(links.is_unresponsive(link) for links in self._all_links())
 
+    def abort_member_links(self, is_selected: Callable[[int], bool]) -> None:
+        """Closes the direct and relayed links to the selected nodes of this mesh."""
+        for links in self._all_links():
+            for link in links.all:
+                node = link.login.node
+                if link.login.kind == "member" and node is not None and is_selected(node):
+                    link.abort()
+
     def close_idle(self) -> None:
         """Closes idle links, and keeps relays from closing those with a running call. Call it every few seconds."""
         now = time.monotonic()

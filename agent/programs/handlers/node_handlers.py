@@ -10,9 +10,11 @@ from typing import cast
 
 from agent.chain.journal.journal import Handover
 from agent.context.node_context import NodeContext
+from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.message import VERBS, Forget, Invite, Op, Retire, Tags
 from agent.core.ops.order_args import OrderArgs
 from agent.core.ops.order_op import check_order
+from agent.mesh.access.lock_out import LockOutGuard
 from agent.mesh.access.processor import ApplyResult
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.key_rotation import KeyRotation
@@ -56,6 +58,7 @@ class NodeHandlers:
         engine: Engine,
         *,
         invitations: Invitations,
+        lock_outs: LockOutGuard,
         keys: KeyRotation,
         tags: NodeTags,
     ) -> None:
@@ -63,6 +66,7 @@ class NodeHandlers:
         self._life = life
         self._engine = engine
         self._invitations = invitations
+        self._lock_outs = lock_outs
         self._keys = keys
         self._tags = tags
 
@@ -87,6 +91,8 @@ class NodeHandlers:
             "invite": Handler(self._invite),
             "tag": Handler(self._tag),
             "rotate_key": Handler(self._rotate_key),
+            "lock_out": Handler(check=self._check_lock_out),
+            "finish_lock_out": Handler(self._finish_lock_out, look=self._wait_for_lock_out),
         }
 
     def _check(self, op: Op) -> None:
@@ -101,7 +107,8 @@ class NodeHandlers:
     async def _forget(self, op: Op, by: str) -> str:
         name = op.args_as(Forget).name
         return (
-            f"{name} was removed from the list but can still rejoin: `qd rotate-key --retire 1s` locks it out"
+            f"{name} was removed from the list but can still rejoin: `qd rotate-key --retire 1s` prevents that, "
+            f"and `qd forget {name} --stolen` also revokes its keys"
         )
 
     async def _invite(self, op: Op, by: str) -> None:
@@ -112,6 +119,19 @@ class NodeHandlers:
 
     async def _rotate_key(self, op: Op, by: str) -> ApplyResult:
         reason = self._keys.rotate(op.args_as(Retire).retire_ms, by, op.op_id)
+        return ApplyResult("accepted", self._engine.loop.life.state.word, reason)
+
+    def _check_lock_out(self, op: Op) -> None:
+        args = op.args_as(LockOutArgs)
+        if op.message.target not in args.hosts or not set(args.hosts).isdisjoint(args.stolen):
+            raise Refused("malformed", "a lock-out is sent to a host that stays, and no stolen node stays")
+
+    async def _wait_for_lock_out(self, op: Op, content: bytes | None) -> None:
+        args = op.args_as(FinishLockOutArgs)
+        await self._lock_outs.wait_until_confirmed(args.lock_out, args.generation)
+
+    async def _finish_lock_out(self, op: Op, by: str) -> ApplyResult:
+        reason = self._keys.rotate_for_lock_out(op.args_as(FinishLockOutArgs).generation, by, op.op_id)
         return ApplyResult("accepted", self._engine.loop.life.state.word, reason)
 
     async def _kill(self, op: Op, by: str) -> ApplyResult:

@@ -1,0 +1,24 @@
+"""Reads the state of the admin chain from the file of a node that needn't be running."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from agent.chain.admin.admin_fold import AdminFold
+from agent.chain.admin.admin_reader import AdminReader, ReadMark
+from agent.chain.admin.admin_state import AdminState
+from agent.chain.replication.feed_store import FeedStore
+from discovery.identity import Identity
+
+
+async def read_stored_state(path: Path, identity: Identity, mesh: str, genesis: str) -> AdminState:
+    """Folds all records in a node's `chains.db`, without writing to the file. Raises LocalError."""
+    store = FeedStore(path, identity, mesh, read_only=True)
+    try:
+        reader = AdminReader(store, mesh)
+        fold = AdminFold(genesis, forks=reader.forks())
+        places = await reader.sort_keys(ReadMark(), reader.heads())
+        fold.add([event async for _, event in reader.in_order(places) if event.defect is None])
+        return fold.advance()
+    finally:
+        await store.close()

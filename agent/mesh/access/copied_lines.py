@@ -1,0 +1,104 @@
+"""Finds and disables the lines that versions up to 0.6.0 copied into `authorized_operators`. Pure.
+
+When a machine joined a mesh, those versions appended a header comment, then the lines of the inviter's file, and then
+the machine's own key if the file didn't list it yet. The own key therefore marks the end of the copied lines. Without
+that mark, a line that a person appended looks like a copied one, and stays in effect until a person decides.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Sequence
+from typing import NamedTuple
+
+from agent.core.ops.operators_file import Line, parse_operators
+
+COPY_HEADER = re.compile(
+    r"# Operators of mesh \S+, as (its inviter listed them|listed by the node that sent the invitation)\."
+)
+UNDECIDED_HEADER = (
+    "# An earlier version may have copied the next keys from another machine. "
+    "Delete those that you didn't add, then delete this comment."
+)
+DISABLED_PREFIX = "# Disabled, because an earlier version copied it from another machine: "
+
+
+class KnownCopies(NamedTuple):
+    """The evidence that a line under a header was copied."""
+
+    first_operators: Container[str] = ()
+    """The lines with which the machine's meshes were created. Every inviter's file had them."""
+    keys: Container[str] = ()
+    """Fingerprints of the other hosts' own keys, and of revoked keys."""
+
+    def includes(self, line: Line) -> bool:
+        return line.raw in self.first_operators or line.key.fingerprint in self.keys
+
+
+class CopiedLines(NamedTuple):
+    """The result of `find_copied`."""
+
+    copied: list[Line]
+    undecided: list[Line]
+    """Lines that were either copied or added by a person."""
+    headers: list[int]
+    """Line numbers of the header comments."""
+
+
+def find_copied(text: str, own_key: str | None, known: KnownCopies) -> CopiedLines:
+    """Returns the copied lines in the text of an operators file. `own_key` is the fingerprint of the machine's key."""
+    rows = [row.strip() for row in text.split("\n")]
+    headers = [number for number, row in enumerate(rows, 1) if _is_header(row)]
+    found = CopiedLines([], [], headers)
+    if not headers:
+        return found
+    lines = parse_operators(text)[0]
+    own_number = next((line.number for line in lines if line.key.fingerprint == own_key), 0)
+    for header, next_header in zip(headers, [*headers[1:], len(rows) + 1], strict=True):
+        block_end = _end_of_block(rows, header)
+        ends_with_own_key = header < own_number < next_header and rows[header - 1] != UNDECIDED_HEADER
+        # A comment that a person inserted, or a line that was commented out, doesn't hide the copies after it.
+        end = own_number if ends_with_own_key else block_end
+        for line in lines:
+            if not header < line.number < end or line.key.fingerprint == own_key:
+                continue
+            is_certain = ends_with_own_key and line.number < block_end
+            if is_certain or known.includes(line):
+                found.copied.append(line)
+            else:
+                found.undecided.append(line)
+    return found
+
+
+def disable_copied(text: str, found: CopiedLines) -> str:
+    """Returns the text with the copied lines commented out, and the undecided lines under `UNDECIDED_HEADER`.
+
+    The original headers are removed, so a line that a person enables again stays enabled.
+    """
+    copied = {line.number for line in found.copied}
+    undecided = {line.number for line in found.undecided}
+    rows = text.split("\n")
+    result = []
+    for number, row in enumerate(rows, 1):
+        if number in found.headers:
+            continue
+        if number in undecided and number - 1 not in undecided:
+            result.append(UNDECIDED_HEADER)
+        result.append(DISABLED_PREFIX + row.lstrip() if number in copied else row)
+        is_followed_by_blank = number < len(rows) - 1 and not rows[number].strip()
+        if number in undecided and number + 1 not in undecided and not is_followed_by_blank:
+            result.append("")  # ends the block, so that a line that is appended later isn't undecided
+    return "\n".join(result)
+
+
+def _is_header(row: str) -> bool:
+    return row == UNDECIDED_HEADER or COPY_HEADER.fullmatch(row) is not None
+
+
+def _end_of_block(rows: Sequence[str], header: int) -> int:
+    """Returns the number of the first comment or blank line after a header."""
+    for number in range(header + 1, len(rows) + 1):
+        row = rows[number - 1]
+        if not row or row.startswith("#"):
+            return number
+    return len(rows) + 1

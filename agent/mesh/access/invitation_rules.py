@@ -1,0 +1,59 @@
+"""Decides whether an unused invitation is still backed by its author and by the mesh key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agent.chain.admin.admin_state import AdminState
+from agent.core.ops.message import role_suffices
+from agent.mesh.access.authority import Authority
+from agent.mesh.admission.invitations import Invitation, key_checksum
+from agent.mesh.admission.keyring import Ring
+from agent.process.event_log import wall_ms
+from discovery.errors import Refused
+
+
+class InvitationRules:
+    """`ring()` returns the mesh's current keys. `is_locking_out()` returns True while a lock-out limits the members."""
+
+    def __init__(
+        self,
+        authority: Authority,
+        state: Callable[[], AdminState],
+        ring: Callable[[], Ring],
+        is_locking_out: Callable[[], bool],
+    ) -> None:
+        self._authority = authority
+        self._state = state
+        self._ring = ring
+        self._is_locking_out = is_locking_out
+
+    def current_key(self) -> bytes:
+        """Returns the checksum of the mesh key under which a new invitation is issued."""
+        return key_checksum(self._ring().primary)
+
+    def withdrawal(self, invitation: Invitation) -> str | None:
+        """Returns the reason why an invitation no longer works, or None if it works."""
+        if self._is_locking_out():
+            return "the mesh admits no host while a stolen machine is being locked out"
+        if not self._has_valid_key(invitation):
+            return "the mesh key was replaced after it was issued"
+        if not self._has_valid_author(invitation):
+            return "the key that issued it is no longer an admin"
+        return None
+
+    def _has_valid_key(self, invitation: Invitation) -> bool:
+        ring = self._ring()
+        if invitation.mesh_key is None:  # issued by a version up to 0.6.0, under an unknown key
+            return ring.generation == 0
+        return invitation.mesh_key in map(key_checksum, ring.secrets())
+
+    def _has_valid_author(self, invitation: Invitation) -> bool:
+        if (
+            invitation.author is None
+        ):  # issued by a version up to 0.6.0: any later revocation may be the author's
+            return all(cut.at.wall_ms < invitation.made_ms for cut in self._state().cuts.values())
+        try:
+            return role_suffices(self._authority.judge_for_peer(invitation.author, wall_ms()).role, "admin")
+        except Refused:
+            return False

@@ -1,0 +1,141 @@
+"""Keeps stolen machines out of the mesh while its key is replaced, and afterwards.
+
+A node sends the mesh key to every member, and a thief can be a member, or start new ones. A lock-out therefore takes two
+signed commands:
+
+1. `lock_out` names the stolen nodes, and the hosts that stay. Each of those hosts removes all other members.
+2. `finish_lock_out` replaces the mesh key, once every remaining host has confirmed the first step.
+
+A host admits other nodes again when its old keys have retired. Only a node with the new key can then introduce itself. A
+stolen node is never admitted again, because its node key would still log in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+
+from agent.chain.admin.admin_state import AdminState, LockOut
+from agent.core.api.admission import OWN_LOCK_OUT, LockOutStatus
+from agent.mesh.admission.key_rotation import KeyRotation
+from agent.mesh.federation.fanout import Fanout
+from agent.mesh.network.router import Router
+from discovery.errors import Refused
+from discovery.gossip_pool import GossipPool
+from discovery.identity import id_text
+from discovery.levels import LOCK_OUTS, supports
+from discovery.links import Handler, Link
+from discovery.rpc import Empty
+from discovery.wording import some_names
+
+logger = logging.getLogger(__name__)
+
+CONFIRM_TIMEOUT_S = 10.0
+"""Maximum wait for the remaining hosts to confirm a lock-out."""
+CALL_TIMEOUT_S = 3.0
+POLL_INTERVAL_S = 0.2
+
+
+class LockOutGuard:
+    """Applies the admin chain's lock-out to the members and links of one node."""
+
+    def __init__(self, pool: GossipPool, keys: KeyRotation, router: Router, fanout: Fanout) -> None:
+        self._pool = pool
+        self._keys = keys
+        self._router = router
+        self._fanout = fanout
+        self._own_id = id_text(pool.swim.local.id)
+        self._state = AdminState()
+        self._expelled: set[int] = set()
+        pool.swim.admit_only(self.admits)
+
+    def admin_changed(self, state: AdminState) -> None:
+        has_changed = (state.lock_out, state.stolen) != (self._state.lock_out, self._state.stolen)
+        self._state = state
+        if has_changed:
+            self._expel(lambda node: not self.admits(node))
+
+    def expel_all(self) -> None:
+        """Removes every member. Used when this node gets a key that shares nothing with its previous keys: the members
+        have only shown a retired key, and must not be sent the new one."""
+        self._expel(lambda node: True)
+
+    def active(self) -> LockOut | None:
+        """Returns the lock-out that currently limits the members of this node, or None."""
+        lock_out = self._state.lock_out
+        if lock_out is None or self._own_id not in lock_out.hosts:
+            return None
+        if lock_out.generation is not None and self._keys.has_retired_keys_before(lock_out.generation):
+            return None
+        return lock_out
+
+    def admits(self, node: int) -> bool:
+        """Returns True if a node may be a member."""
+        node_id = id_text(node)
+        if node_id in self._state.stolen:
+            return False
+        lock_out = self.active()
+        return lock_out is None or node_id in lock_out.hosts
+
+    def is_expelled(self, node: int) -> bool:
+        """Returns True if a node was removed and hasn't joined again. A login that began earlier can still complete."""
+        return node in self._expelled and node not in self._pool.swim.members
+
+    def _expel(self, is_selected: Callable[[int], bool]) -> None:
+        swim = self._pool.swim
+        for node in [node for node in swim.members if is_selected(node)]:
+            logger.debug("node %s: expelled from the mesh", id_text(node))
+            swim.expel(node, time.monotonic())
+            self._expelled.add(node)
+        self._router.abort_member_links(is_selected)
+        self._pool.flush()
+
+    # --- the second step
+
+    async def wait_until_confirmed(self, op_id: str, generation: int) -> None:
+        """Waits until every remaining host enforces the lock-out `op_id`, so that a key of this generation can be sent.
+
+        Raises Refused `superseded` or `no_answer`.
+        """
+        deadline = time.monotonic() + CONFIRM_TIMEOUT_S
+        while unconfirmed := await self._unconfirmed_hosts(op_id, generation):
+            if time.monotonic() >= deadline:
+                names = some_names(sorted(unconfirmed))
+                raise Refused(
+                    "no_answer", f"{names}: didn't confirm the lock-out, so the key wasn't replaced"
+                )
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _unconfirmed_hosts(self, op_id: str, generation: int) -> list[str]:
+        lock_out = self.active()
+        if lock_out is None or lock_out.op_id != op_id:
+            raise Refused("superseded", "another lock-out was started in the meantime")
+        others = [int(host, 16) for host in lock_out.hosts if host != self._own_id]
+        present = self._pool.swim.present
+        unconfirmed = [self._name_of(node) for node in others if node not in present]
+        # An older host can't confirm. `qd` names that host, and asks for an upgrade.
+        asked = [
+            present[node] for node in others if node in present and supports(present[node].record, LOCK_OUTS)
+        ]
+        responses = await self._fanout.ask(asked, OWN_LOCK_OUT, Empty(), CALL_TIMEOUT_S)
+        statuses = [self._status(), *(status for _, status in responses.given)]
+        # The spreading ring has the generation before the requested one, and must win against every existing ring.
+        if any(status.generation >= generation - 1 for status in statuses):
+            raise Refused("superseded", "the mesh key was changed in the meantime")
+        confirmed = {member.id for member, status in responses.given if status.op_id == op_id}
+        return [*unconfirmed, *(member.record.name for member in asked if member.id not in confirmed)]
+
+    def _name_of(self, node: int) -> str:
+        return self._fanout.inventory.last_name(node) or id_text(node)
+
+    def _status(self) -> LockOutStatus:
+        lock_out = self.active()
+        return LockOutStatus(lock_out.op_id if lock_out else None, self._keys.ring.generation)
+
+    def methods(self) -> dict[str, Handler]:
+        return {**OWN_LOCK_OUT.serve(self._serve_status)}
+
+    async def _serve_status(self, link: Link, request: Empty) -> LockOutStatus:
+        return self._status()

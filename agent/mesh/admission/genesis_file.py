@@ -1,0 +1,118 @@
+"""Reads and writes `genesis_operators`, the file with the first operators of a mesh."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import logging
+from collections.abc import Collection, Iterable
+
+from agent.chain.admin.admin_state import Grant
+from agent.chain.admin.genesis import SavedRevocation, first_state, with_revocation
+from agent.chain.journal.journal import Journal
+from agent.process.home import Home, write_private
+from agent.process.system.small_files import locked_folder
+from agent.process.system.textfiles import decode_text
+from discovery.errors import LocalError, Refused
+
+logger = logging.getLogger(__name__)
+
+GENESIS_FACT = "genesis"
+"""Journal fact with the node's copy of the file."""
+KEY_HASH_BYTES = 16
+REPAIR = "run `qd deploy` for this host, or copy the file from another host of the mesh"
+
+
+def load_genesis(home: Home, mesh: str) -> str:
+    """Returns the text of the file; an empty string if the file is missing or lists no key. Raises LocalError if the
+    file is unreadable or invalid."""
+    path = home.mesh_genesis_file(mesh)
+    try:
+        text = decode_text(path.read_bytes())
+        return text if first_state(text).roster else ""
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise LocalError(f"{path}: {error.strerror}; make it a file that you can read") from error
+    except (UnicodeDecodeError, LocalError) as error:
+        raise LocalError(f"{path}: {error}; {REPAIR}") from error
+
+
+def require_genesis(home: Home, mesh: str) -> str:
+    """Returns the text of the file. Raises LocalError unless the file lists a key."""
+    text = load_genesis(home, mesh)
+    if not text:
+        raise LocalError(f"{home.mesh_genesis_file(mesh)}: empty or missing; {REPAIR}")
+    return text
+
+
+def restore_genesis(home: Home, mesh: str, journal: Journal) -> tuple[str, str | None]:
+    """Returns the genesis for a starting node, and a message if the file was lost. The file is then restored from the
+    node's journal. Without that copy the node knows no operators of the mesh."""
+    path = home.mesh_genesis_file(mesh)
+    text = load_genesis(home, mesh)
+    if text:
+        with contextlib.suppress(Refused):  # on a full disk the next start stores the copy
+            journal.set(GENESIS_FACT, text, durable=True)
+        return text, None
+    copy = str(journal.get(GENESIS_FACT, ""))
+    if not copy:
+        return "", f"{path}: empty or missing, so this node knows none of the mesh's operators; {REPAIR}"
+    try:
+        write_private(path, copy.encode())
+    except OSError as error:
+        raise LocalError(f"{path}: {error.strerror}; it needs a writable disk with free space") from error
+    return copy, f"{path}: empty or missing; restored from this node's own copy"
+
+
+def first_operators(home: Home, mesh: str) -> dict[str, Grant]:
+    """Returns the first operators of a mesh by fingerprint; none if this machine has no valid file."""
+    try:
+        return first_state(load_genesis(home, mesh)).roster
+    except LocalError as error:
+        logger.debug("mesh %s: first operators unknown: %s", mesh, error)
+        return {}
+
+
+def first_operator_lines(home: Home) -> set[str]:
+    """Returns the lines of the first operators of all meshes on this machine."""
+    return {grant.line for mesh in home.meshes() for grant in first_operators(home, mesh).values()}
+
+
+def save_revocation(home: Home, mesh: str, revocation: SavedRevocation, admin_line: str | None) -> None:
+    """Adds a revocation to this machine's file, so that a rebuild keeps it. Raises LocalError or OSError."""
+    with locked_folder(home.mesh_dir(mesh)):
+        text = require_genesis(home, mesh)
+        write_private(home.mesh_genesis_file(mesh), with_revocation(text, revocation, admin_line).encode())
+
+
+def trusted_first_keys(home: Home, mesh: str, signer: str) -> list[bytes]:
+    """Returns the hashes of the keys that a new host may get as first operators: those in this machine's file, and the
+    fingerprint `signer`. Returns none if this machine has no file to compare with.
+
+    The signer is trusted because the procedure for a lost key adds that key on the hosts.
+    """
+    known = first_operators(home, mesh)
+    return _key_hashes({*known, signer}) if known else []
+
+
+def check_first_keys(genesis: str, trusted: Collection[bytes], mesh: str, inviter: str) -> None:
+    """Raises Refused `other_operators` if a genesis from an inviter has a key that isn't trusted. Without this check,
+    root on the inviting host could become an admin of the new host."""
+    if not trusted:
+        return
+    roster = first_state(genesis).roster
+    unknown = [grant for key, grant in roster.items() if _key_hashes([key])[0] not in trusted]
+    if unknown:
+        names = ", ".join(f"{grant.comment} ({grant.fingerprint})" for grant in unknown)
+        raise Refused(
+            "other_operators",
+            f"{inviter} names first operators that the inviting admin's machine doesn't know: {names}; if they are "
+            f"yours, copy meshes/{mesh}/genesis_operators from {inviter} to that machine's configuration folder, "
+            f"otherwise run `qd forget {inviter} --stolen`",
+        )
+
+
+def _key_hashes(fingerprints: Iterable[str]) -> list[bytes]:
+    digests = (base64.b64decode(fingerprint.removeprefix("SHA256:") + "=") for fingerprint in fingerprints)
+    return sorted(digest[:KEY_HASH_BYTES] for digest in digests)

@@ -1,0 +1,45 @@
+"""The parts of a node that admit new hosts and remove access. They depend on the admin chain."""
+
+from __future__ import annotations
+
+import msgspec
+
+from agent.context.node_context import NodeContext
+from agent.mesh.access.copied_cleanup import CopiedLineCleanup
+from agent.mesh.access.invitation_rules import InvitationRules
+from agent.mesh.access.lock_out import LockOutGuard
+from agent.mesh.admission.invitations import Invitations
+from agent.mesh.admission.join_bundle import JoinBundles
+from agent.mesh.federation.fanout import Fanout
+from agent.node.gossip import Gossip
+from agent.node.network import Network
+from agent.programs.node_chains import NodeChains
+
+
+class Access(msgspec.Struct, frozen=True):
+    invitations: Invitations
+    lock_outs: LockOutGuard
+    copied_lines: CopiedLineCleanup
+
+
+def make_access(
+    context: NodeContext, gossip: Gossip, network: Network, chains: NodeChains, fanout: Fanout
+) -> Access:
+    keys = network.keys
+    lock_outs = LockOutGuard(gossip.pool, keys, network.router, fanout)
+    rules = InvitationRules(
+        chains.authority, chains.admin.state, lambda: keys.ring, lambda: lock_outs.active() is not None
+    )
+    invitations = Invitations(
+        mesh=context.mesh,
+        host_pub=context.identity.pub,
+        facts=context.journal,
+        addrs=network.advertised.external_addrs,
+        bundles=JoinBundles(context, gossip.swim, keys, network.advertised.refresh),
+        rules=rules,
+        emit=context.events.emit,
+    )
+    copied_lines = CopiedLineCleanup(
+        context.home, chains.authority, network.federation.inventory.operator_keys, context.events.emit
+    )
+    return Access(invitations, lock_outs, copied_lines)

@@ -1,0 +1,61 @@
+"""The checks of `qd doctor` about who can command the hosts. They use the rows of `qd operators --all`. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from agent.core.api.doctor import DoctorCheck
+from agent.core.lists.listing import AWAY, Listing
+from agent.core.lists.operators import ADDED, COPIED, MESH, ListedOperator, roster_lines
+from agent.core.ops.message import role_suffices
+from agent.mesh.access.key_policy import has_admin
+from discovery.wording import some_names
+
+
+def access_checks(listing: Listing[ListedOperator], now_ms: int) -> list[DoctorCheck]:
+    """Returns the problems with the keys that the hosts accept, or one passed check."""
+    keys = listing.typed_rows()
+    failures = list(_copied_keys(keys))
+    if not has_admin(roster_lines(keys), now_ms):
+        failures.append(
+            "the mesh has no unexpired admin; add your key to genesis_operators on every host, as the disaster "
+            "recovery guide describes"
+        )
+    warnings = [f"{note.node}: {note.text}" for note in listing.notes if note.code != AWAY]
+    warnings += _unexpected_keys(keys, set(listing.more.get("own_keys", {}).values()))
+    if listing.missing.old:
+        names = some_names(sorted(listing.missing.old))
+        warnings.append(
+            f"{names}: an older version may accept keys that aren't listed; upgrade with `qd deploy`"
+        )
+    checks = [_check(False, text) for text in failures]
+    checks += [_check(None, text) for text in warnings]
+    return checks or [_check(True, "the responding hosts accept only the keys in `qd operators --all`")]
+
+
+def _copied_keys(keys: Sequence[ListedOperator]) -> Iterator[str]:
+    for key in keys:
+        if key.source == COPIED:
+            yield (
+                f"{key.node} accepts {key.comment} ({key.fingerprint}) as {key.role}, and an earlier version may have "
+                f"copied that key from another machine; in authorized_operators on {key.node}, delete the key's line, "
+                "or delete the comment above it to keep the key"
+            )
+
+
+def _unexpected_keys(keys: Sequence[ListedOperator], host_keys: set[str]) -> Iterator[str]:
+    """Yields a warning for each key that has more access on a host than its mesh role suggests."""
+    mesh_roles = {key.fingerprint: key.role for key in keys if key.node is None}
+    for key in keys:
+        accepts = f"{key.node} accepts {key.comment} as {key.role}"
+        mesh_role = mesh_roles.get(key.fingerprint)
+        if key.source == MESH:
+            yield f"{accepts}, because its list of the mesh's operators differs; see `qd operators --all`"
+        elif key.source == ADDED and mesh_role and not role_suffices(mesh_role, str(key.role)):
+            yield f"{accepts}, although the key's role in the mesh is {mesh_role}; see its authorized_operators"
+        elif key.source == ADDED and not mesh_role and key.fingerprint in host_keys:
+            yield f"{accepts}, so root on the host with that key can command {key.node}; see its authorized_operators"
+
+
+def _check(ok: bool | None, text: str) -> DoctorCheck:
+    return {"what": "access", "ok": ok, "text": text, "of_mesh": True}

@@ -1,0 +1,398 @@
+"""`--stolen` of `qd forget` and `qd operators revoke`: shows the plan, runs the lock-out, and lists what remains to do."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from typing import TypedDict
+
+import click
+
+from agent.core.api.nodes import NodeInfo
+from agent.core.lists.contacts import CONTACTS
+from agent.core.lists.listing import Query
+from agent.core.lists.operators import ListedOperator
+from agent.core.lists.secrets import SECRETS
+from agent.core.ops.lock_out_args import HOSTS_MAX
+from agent.mesh.admission.key_replacement import former_operator_keys, replace_client_key
+from agent.mesh.admission.rekey import local_nodes, replace_node_key
+from agent.process.event_log import wall_ms
+from agent.process.home import Home
+from agent.process.home.own_keys import back_up, key_fingerprint
+from agent.views.node_kinds import is_host
+from discovery import levels
+from discovery.errors import LocalError, QuarterdeckError, Refused
+from tui.cli.common import document, out
+from tui.cli.mesh_choice import choose_mesh
+from tui.cli.send_op import asks, require_yes
+from tui.client import attach
+from tui.client.nearby_agents import forget_host
+from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.keys.known_hosts import KnownHosts
+from tui.keys.signers import allowed_roles
+from tui.model.did_you_mean import suggest
+from tui.ops.lock_out import LockOutSession, new_key_file
+from tui.ops.revocation import find_key, key_label, roles_in_other_meshes
+from tui.ops.scope import Scope, for_operator, say
+from tui.ops.theft_plan import MeshView, Theft, TheftPlan, keys_stored_on, plan_theft
+
+logger = logging.getLogger(__name__)
+
+GUIDE = 'see "After a theft" in the disaster recovery guide'
+
+
+class LockOutReport(TypedDict):
+    """The output of `--stolen --json`."""
+
+    mesh: str
+    dry_run: bool
+    stolen: list[str]
+    new_key: str | None
+    revoked: list[str]
+    hosts: list[str]
+    left_out: list[str]
+    secrets: list[str]
+    contacts: list[str]
+    next_steps: list[str]
+    problems: list[str]
+
+
+async def lock_out_key(scope: Scope, who: str, keep: Sequence[str]) -> int:
+    """Runs `qd operators revoke KEY --stolen`, and returns the exit status."""
+    command = "operators revoke"
+    async with aclosing(await _open_session(scope, command)) as session:
+        view = await session.view()
+        key = find_key(view.keys, who, command)
+        kept = frozenset(find_key(view.keys, text, command).fingerprint for text in keep)
+        if key.fingerprint in kept:
+            raise Fail(USAGE, f"{command}: {who} is the stolen key, so --keep can't keep it")
+        return await _lock_out(session, command, Theft(frozenset({key.fingerprint}), keep=kept), view, [])
+
+
+async def lock_out_hosts(scope: Scope, names: Sequence[str], keep: Sequence[str]) -> int:
+    """Runs `qd forget HOST --stolen`, and returns the exit status."""
+    command = "forget"
+    async with aclosing(await _open_session(_in_mesh_of(scope, names), command, names)) as session:
+        view = await session.view()
+        hosts = dict(host for name in names for host in _find_hosts(view, name))
+        kept = frozenset(find_key(view.keys, text, command).fingerprint for text in keep)
+        keys: set[str] = set()
+        problems = []
+        for host_id, name in hosts.items():
+            stored = keys_stored_on(host_id, name, view)
+            # The keys of a host that is locked out already were revoked first.
+            is_known = host_id in view.own_keys or host_id in view.locked_out
+            if not is_known and asks(scope) and not scope.more["dry_run"]:
+                stored = _ask_for_keys(name, stored, view.keys)
+            elif not is_known:
+                problems.append(
+                    f"{name} never reported which operator key it stores; check `qd operators --all`, and run "
+                    "`qd operators revoke KEY --stolen` for any key that was on that host"
+                )
+            keys |= stored
+        return await _lock_out(session, command, Theft(frozenset(keys - kept), hosts, kept), view, problems)
+
+
+def _in_mesh_of(scope: Scope, names: Collection[str]) -> Scope:
+    """Returns the scope for the mesh that has the named hosts."""
+    meshes = {host.mesh for host in KnownHosts(scope.home).all() if host.name in names or host.id in names}
+    if scope.mesh is None and scope.via is None and len(meshes) == 1:
+        return replace(scope, mesh=meshes.pop())
+    return choose_mesh(scope)
+
+
+def _find_hosts(view: MeshView, text: str) -> list[tuple[str, str]]:
+    """Returns the id and name of the node with exactly this name or id. A lock-out is permanent, so prefixes and
+    filters aren't accepted."""
+    listed = [(node["id"], str(node["name"])) for node in view.nodes]
+    matches = [node for node in listed if text in node]
+    if len(matches) > 1:
+        ids = ", ".join(node_id for node_id, _ in matches)
+        raise Fail(USAGE, f"forget: {text}: several nodes have that name; use an id: {ids}")
+    matches = matches or [node for node in view.forgotten.items() if text in node]
+    if not matches:
+        near = suggest(text, {name for _, name in listed})
+        hint = f"did you mean {near}?" if near else "--stolen needs the full name, as in `qd nodes --all`"
+        raise Fail(USAGE, f"forget: {text}: no such node; {hint}")
+    return matches
+
+
+def _ask_for_keys(host: str, guessed: Collection[str], keys: Sequence[ListedOperator]) -> set[str]:
+    say(f"{host} never reported which operator key it stores. These keys have access:")
+    for label in dict.fromkeys(key_label(key) for key in keys if not key.revoked):
+        say(f"  {label}")
+    question = f"which of them were stored on {host}? Enter fingerprints, or `none`"
+    answer = click.prompt(question, default=" ".join(sorted(guessed)) or "none", err=True)
+    return {find_key(keys, text, "forget").fingerprint for text in answer.split() if text != "none"}
+
+
+async def _open_session(scope: Scope, command: str, stolen_names: Collection[str] = ()) -> LockOutSession:
+    """Returns a session whose signer is an admin of the mesh."""
+    if attach.given_client is not None:
+        raise Fail(
+            USAGE, f"{command}: --stolen stores keys, so it doesn't work over ssh; run it on your own machine"
+        )
+    session = LockOutSession(scope, stolen_names)
+    try:
+        if await _is_admin(session, quiet=new_key_file(scope.home).exists()):
+            return session
+        if new_key_file(scope.home).exists():
+            logger.debug("continuing with the key that an earlier lock-out created")
+            await session.sign_with(new_key_file(scope.home))
+            if await _is_admin(session):
+                return session
+        raise Refused("role", f"{command}: --stolen needs a key with the role admin in the mesh")
+    except BaseException:
+        await session.aclose()
+        raise
+
+
+async def _is_admin(session: LockOutSession, *, quiet: bool = False) -> bool:
+    """Returns True if the signer is an admin of the mesh. `quiet`: a refused login returns False instead of raising."""
+    try:
+        client = await session.client()
+        roles = await allowed_roles(await session.signer(), client, client.id)
+    except Refused as error:
+        if error.code == "unknown_method":
+            return True  # 0.1.0 can't be asked, and checks the role when it gets the first command
+        if quiet:
+            return False
+        raise
+    return roles is None or roles[1] == "admin"
+
+
+async def _lock_out(
+    session: LockOutSession, command: str, theft: Theft, view: MeshView, problems: list[str]
+) -> int:
+    scope = session.scope
+    mesh = str(scope.mesh)
+    own_nodes = local_nodes(scope.home, mesh)
+    plan = plan_theft(theft, view, await session.signer_keys(), own_nodes, wall_ms())
+    _check_plan(plan, command)
+    if plan.older:
+        problems.append(
+            f"{levels.too_old(*_names(plan.older), to='lock out a machine')}, and repeat this command"
+        )
+    report = LockOutReport(
+        mesh=mesh,
+        dry_run=bool(scope.more["dry_run"]),
+        stolen=sorted(set(theft.hosts.values())),
+        new_key=None,
+        revoked=[key.fingerprint for key in plan.revoke],
+        hosts=_names(plan.hosts),
+        left_out=_names([*plan.offline, *plan.exposed, *plan.visitors]),
+        secrets=[],
+        contacts=[],
+        next_steps=[],
+        problems=problems,
+    )
+    lines = _plan_lines(plan, theft, mesh)
+    if report["dry_run"]:
+        _print(scope, report, [*lines, "nothing was sent"])
+        return OK
+    if asks(scope):
+        require_yes(command, "continue?", *lines)
+    await session.use_one_of(plan.coordinators or plan.hosts)
+    try:
+        await _run_steps(session, theft, plan, report)
+    except OSError as error:
+        raise LocalError(f"{error.filename}: {error.strerror}; fix that, and repeat the command") from error
+    await _add_next_steps(session, theft, plan, report)
+    _print(scope, report, ["still to do:", *(f"  {step}" for step in report["next_steps"])])
+    return FAILED if problems else OK
+
+
+def _check_plan(plan: TheftPlan, command: str) -> None:
+    if not plan.hosts and plan.exposed:
+        names = ", ".join(_names(plan.exposed))
+        raise Fail(
+            FAILED,
+            f"{command}: every running host stores the stolen key ({names}); run the command on one of them, which "
+            "replaces that host's keys: nothing was changed",
+        )
+    if not plan.hosts:
+        raise Fail(
+            FAILED,
+            f"{command}: no other host of the mesh is running; start one, or {GUIDE}: nothing was changed",
+        )
+    if len(plan.hosts) > HOSTS_MAX:
+        raise Fail(
+            FAILED, f"{command}: --stolen works for up to {HOSTS_MAX} hosts; {GUIDE}: nothing was changed"
+        )
+
+
+def _plan_lines(plan: TheftPlan, theft: Theft, mesh: str) -> list[str]:
+    lines = [f"in mesh {mesh}, this will:"]
+    if plan.needs_new_key:
+        lines.append("  create a new admin key on this machine, and sign with that key")
+    for key in plan.revoke:
+        origin = "" if key.fingerprint in theft.keys else f", granted by {key.by}; --keep KEY keeps it"
+        lines.append(f"  revoke {key_label(key)}{origin}")
+    if theft.hosts:
+        lines.append(f"  lock out {', '.join(sorted(set(theft.hosts.values())))} permanently")
+    if plan.coordinators:
+        lines.append(f"  give a new mesh key only to: {', '.join(_names(plan.hosts))}")
+    reasons = (
+        ("offline", plan.offline),
+        ("stores a stolen key", plan.exposed),
+        ("not a host", plan.visitors),
+    )
+    for reason, nodes in reasons:
+        if nodes:
+            lines.append(f"  leave out ({reason}): {', '.join(_names(nodes))}")
+    lines.append("if you don't know one of these hosts, lock it out too, with `qd forget HOST --stolen`")
+    return lines
+
+
+async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, report: LockOutReport) -> None:
+    """Replaces the keys of this machine, revokes the stolen keys, and replaces the mesh key, in that order."""
+    scope = session.scope
+    home = scope.home
+    own_key = key_fingerprint(home.operator_key_file)
+    # The thief has a copy of this folder if it was restored from the stolen machine's backup.
+    is_folder_stolen = not theft.keys.isdisjoint({own_key, *former_operator_keys(home)})
+    if plan.needs_new_key:
+        report["new_key"] = await _replace_signer(session, theft)
+    if is_folder_stolen and replace_client_key(home):
+        await session.aclose()  # a login with the old client key is about to be closed
+
+    report["revoked"] = []
+
+    def on_revoked(key: ListedOperator) -> None:
+        report["revoked"].append(key.fingerprint)
+        _progress(scope, f"revoked {key_label(key)}")
+
+    await session.revoke(theft, on_revoked)
+    if not plan.coordinators:
+        report["hosts"] = []
+        return
+    own_consoles = _own_consoles(home, report["mesh"], await session.view()) if is_folder_stolen else {}
+    remaining = await session.replace_mesh_key(
+        [host["id"] for host in plan.hosts], {*theft.hosts, *own_consoles}
+    )
+    failed = [host for host in plan.hosts if host["id"] not in remaining]
+    plan.offline.extend(failed)
+    report["left_out"] += _names(failed)
+    report["hosts"] = _names(host for host in plan.hosts if host["id"] in remaining)
+    if theft.hosts:
+        _progress(scope, f"locked out {', '.join(report['stolen'])}")
+    _progress(scope, f"gave a new mesh key to {', '.join(report['hosts'])}")
+    for host_id in theft.hosts:
+        forget_host(home, host_id)
+    for name in own_consoles.values():
+        try:
+            replace_node_key(home, report["mesh"], name)
+        except Refused:
+            report["next_steps"].append(f"stop the node {name} on this machine, and run `qd rekey {name}`")
+
+
+async def _replace_signer(session: LockOutSession, theft: Theft) -> str:
+    """Switches the session to a new admin key, and returns that key's file."""
+    home = session.scope.home
+    own_key = key_fingerprint(home.operator_key_file)
+    # The lock-out in another mesh may have replaced the same stolen key already.
+    is_replaced = own_key not in (None, *theft.keys) and not theft.keys.isdisjoint(former_operator_keys(home))
+    path = home.operator_key_file if is_replaced else new_key_file(home)
+    if key_fingerprint(path) in theft.keys:
+        back_up(path)  # an earlier lock-out created this key, and now it is the stolen one
+        path.unlink()
+    await session.grant_admin(path)
+    if not is_replaced and own_key in (None, *theft.keys):
+        await session.adopt_new_key()
+        path = home.operator_key_file
+    _progress(session.scope, f"your new admin key is {path}")
+    return str(path)
+
+
+def _own_consoles(home: Home, mesh: str, view: MeshView) -> dict[str, str]:
+    """Returns the folder names of this machine's nodes that aren't hosts, by node id. The thief has their node keys."""
+    hosts = {node["id"] for node in view.nodes if is_host(node)}
+    return {node_id: name for node_id, name in local_nodes(home, mesh).items() if node_id not in hosts}
+
+
+async def _add_next_steps(
+    session: LockOutSession, theft: Theft, plan: TheftPlan, report: LockOutReport
+) -> None:
+    """Lists what the thief still knows or can do, with the step that ends it."""
+    scope = session.scope
+    home = scope.home
+    client = await session.client()
+    steps = report["next_steps"]
+    if levels.supports(client.hello, levels.SECRETS):
+        query = Query(mesh=client.mesh)
+        report["secrets"] = [secret.name for secret in (await client.fetch(SECRETS, query)).typed_rows()]
+        report["contacts"] = [contact.name for contact in (await client.fetch(CONTACTS, query)).typed_rows()]
+    for name in _names(plan.offline):
+        steps.append(f"{name} is offline, and still trusts the thief: run `qd deploy {name}` when it is back")
+    for name in _names(plan.exposed):
+        steps.append(
+            f"{name} stores a stolen key: run `qd forget {name} --stolen` if that is the stolen machine; otherwise "
+            f"run `qd rekey {name}` on it, then `qd deploy {name}`"
+        )
+    if plan.visitors:
+        steps.append(f"let these machines join again, with `qd invite`: {', '.join(_names(plan.visitors))}")
+    if report["secrets"]:
+        steps.append(
+            f"change these secrets, and store them with `qd secrets set`: {', '.join(report['secrets'])}"
+        )
+    if report["contacts"]:
+        steps.append(
+            f"change these contacts' URLs, and store them with `qd contacts add`: {', '.join(report['contacts'])}"
+        )
+    steps += await _other_mesh_steps(scope, theft)
+    if report["new_key"] not in (None, str(home.operator_key_file)):
+        steps.append(
+            f"sign with your new key from now on: add `--operator-key {shlex.quote(str(report['new_key']))}`"
+        )
+    steps.append(
+        "the stolen folder has the backbone key and the mesh's identity key, so the thief can still see node counts, "
+        f"relay connections, publish a false status of this mesh, and read meshes that list it in authorized_meshes; {GUIDE}"
+    )
+    steps.append("check `qd audit` and `qd operators --all` for changes that aren't yours")
+    steps.append(f"back up {home.config} again")
+
+
+async def _other_mesh_steps(scope: Scope, theft: Theft) -> list[str]:
+    home = scope.home
+    backups = former_operator_keys(home)
+    replaced = sorted(theft.keys & backups.keys())
+    others = [mesh for mesh in home.meshes() if mesh != scope.mesh]
+    if replaced:
+        # The other meshes know only the old key, which was in the same folder as their mesh keys.
+        key = replaced[0]
+        asking = scope.with_key(backups[key])
+        option = f" --operator-key {shlex.quote(str(backups[key]))}"
+    else:
+        asking = scope
+        option = ""
+    try:
+        rows = await roles_in_other_meshes(asking, str(scope.mesh), theft.keys)
+        remaining = [(row.fingerprint, str(row.mesh), f"still has the role {row.role}") for row in rows]
+    except QuarterdeckError as error:
+        logger.debug("other meshes don't respond: %s", error)
+        remaining = [(key, mesh, "may still have a role") for key in sorted(theft.keys) for mesh in others]
+    return [
+        f"a stolen key {access} in mesh {mesh}: run `qd operators revoke {key} --stolen --mesh {mesh}{option}`"
+        for key, mesh, access in remaining
+    ]
+
+
+def _names(nodes: Iterable[NodeInfo]) -> list[str]:
+    return [str(node["name"]) for node in nodes]
+
+
+def _progress(scope: Scope, line: str) -> None:
+    if not scope.json:
+        out(for_operator(line))
+
+
+def _print(scope: Scope, report: LockOutReport, lines: Iterable[str]) -> None:
+    if scope.json:
+        document(report)
+    else:
+        out("\n".join(map(for_operator, lines)))
+    for problem in report["problems"]:
+        say(f"incomplete: {problem}")

@@ -1,0 +1,273 @@
+"""Runs the steps of `--stolen`. Each step reads the mesh's state first, so an interrupted command can be repeated."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from agent.core.api.admission import KEYS
+from agent.core.api.nodes import HELLO, NodeInfo
+from agent.core.lists.listing import Query
+from agent.core.lists.operators import OPERATORS, ListedOperator
+from agent.core.ops.message import RETIRE_MIN_MS
+from agent.core.ops.operators_file import portable_line
+from agent.mesh.access.authority import fingerprints_of
+from agent.mesh.admission.bootstrap import key_comment
+from agent.mesh.admission.key_replacement import replace_operator_key
+from agent.process.home import Home, make_identity, read_identity
+from agent.process.home.own_keys import key_fingerprint, public_file
+from agent.views.node_kinds import is_host
+from discovery.errors import Refused, Unreachable
+from discovery.levels import LOCK_OUTS, supports
+from discovery.rpc import Empty
+from discovery.sshkey import blob_of
+from tui.client.all_nodes import all_nodes
+from tui.client.any_host import attach_any
+from tui.client.client import Client
+from tui.client.mesh_dialer import MeshDialer
+from tui.client.nearby_agents import hosts_of
+from tui.exit_codes import TIMED_OUT, Fail
+from tui.keys.known_hosts import is_up
+from tui.keys.signers import KeySigner, choose_signer
+from tui.ops.mesh_keys import POLL_EVERY_S, take_new_key
+from tui.ops.op_result import TAKEN, OpResult
+from tui.ops.revocation import revocation_fields, save_for_rebuild
+from tui.ops.scope import Scope, require_mesh
+from tui.ops.sender import OpSender
+from tui.ops.theft_plan import MeshView, Theft, keys_to_revoke
+
+logger = logging.getLogger(__name__)
+
+ATTEMPTS = 4
+"""Number of attempts of a step that a failing host, or the thief, can disturb."""
+RETRIED_CODES = ("no_answer", "superseded")
+
+
+def new_key_file(home: Home) -> Path:
+    """Returns the path of a new admin key until it replaces the stolen one."""
+    return home.operator_key_file.with_name(f"{home.operator_key_file.name}.new")
+
+
+class LockOutSession:
+    """Talks to one trusted host of a mesh, and signs with a key that can change during the command."""
+
+    def __init__(self, scope: Scope, stolen_names: Collection[str] = ()) -> None:
+        self.scope = scope
+        self._stolen_names = stolen_names
+        self._hosts: Sequence[NodeInfo] = ()
+        self._client: Client | None = None
+        self._signer: KeySigner | None = None
+
+    async def aclose(self) -> None:
+        if self._client is not None:
+            await self._client.close()
+            self._client = None
+
+    # --- connection
+
+    async def client(self) -> Client:
+        """Returns the connection. Opens a new one if a revocation or a replaced key has closed it."""
+        if self._client is None or self._client.closed:
+            await self.aclose()
+            self._client = await self._connect()
+            self.scope = replace(self.scope, mesh=self._client.mesh)
+        return self._client
+
+    async def _connect(self) -> Client:
+        """Connects as every command does, and moves on if the responding node can't be used."""
+        client = await self.scope.attach()
+        try:
+            better = await self._connect_elsewhere(client)
+        except BaseException:
+            await client.close()
+            raise
+        if better is None:
+            return client
+        logger.debug("using %s instead of %s", better.name, client.name)
+        await client.close()
+        return better
+
+    async def _connect_elsewhere(self, client: Client) -> Client | None:
+        """Returns a connection to a more suitable host, or None if there is no need or no such host."""
+        scope = self.scope
+        mesh = client.mesh
+        require_mesh(client, scope.mesh, "--stolen")
+        dialer = MeshDialer(scope.home, scope.operator_key)
+        if self._hosts:
+            is_chosen = client.id in {host["id"] for host in self._hosts}
+            return None if is_chosen else await dialer.connect_to_one_of(mesh, self._hosts)
+        is_stolen = self._is_stolen(client.name, client.id)
+        if not is_stolen and supports(client.hello, LOCK_OUTS):
+            return None
+        known = [host for host in hosts_of(scope.home, mesh) if not self._is_stolen(host.name, host.id)]
+        if is_stolen and known:
+            # The stolen host could misreport the other hosts, so this machine's own list of them comes first.
+            return await attach_any(scope.home, known, scope.operator_key, {mesh}, has_partial_view=True)
+        running = [row for row in await client.nodes(mesh) if is_host(row) and is_up(row)]
+        others = [row for row in running if not self._is_stolen(str(row["name"]), row["id"])]
+        upgraded = [row for row in others if supports(row, LOCK_OUTS)]
+        candidates = upgraded or (others if is_stolen else [])
+        return await dialer.connect_to_one_of(mesh, candidates) if candidates else None
+
+    def _is_stolen(self, name: str, node_id: str) -> bool:
+        return name in self._stolen_names or node_id in self._stolen_names
+
+    async def use_one_of(self, hosts: Sequence[NodeInfo]) -> None:
+        """Sends all further requests to one of these hosts."""
+        self._hosts = hosts
+        if (await self.client()).id not in {host["id"] for host in hosts}:
+            await self.aclose()
+
+    async def view(self) -> MeshView:
+        client = await self.client()
+        nodes, listing = await asyncio.gather(
+            all_nodes(client, client.mesh), client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
+        )
+        more = listing.more
+        return MeshView(
+            nodes["rows"],
+            listing.typed_rows(),
+            more.get("own_keys", {}),
+            more.get("forgotten", {}),
+            more.get("stolen", ()),
+        )
+
+    # --- signing
+
+    async def signer(self) -> KeySigner:
+        """Returns the key that signs. Of several keys in an ssh-agent, the same one is used throughout."""
+        if self._signer is None:
+            client = await self.client()
+            self._signer = await choose_signer(await self.scope.signer(), client, client.id, "lock_out")
+            self._signer.others = ()
+        return self._signer
+
+    async def signer_keys(self) -> list[str]:
+        """Returns the fingerprints that the signer's access depends on."""
+        return fingerprints_of(blob_of((await self.signer()).line))
+
+    async def sign_with(self, key_file: Path) -> None:
+        """Logs in and signs with this key from now on."""
+        await self.aclose()
+        self.scope = self.scope.with_key(key_file)
+        self._signer = None
+
+    async def _send(self, verb: str, fields: Mapping[str, object]) -> OpResult:
+        signer = await self.signer()
+        client = await self.client()
+        result = await OpSender(client, signer).act(verb, client.id, fields, self.scope.timeout_s)
+        logger.debug("%s: %s (%s)", verb, result["result"], result["code"])
+        return result
+
+    # --- steps
+
+    async def grant_admin(self, path: Path) -> None:
+        """Creates this key unless it exists, grants it `admin`, verifies a login, and signs with it from now on."""
+        user, _, machine = key_comment().rpartition("@")
+        # The old key's name must stay unambiguous, so that the command can be repeated with that name.
+        comment = f"{user}-{time.strftime('%Y%m%d-%H%M%S')}@{machine}"
+        key = make_identity(path, comment)
+        # An interrupted command may have created the key already, under an earlier name.
+        line = portable_line(public_file(path).read_text(encoding="utf-8").strip(), "admin")
+        _require_done(await self._send("grant_operator", {"line": line}), "granting the new key")
+        link = await (await self.client()).log_in_again(key, "op")
+        try:
+            role = (await link.call(HELLO, Empty())).get("role")
+        finally:
+            await link.close()
+        if role != "admin":
+            raise Refused("role", f"the new key {path} has the role {role}, so nothing was revoked")
+        await self.sign_with(path)
+
+    async def adopt_new_key(self) -> None:
+        """Makes the new admin key this machine's operator key, and keeps a backup of the old key."""
+        home = self.scope.home
+        path = new_key_file(home)
+        if key_fingerprint(path) != key_fingerprint(home.operator_key_file):
+            comment = public_file(path).read_text(encoding="utf-8").split()[-1]
+            replace_operator_key(home, read_identity(path, "new operator key"), comment)
+        await self.sign_with(home.operator_key_file)
+        path.unlink()
+        public_file(path).unlink(missing_ok=True)
+
+    async def revoke(self, theft: Theft, report: Callable[[ListedOperator], None]) -> None:
+        """Revokes the stolen keys and the keys that they granted, including keys that the thief grants meanwhile."""
+        failures = 0
+        while True:
+            keys = await self._listed_keys()
+            pending = keys_to_revoke(theft, keys, await self.signer_keys())
+            if not pending:
+                break
+            key = pending[0]
+            result = await self._send("revoke_operator", revocation_fields(key))
+            if result["result"] in TAKEN:
+                await self._save(key, keys, result["op_id"])
+                report(key)
+                continue
+            # A lost connection hides the result. The next list shows whether the key was revoked.
+            failures += 1
+            if result["result"] == "refused" or failures == ATTEMPTS:
+                _require_done(result, f"revoking {key.comment or key.fingerprint}")
+        # An interrupted command may have revoked a stolen key without saving that.
+        for key in keys:
+            if key.fingerprint in theft.keys:
+                await self._save(key, keys, None)
+
+    async def _listed_keys(self) -> list[ListedOperator]:
+        client = await self.client()
+        return (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
+
+    async def _save(self, key: ListedOperator, keys: Sequence[ListedOperator], op_id: str | None) -> None:
+        save_for_rebuild(self.scope.home, str(self.scope.mesh), key, keys, await self.signer(), op_id)
+
+    async def replace_mesh_key(self, hosts: Collection[str], stolen: Collection[str]) -> set[str]:
+        """Locks out all nodes except `hosts`, and gives those hosts a new mesh key. Returns the ids of the hosts that
+        remain: a host that fails meanwhile is left out."""
+        remaining = set(hosts)
+        for attempt in range(1, ATTEMPTS + 1):
+            locked = await self._send("lock_out", {"hosts": sorted(remaining), "stolen": sorted(stolen)})
+            _require_done(locked, "locking out")
+            client = await self.client()
+            current = (await client.ask(KEYS, Empty()))["generation"]
+            # A rotation takes two generations, and an odd generation is an unfinished rotation.
+            generation = current + current % 2 + 2
+            result = await self._send(
+                "finish_lock_out", {"lock_out": locked["op_id"], "generation": generation}
+            )
+            if result["code"] not in RETRIED_CODES or attempt == ATTEMPTS:
+                break
+            remaining &= await self._running_nodes()
+        _require_done(result, "replacing the mesh key")
+        await self._wait_until_retired(generation)
+        await take_new_key(self.scope, await self.client())
+        return remaining & await self._running_nodes()
+
+    async def _running_nodes(self) -> set[str]:
+        client = await self.client()
+        return {row["id"] for row in await client.nodes(client.mesh) if is_up(row)}
+
+    async def _wait_until_retired(self, generation: int) -> None:
+        deadline = time.monotonic() + self.scope.timeout_s
+        while True:
+            keys = await (await self.client()).ask(KEYS, Empty())
+            if keys["generation"] >= generation and keys["stage"] == "settled":
+                # The other hosts switched a moment later, and their old key is valid for as long.
+                await asyncio.sleep(RETIRE_MIN_MS / 1000)
+                return
+            if time.monotonic() >= deadline:
+                waiting = ", ".join(keys["waiting_for"]) or "all hosts"
+                raise Fail(TIMED_OUT, f"the new mesh key hasn't reached {waiting} yet; repeat the command")
+            await asyncio.sleep(POLL_EVERY_S)
+
+
+def _require_done(result: OpResult, step: str) -> None:
+    if result["result"] in TAKEN:
+        return
+    text = (
+        f"{step}: {result['reason'] or result['result']}; the lock-out is incomplete, so repeat the command"
+    )
+    raise Refused(str(result["code"]), text) if result["result"] == "refused" else Unreachable(text)

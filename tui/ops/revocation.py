@@ -1,0 +1,165 @@
+"""Finds operator keys by name, revokes them, and finds what they leave behind."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+
+from agent.chain.admin.admin_state import parse_grant
+from agent.chain.admin.genesis import SavedRevocation
+from agent.chain.hlc import Position
+from agent.core.lists.contacts import CONTACTS
+from agent.core.lists.operators import OPERATORS, ListedOperator, Revocation
+from agent.core.lists.secrets import SECRETS
+from agent.core.lists.specs import SPECS
+from agent.mesh.access.authority import fingerprints_of
+from agent.mesh.admission.genesis_file import save_revocation
+from agent.process.event_log import wall_ms
+from agent.process.home import Home
+from discovery import levels
+from discovery.errors import LocalError
+from discovery.sshkey import blob_of
+from tui.client import attach
+from tui.client.client import Client
+from tui.client.mesh_config import read_mesh_config
+from tui.exit_codes import USAGE, Fail
+from tui.keys.signers import KeySigner
+from tui.ops.scope import Scope, say
+
+FINGERPRINT = re.compile(r"SHA256:[A-Za-z0-9+/]{43}")
+BEFORE_ALL_RECORDS = [0, 0, "0" * 16, 0]
+
+
+def find_key(keys: Sequence[ListedOperator], text: str, command: str) -> ListedOperator:
+    """Returns the row of the key with this fingerprint or name. A fingerprint needn't be listed, because a host that is
+    offline may accept the key. Raises Fail for an unknown or ambiguous name."""
+    matches = [key for key in keys if text in (key.fingerprint, key.comment)]
+    if not matches and FINGERPRINT.fullmatch(text):
+        return ListedOperator(fingerprint=text)
+    if not matches:
+        known = ", ".join(sorted({str(key.comment) for key in keys if not key.revoked}))
+        raise Fail(USAGE, f"{command}: {text}: no such key in the mesh; known keys: {known or 'none'}")
+    # A name can be used again after its first key was revoked.
+    candidates = [key for key in matches if not key.revoked] or matches
+    fingerprints = list(dict.fromkeys(key.fingerprint for key in candidates))
+    if len(fingerprints) > 1:
+        listed = ", ".join(fingerprints)
+        raise Fail(USAGE, f"{command}: {text}: several keys have that name; use a fingerprint: {listed}")
+    return candidates[0]
+
+
+def granted_keys(
+    keys: Iterable[ListedOperator], granters: Collection[str], trusted: Collection[str] = ()
+) -> list[ListedOperator]:
+    """Returns the mesh's operators that got a role from one of `granters`, directly or through other keys. The search
+    passes through revoked keys, and stops at `trusted` keys."""
+    mesh_keys = [key for key in keys if key.node is None]
+    reached = set(granters)
+    found: list[ListedOperator] = []
+    while True:
+        new = [
+            key
+            for key in mesh_keys
+            if key.fingerprint not in reached
+            and key.fingerprint not in trusted
+            and not reached.isdisjoint(_granters_of(key, mesh_keys))
+        ]
+        if not new:
+            return [key for key in found if not key.revoked]
+        found += new
+        reached.update(key.fingerprint for key in new)
+
+
+def _granters_of(key: ListedOperator, keys: Iterable[ListedOperator]) -> list[str]:
+    if key.granted_by is not None:
+        return key.granted_by
+    # Agents up to 0.6.0 report only the name of the last granter.
+    return [other.fingerprint for other in keys if key.by is not None and other.comment == key.by]
+
+
+def key_label(key: ListedOperator) -> str:
+    """Returns a key's name and fingerprint."""
+    has_name = key.comment not in (None, key.fingerprint)
+    return f"{key.comment} ({key.fingerprint})" if has_name else key.fingerprint
+
+
+def revocation_fields(key: ListedOperator, *, from_now: bool = False) -> dict[str, object]:
+    """Returns the arguments of `revoke_operator`. Unless `from_now` is set, the key's commands that haven't arrived yet
+    become void."""
+    # The list has the position of the last command only for the mesh's operators.
+    is_mesh_operator = key.node is None and key.role is not None
+    last = None if from_now or not is_mesh_operator else key.last or BEFORE_ALL_RECORDS
+    return {"fingerprint": key.fingerprint, "last": last}
+
+
+def save_for_rebuild(
+    home: Home,
+    mesh: str,
+    key: ListedOperator,
+    keys: Iterable[ListedOperator],
+    signer: KeySigner,
+    op_id: str | None,
+) -> None:
+    """Stores a revocation in this machine's configuration folder, so that a rebuild from its backup keeps it.
+
+    `key` and `keys` are rows from before the revocation. They may be the last ones that this machine can fetch, because
+    a key can revoke itself.
+    """
+    # The console over ssh runs on a host, and must not write there.
+    if attach.given_client is not None or mesh not in home.meshes():
+        return
+    signer_keys = set(fingerprints_of(blob_of(signer.line))) - {key.fingerprint}
+    admins = [
+        admin
+        for admin in keys
+        if admin.fingerprint in signer_keys and admin.role == "admin" and not admin.node
+    ]
+    try:
+        save_revocation(home, mesh, _saved_revocation(key, admins, op_id), admins[0].line if admins else None)
+    except (LocalError, OSError) as error:
+        say(f"a rebuild from this machine's backup would accept the key again: {error}; repeat the command")
+
+
+def _saved_revocation(
+    key: ListedOperator, admins: Sequence[ListedOperator], op_id: str | None
+) -> SavedRevocation:
+    revocation = key.revoked or Revocation(
+        by=admins[0].comment if admins else key.comment, op_id=op_id, upto=key.last
+    )
+    held = None
+    if key.line and key.node is None:
+        held = parse_grant(key.line, by=key.by, at_ms=key.at_ms, granted_by=tuple(key.granted_by or ()))[0]
+    match revocation.get("upto"):
+        case [int(at_ms), int(counter), str(node), int(number)]:
+            upto = Position(at_ms, counter, int(node, 16), number)
+        case _:  # No command of the key is known, so the earlier ones stay valid, as in the admin chain.
+            upto = Position(wall_ms(), 0, 0, 0)
+    return SavedRevocation(key.fingerprint, upto, revocation.get("by") or "", revocation.get("op_id"), held)
+
+
+async def made_by(client: Client, fingerprint: str) -> dict[str, list[str]]:
+    """Returns the names of what a key has stored and what outlasts its rights, by the list that has them."""
+    if not levels.supports(client.hello, levels.SECRETS):
+        return {}
+    contacts = (await client.fetch(CONTACTS)).typed_rows()
+    secrets = (await client.fetch(SECRETS)).typed_rows()
+    made = {
+        CONTACTS.name: [contact.name for contact in contacts if fingerprint in contact.keys],
+        SECRETS.name: [secret.name for secret in secrets if fingerprint in secret.keys],
+    }
+    specs = (await client.fetch(SPECS)).typed_rows()
+    windows = [name for spec in specs if spec.fingerprint == fingerprint for name in spec.windows]
+    return made | ({"patch": windows} if windows else {})
+
+
+async def roles_in_other_meshes(
+    scope: Scope, mesh: str, fingerprints: Collection[str]
+) -> list[ListedOperator]:
+    """Returns the rows of these keys in this machine's other meshes, unless they are revoked there too. Raises
+    QuarterdeckError if no agent responds."""
+    if attach.given_client is not None or set(read_mesh_config(scope.home).names) <= {mesh}:
+        return []
+    async with await replace(scope, mesh=None, via=None).attach() as client:
+        keys = (await client.fetch(OPERATORS)).typed_rows()
+    return [key for key in keys if key.fingerprint in fingerprints and not key.revoked and key.mesh != mesh]

@@ -1,0 +1,118 @@
+"""Decides what `--stolen` revokes, and which hosts get the new mesh key. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from agent.core.api.nodes import NodeInfo
+from agent.core.lists.operators import ListedOperator, roster_lines
+from agent.mesh.access.key_policy import has_admin
+from agent.views.node_kinds import is_host
+from discovery.levels import LOCK_OUTS, supports
+from tui.keys.known_hosts import is_up
+from tui.ops.revocation import granted_keys
+
+
+@dataclass(frozen=True)
+class Theft:
+    """What was stolen."""
+
+    keys: frozenset[str]
+    """Fingerprints of the stolen operator keys."""
+    hosts: Mapping[str, str] = field(default_factory=dict)
+    """Names of the stolen hosts, by node id."""
+    keep: frozenset[str] = frozenset()
+    """Fingerprints of keys that stay valid, although a stolen key granted them."""
+
+
+@dataclass(frozen=True)
+class MeshView:
+    """What one host reports about its mesh."""
+
+    nodes: Sequence[NodeInfo]
+    """All nodes, including those that are offline."""
+    keys: Sequence[ListedOperator]
+    """The rows of `qd operators --all`."""
+    own_keys: Mapping[str, str]
+    """The operator key that is stored on each host, by node id. Hosts that never reported their key are missing."""
+    forgotten: Mapping[str, str]
+    """Names of the forgotten nodes, by node id."""
+    locked_out: Collection[str]
+    """Ids of the nodes that an earlier command locked out."""
+
+
+@dataclass(frozen=True)
+class TheftPlan:
+    needs_new_key: bool
+    """True if this machine first needs a new admin key."""
+    revoke: list[ListedOperator]
+    """The keys to revoke, the stolen ones first."""
+    hosts: list[NodeInfo]
+    """The hosts that get the new mesh key."""
+    offline: list[NodeInfo]
+    exposed: list[NodeInfo]
+    """Hosts that store a stolen key. The thief may have their other keys too, so they don't get the new mesh key."""
+    visitors: list[NodeInfo]
+    """Consoles and workstations, which have to join again."""
+
+    @property
+    def older(self) -> list[NodeInfo]:
+        """The remaining hosts that can't enforce a lock-out."""
+        return [host for host in self.hosts if not supports(host, LOCK_OUTS)]
+
+    @property
+    def coordinators(self) -> list[NodeInfo]:
+        """The remaining hosts that can run the lock-out."""
+        return [host for host in self.hosts if supports(host, LOCK_OUTS)]
+
+
+def plan_theft(
+    theft: Theft, view: MeshView, signer: Collection[str], local_nodes: Collection[str], now_ms: int
+) -> TheftPlan:
+    """Returns the steps of a lock-out.
+
+    `signer` has the fingerprint of the signing key, and for a certificate also that of its authority. `local_nodes` has
+    the ids of the nodes that use this machine's configuration folder, whose keys the command replaces.
+    """
+    revoke = keys_to_revoke(theft, view.keys, signer)
+    revoked = {key.fingerprint for key in revoke}
+    remaining = roster_lines(key for key in view.keys if key.fingerprint not in revoked)
+    needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(remaining, now_ms)
+    plan = TheftPlan(needs_new_key, revoke, [], [], [], [])
+    for node in sorted(view.nodes, key=lambda node: str(node["name"])):
+        if node["id"] in theft.hosts or node["id"] in view.locked_out:
+            continue
+        is_local = node["id"] in local_nodes
+        if not is_host(node):
+            if not is_local:
+                plan.visitors.append(node)
+        elif view.own_keys.get(node["id"]) in theft.keys and not is_local:
+            plan.exposed.append(node)
+        elif is_up(node):
+            plan.hosts.append(node)
+        else:
+            plan.offline.append(node)
+    return plan
+
+
+def keys_to_revoke(
+    theft: Theft, keys: Sequence[ListedOperator], signer: Collection[str]
+) -> list[ListedOperator]:
+    """Returns the stolen keys and the keys that they granted, except those that are revoked already."""
+    # The mesh's rows come first in the list, and win against a host's row for the same key.
+    rows = {key.fingerprint: key for key in reversed(keys)}
+    stolen = [rows.get(key) or ListedOperator(fingerprint=key) for key in sorted(theft.keys)]
+    granted = granted_keys(keys, theft.keys, trusted={*theft.keep, *signer})
+    return [key for key in (*stolen, *granted) if not key.revoked]
+
+
+def keys_stored_on(host_id: str, name: str, view: MeshView) -> set[str]:
+    """Returns the fingerprints of the keys that are stored on a host: the key that its agent reported, and keys whose
+    name says that they were created there, such as `root@web-1`."""
+    found = {view.own_keys[host_id]} if view.own_keys.get(host_id) else set()
+    for key in view.keys:
+        _, at, machine = (key.comment or "").rpartition("@")
+        if at and name in (machine, machine.partition(".")[0]):
+            found.add(key.fingerprint)
+    return found
