@@ -556,6 +556,23 @@ ANSWERS: dict[str, Answer] = {
             "id": "the id of that node",
         },
     ),
+    "forget --stolen": Answer(
+        "`qd forget --stolen`, `qd operators revoke --stolen`",
+        ONE,
+        {
+            "mesh": "the mesh",
+            "dry_run": "true if nothing was changed; the other keys then describe the plan",
+            "stolen": "names of the hosts that are locked out permanently",
+            "new_key": "file of your new admin key; null: none was created",
+            "revoked": "fingerprints of the keys that this command revoked",
+            "hosts": "names of the hosts that got the new mesh key",
+            "left_out": "names of the other nodes that didn't get the key",
+            "secrets": "names of the secrets to replace",
+            "contacts": "names of the contacts to replace",
+            "next_steps": "what remains to do, one sentence each",
+            "problems": "why the lock-out is incomplete, one sentence each; the exit status is then 1",
+        },
+    ),
     "init": Answer(
         "`qd init`",
         ONE,

@@ -52,7 +52,9 @@ def operators(ctx: click.Context, scope: Scope) -> None:
       qd operators --all
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, OPERATORS, run(read_list(scope, OPERATORS, all=bool(scope.more["all"]))))
+        listing = run(read_list(scope, OPERATORS, all=bool(scope.more["all"])))
+        listing.rows.sort(key=lambda row: str(row.get("node") or ""))  # the mesh's operators come first
+        print_list(scope, OPERATORS, listing)
 
 
 @operators.command("grant")

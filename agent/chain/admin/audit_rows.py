@@ -26,6 +26,7 @@ from agent.chain.record import Record
 from agent.core.api.audit import AuditRecord
 from agent.core.lists.list_spec import Row
 from agent.core.ops.job_args import JobArgs, JobRef
+from agent.core.ops.lock_out_args import LockOutArgs
 from agent.core.ops.message import (
     NAMESPACE,
     Ack,
@@ -240,6 +241,9 @@ def _subject(args: Args) -> str:
                 return f"role {grant.role} for {grant.comment} ({grant.fingerprint})"
         case Revoke():
             return args.fingerprint
+        case LockOutArgs():
+            stolen = f"{some_names(args.stolen)} stolen, " if args.stolen else ""
+            return f"{stolen}keeping {counted(len(args.hosts), 'host')}"
         case Ack():
             return some_names(args.ids)
         case Silence():

@@ -11,7 +11,7 @@ from agent.core.quantities import size_text
 from discovery.errors import Refused
 
 WARNING_SHARE, SPECS_SHARE = 0.8, 0.9
-AFTER_THEFT = frozenset({"revoke_operator", "rotate_key"})
+AFTER_THEFT = frozenset({"grant_operator", "revoke_operator", "rotate_key", "lock_out", "finish_lock_out"})
 """Verbs that are never refused for lack of room."""
 CURE = "raise the setting admin_chain_limit on all hosts"
 

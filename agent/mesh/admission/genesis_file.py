@@ -34,7 +34,7 @@ def load_genesis(home: Home, mesh: str) -> str:
         return ""
     except OSError as error:
         raise LocalError(f"{path}: {error.strerror}; make it a file that you can read") from error
-    except (UnicodeDecodeError, LocalError) as error:
+    except (ValueError, LocalError) as error:
         raise LocalError(f"{path}: {error}; {REPAIR}") from error
 
 

@@ -348,6 +348,10 @@ class Federation:
     def admin_changed(self, state: AdminState) -> None:
         """Takes forgotten meshes, and the planned work on this mesh's hosts."""
         self._admin_state = state
+        is_locked_out = state.is_locked_out(id_text(self._swim.local.id))
+        if is_locked_out != self.candidates.is_locked_out:
+            self.candidates.is_locked_out = is_locked_out
+            self.members_changed()
         if state.forgotten_meshes != self.watch.table.forgotten:
             self.watch.table.set_forgotten(state.forgotten_meshes, time.monotonic())
             for listing in list(self.directory.meshes.values()):

@@ -41,6 +41,8 @@ class PublisherCandidates:
         self._connections = connections
         self._lease = lease
         self._has_mesh_key = has_mesh_key
+        self.is_locked_out = False
+        """True if the mesh has locked this node out. Its summary would then report all other hosts as down."""
         self._is_regular = self._kind in TIERS
         self._is_stand_in = False
         self._changed = swim.watch_changes()
@@ -103,7 +105,7 @@ class PublisherCandidates:
         if not member.present or member.state is State.UPDATING:
             return False
         if member is self._swim.local:
-            return not self._shutdown.stopping and self._has_mesh_key
+            return self._has_mesh_key and not self._shutdown.stopping and not self.is_locked_out
         return member.record.kind in TIERS or supports(member.record, STANDING_IN)
 
     def set_publishing(self, mine: bool) -> bool:

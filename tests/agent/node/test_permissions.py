@@ -94,6 +94,7 @@ METHODS: dict[str, set[str]] = {
     "test_contact": OPERATING,
     "mask_secrets": OPERATING,
     **dict.fromkeys(("own_contacts", "own_test_contact", "secret_values", "keep_secret"), MEMBER),
+    **dict.fromkeys(("own_operators", "own_lock_out"), MEMBER),
     **dict.fromkeys(("nodes", "meshes", "watch", "resolve", "doctor", "keys", "operators", "audit"), PEOPLE),
     **dict.fromkeys(
         ("daemons", "disks", "hardware", "failures", "others_events", "past", "history", "chains", "holders"),
@@ -271,6 +272,8 @@ OPS: dict[str, Need] = {
         "operate", EVERYWHERE, {"name": "file", "hash": HASH, "list": HASH, "size": 1, "replicas": 2}
     ),
     "rotate_key": Need("admin", EVERYWHERE),
+    "lock_out": Need("admin", EVERYWHERE, {"hosts": ["0" * 16]}),
+    "finish_lock_out": Need("admin", EVERYWHERE, {"lock_out": "0" * 26, "generation": 2}),
     "apply": Need("admin", EVERYWHERE, {"sha256": hashlib.sha256(SPEC).hexdigest()}),
     "job": Need("admin", EVERYWHERE, {"batches": [["0" * 16]], "until_ms": NOW_MS}),
     **dict.fromkeys(("job_pause", "job_resume", "job_cancel"), Need("admin", EVERYWHERE, {"job": ulid(3)})),

@@ -10,9 +10,7 @@ from agent.chain.admin.admin_state import AdminState, Cut, Grant, parse_grant
 from agent.chain.hlc import BEGINNING, Position
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
-from agent.mesh.admission.bootstrap import create_mesh, load_genesis
-from agent.process.home import Home
-from discovery.errors import LocalError, Refused
+from discovery.errors import Refused
 from discovery.identity import Identity
 from discovery.sshkey import blob_of, fingerprint
 
@@ -27,7 +25,8 @@ class World:
         self.path.touch()
         self.key = Identity.generate().pub_openssh()
         self.state = AdminState()
-        self.authority = Authority(Operators(self.path), lambda: self.state)
+        self.own_key = None
+        self.authority = Authority(Operators(self.path), lambda: self.state, lambda: self.own_key)
 
     def file(self, options: str) -> None:
         self.path.write_text(f"{options} {self.key} filed\n")
@@ -64,8 +63,10 @@ OBSERVE, OPERATE, ADMIN = (f'environment="QD_ROLE={role}"' for role in ("observe
         (None, ADMIN, "admin"),
         (OBSERVE, ADMIN, "admin"),
         (ADMIN, OBSERVE, "admin"),
-        (f'{ADMIN},from="10.9.*"', ADMIN, "from_address"),
-        (f'{ADMIN},expiry-time="20200101Z"', ADMIN, "key_expired"),
+        (f'{ADMIN},from="10.9.*"', OPERATE, "operate"),
+        (f'{ADMIN},expiry-time="20200101Z"', OPERATE, "operate"),
+        (f'{ADMIN},expiry-time="20200101Z"', None, "key_expired"),
+        (OPERATE, f'{ADMIN},expiry-time="20200101Z"', "operate"),
         (None, f'{ADMIN},from="10.9.*"', "from_address"),
     ],
 )
@@ -77,6 +78,30 @@ def test_key_may_the_greater_of_what_file_and_roster_say(
     if roster is not None:
         world.roster(roster)
     assert world.role() == role
+
+
+@pytest.mark.parametrize(
+    ("roster", "role"),
+    [
+        (None, "admin"),
+        (OBSERVE, "observe"),
+        (f'{ADMIN},expiry-time="20200101Z"', "key_expired"),
+        (f'{ADMIN},from="10.9.*"', "from_address"),
+    ],
+)
+def test_limits_of_the_mesh_override_the_line_of_the_hosts_own_key(
+    world: World, roster: str | None, role: str
+) -> None:
+    world.own_key = fingerprint(blob_of(world.key))
+    world.file(ADMIN)
+    if roster is not None:
+        world.roster(roster)
+    assert world.role() == role
+
+
+def test_own_key_without_its_line_has_no_access(world: World) -> None:
+    world.own_key = fingerprint(blob_of(world.key))
+    assert world.role() == "unknown_key"
 
 
 def test_revoked_key_may_nothing_whatever_the_file_says(world: World) -> None:
@@ -137,20 +162,3 @@ def test_bytes_that_are_no_key_are_unknown(world: World) -> None:
     with pytest.raises(Refused) as caught:
         world.authority.judge(b"\xff" * 40, None, NOW_MS)
     assert caught.value.code == "unknown_key"
-
-
-def test_home_of_an_earlier_build_takes_its_operators_as_the_first_roster(tmp_path: Path) -> None:
-    home = Home.open(tmp_path)
-    create_mesh(home, "alpha")
-    first = load_genesis(home, "alpha")
-    home.mesh_genesis_file("alpha").unlink()
-    assert load_genesis(home, "alpha") == first and home.mesh_genesis_file("alpha").read_text() == first
-
-
-@pytest.mark.parametrize("content", [b"\xff\xfe\x00", b"no line with a key\n"])
-def test_first_roster_that_makes_no_sense_is_named(tmp_path: Path, content: bytes) -> None:
-    home = Home.open(tmp_path)
-    create_mesh(home, "alpha")
-    home.mesh_genesis_file("alpha").write_bytes(content)
-    with pytest.raises(LocalError, match=r"genesis_operators: .*; copy the file from another host"):
-        load_genesis(home, "alpha")

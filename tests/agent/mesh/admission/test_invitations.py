@@ -19,11 +19,12 @@ from agent.mesh.admission.bootstrap import (
     has_same_mesh,
     join_mesh,
     make_join_bundle,
-    merge_operators,
-    operator_lines,
     read_seeds,
 )
+from agent.mesh.admission.genesis_file import KEY_HASH_BYTES
 from agent.mesh.admission.invitations import (
+    ADDRS_MAX,
+    FIRST_KEYS_MAX,
     OPEN_MAX,
     Invitations,
     Token,
@@ -42,10 +43,11 @@ from agent.mesh.admission.keyring import (
 )
 from agent.process.home import Home, read_identity, read_secret
 from discovery.errors import LocalError, Refused
-from discovery.identity import Identity, openssh_line
+from discovery.identity import Identity
 
 HOST = Identity.from_seed(bytes(32))
 NOW_MS = 1_800_000_000_000
+AUTHOR = b"key of ops1"
 FROM = ("192.0.2.7", 50_000)
 ADDRS = [("192.0.2.1", 7420), ("2001:db8::1", 7420), ("node.example", 9)]
 
@@ -65,6 +67,12 @@ def test_token_is_one_word_that_says_it_all() -> None:
     assert word.isascii() and word.replace("_", "").isalnum() and len(word) < 300
     assert decode_token(word) == token()
     assert decode_token(word).addrs == ADDRS
+
+
+def test_token_with_the_most_addresses_and_first_keys_is_within_the_limit() -> None:
+    hosts = [(pack_host(f"{'h' * 55}{number}.example"), 65535) for number in range(ADDRS_MAX)]
+    full = token(mesh="m" * 32, hosts=hosts, first_keys=(bytes(KEY_HASH_BYTES),) * FIRST_KEYS_MAX)
+    assert decode_token(encode_token(full)) == full
 
 
 def test_token_survives_capitals_and_line_breaks() -> None:
@@ -125,6 +133,19 @@ class Bundles:
         return self.contents
 
 
+class Rules:
+    """Withdraws the invitations of one author."""
+
+    def __init__(self) -> None:
+        self.revoked = b""
+
+    def current_key(self) -> bytes:
+        return b"mesh key"
+
+    def withdrawal(self, invitation) -> str | None:
+        return "its author was revoked" if invitation.author == self.revoked else None
+
+
 class Desk:
     """An agent's desk with a journal of its own, and a clock for each kind of time."""
 
@@ -134,6 +155,7 @@ class Desk:
         self.now = 1000.0
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.bundles = Bundles()
+        self.rules = Rules()
         self.start()
 
     def start(self) -> None:
@@ -144,6 +166,7 @@ class Desk:
             facts=self.journal,
             addrs=lambda: ADDRS,
             bundles=self.bundles,
+            rules=self.rules,
             emit=lambda kind, **fields: self.events.append((kind, fields)),
             wall=lambda: self.wall_ms,
             monotonic=lambda: self.now,
@@ -159,7 +182,7 @@ class Desk:
 
     def invite(self, ttl_ms: int = 600_000) -> bytes:
         """The public key of a new invitation."""
-        return decode_token(self.desk.invite(ttl_ms, "ops1")["token"]).key().pub
+        return decode_token(self.desk.invite(ttl_ms, "ops1", AUTHOR)["token"]).key().pub
 
     def refused(self, pub: bytes) -> str:
         with pytest.raises(Refused) as caught:
@@ -243,7 +266,7 @@ def test_restart_with_the_clock_set_back_gives_no_more_than_the_whole_time(desk:
 
 
 def test_journal_holds_nothing_that_admits(desk: Desk) -> None:
-    given = decode_token(desk.desk.invite(600_000, "ops1")["token"])
+    given = decode_token(desk.desk.invite(600_000, "ops1", AUTHOR)["token"])
     desk.journal.close()
     kept = b"".join(path.read_bytes() for path in desk.place.iterdir())
     for secret in (given.secret, given.secret.hex().encode(), base64.b64encode(given.secret)):
@@ -274,7 +297,7 @@ def test_only_so_many_invitations_are_open(desk: Desk) -> None:
     desk.invite()
     desk.pass_s(601)
     assert desk.desk.open_count == 0
-    assert desk.desk.invite(1000, "ops1")["open"] == 1
+    assert desk.desk.invite(1000, "ops1", AUTHOR)["open"] == 1
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 999, 24 * 3600 * 1000 + 1, -5])
@@ -294,15 +317,24 @@ def test_spent_invitations_are_forgotten_after_a_day(desk: Desk) -> None:
 def test_signed_invitation_brings_one_token(desk: Desk) -> None:
     admission = desk.desk
     admission.reserve_token("one", 60_000, "ops1")
-    given = admission.claim_token("one", "this home")
+    given = admission.claim_token("one", "this home", AUTHOR)
     assert (given["ttl_ms"], given["open"]) == (60_000, 1)
     for op_id in ("one", "never promised"):
         with pytest.raises(Refused) as caught:
-            admission.claim_token(op_id, "this home")
+            admission.claim_token(op_id, "this home", AUTHOR)
         assert caught.value.code == "op_id_reused"
     with pytest.raises(Refused) as caught:
         admission.reserve_token("two", 0, "ops1")
     assert caught.value.code == "bad_ttl"
+
+
+def test_withdrawn_invitation_is_refused_also_after_a_restart(desk: Desk) -> None:
+    pub = desk.invite()
+    desk.restart()
+    desk.rules.revoked = AUTHOR
+    assert desk.desk.preview(pub).state == "withdrawn"
+    assert desk.refused(pub) == "invitation_withdrawn"
+    assert desk.desk.open_count == 0
 
 
 # --- the home that joins
@@ -349,7 +381,7 @@ def test_home_that_joins_holds_what_the_inviter_holds(homes: tuple[Home, Home]) 
     one, other = homes
     assert has_same_mesh(other, glance(one)) is False
     joining = join_mesh(other, "alpha", bundle(one), [("192.0.2.1", 7420)])
-    assert joining.created and joining.operators_added == 1 and joining.operators_had == 0
+    assert joining.created
     assert ring_of(other) == ring_of(one)
     assert glance(other) == glance(one), "the same keys"
     assert read_seeds(other, "alpha") == [("192.0.2.1", 7420), ("192.0.2.9", 7420)]
@@ -358,14 +390,28 @@ def test_home_that_joins_holds_what_the_inviter_holds(homes: tuple[Home, Home]) 
     assert has_same_mesh(other, glance(one)) is True
 
 
-def test_home_that_joins_has_operators_of_both_and_keys_of_its_own(homes: tuple[Home, Home]) -> None:
+def test_home_that_joins_lists_only_its_own_key_whatever_an_older_inviter_sends(
+    homes: tuple[Home, Home],
+) -> None:
+    one, other = homes
+    assert bundle(one).operators == []
+    of_older_inviter = msgspec.structs.replace(
+        bundle(one), operators=one.operators_file.read_text().splitlines()
+    )
+    join_mesh(other, "alpha", of_older_inviter, [])
+    listed = {line.key.parts[0]: line.role for line in parse_operators(other.operators_file.read_text())[0]}
+    assert listed == {read_identity(other.operator_key_file, "key").pub: "admin"}
+    assert other.mesh_genesis_file("alpha").read_text() == one.mesh_genesis_file("alpha").read_text()
+    assert read_identity(one.client_key_file, "key").pub != read_identity(other.client_key_file, "key").pub
+
+
+def test_joining_again_does_not_restore_the_removed_line_of_the_own_key(homes: tuple[Home, Home]) -> None:
     one, other = homes
     join_mesh(other, "alpha", bundle(one), [])
-    listed = {line.key.parts[0]: line.role for line in parse_operators(other.operators_file.read_text())[0]}
-    keys = [read_identity(home.operator_key_file, "key").pub for home in (one, other)]
-    assert keys[0] != keys[1] and listed == dict.fromkeys(keys, "admin")
-    assert len(parse_operators(one.operators_file.read_text())[0]) == 1, "and nothing came to the inviter"
-    assert read_identity(one.client_key_file, "key").pub != read_identity(other.client_key_file, "key").pub
+    other.operators_file.write_text("# only the mesh's operators\n")
+    rotated(one)
+    join_mesh(other, "alpha", bundle(one), [])
+    assert other.operators_file.read_text() == "# only the mesh's operators\n"
 
 
 def test_joining_again_changes_nothing(homes: tuple[Home, Home]) -> None:
@@ -374,7 +420,6 @@ def test_joining_again_changes_nothing(homes: tuple[Home, Home]) -> None:
     before = {p: p.read_bytes() for p in other.config.rglob("*") if p.is_file()}
     joining = join_mesh(other, "alpha", bundle(one), [("192.0.2.1", 7420)])
     assert not joining.created and not joining.made and not joining.changed
-    assert (joining.operators_added, joining.operators_had) == (0, 1)
     assert {p: p.read_bytes() for p in other.config.rglob("*") if p.is_file()} == before
 
 
@@ -436,38 +481,6 @@ def test_ring_that_the_identity_did_not_sign_leaves_the_home_without_the_mesh(
     assert other.meshes() == []
 
 
-# --- operators that come along
-
-
-OPS1, OPS2 = (openssh_line(Identity.from_seed(bytes([n]) * 32).pub) for n in (5, 6))
-
-
-def test_void_lines_and_comments_of_operators_stay_behind(tmp_path: Path) -> None:
-    path = tmp_path / "authorized_operators"
-    good = f'cert-authority,expiry-time="20990101",environment="QD_ROLE=admin" {OPS1} the ca'
-    path.write_text(f'# who\n{good}\ncommand="x" {OPS2}\nnonsense\n')
-    assert operator_lines(path) == [good]
-    assert operator_lines(tmp_path / "nowhere") == []
-
-
-def test_operator_that_is_listed_keeps_its_own_line(tmp_path: Path) -> None:
-    path = tmp_path / "authorized_operators"
-    mine = f'environment="QD_ROLE=observe" {OPS1} ops1'
-    path.write_text(mine)
-    text, added, had = merge_operators(
-        path, [f'environment="QD_ROLE=admin" {OPS1} ops1', f"{OPS2} ops2", f"cert-authority {OPS1}"], "x"
-    )
-    assert (added, had) == (2, 1)
-    lines, problems = parse_operators(text)
-    assert not problems
-    assert [(line.role, line.authority) for line in lines] == [
-        ("observe", False),
-        ("observe", False),
-        ("observe", True),
-    ]
-    assert text.startswith(mine + "\n")
-
-
 def test_invitation_ends_in_time_though_the_host_slept(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """The clock that it goes by is the boot's: the monotonic one stands still in a suspend."""
     slept_s = 0.0
@@ -481,9 +494,10 @@ def test_invitation_ends_in_time_though_the_host_slept(desk: Desk, monkeypatch: 
         facts=desk.journal,
         addrs=lambda: ADDRS,
         bundles=desk.bundles,
+        rules=desk.rules,
         emit=lambda kind, **fields: None,
     )
-    pub = decode_token(asleep.invite(600_000, "ops1")["token"]).key().pub
+    pub = decode_token(asleep.invite(600_000, "ops1", AUTHOR)["token"]).key().pub
     assert asleep.preview(pub).state == "open"
     slept_s = 8 * 3600.0
     assert asleep.preview(pub).state == "expired"

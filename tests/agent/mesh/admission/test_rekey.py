@@ -10,7 +10,7 @@ from agent.chain.journal.journal import STANDING, Journal
 from agent.context.node_folder import NodeFolder
 from agent.core.settings.config import load
 from agent.mesh.admission.bootstrap import create_mesh
-from agent.mesh.admission.rekey import rekey
+from agent.mesh.admission.rekey import replace_node_key
 from agent.process.home import Home
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
@@ -24,10 +24,10 @@ def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_pa
     place.journal.set(STANDING, {"cordoned": True}, durable=True)
     before = id_text(place.identity.id)
     with pytest.raises(Refused, match="still running"):
-        rekey(home, "lab", "web1")
+        replace_node_key(home, "lab", "web1")
     place.journal.close()
     place._lock.close()
-    done = rekey(home, "lab", "web1")
+    done = replace_node_key(home, "lab", "web1")
     assert done.before == before != done.after
     place = NodeFolder(settings, home)
     assert (id_text(place.identity.id), place.journal.problems) == (done.after, [])
@@ -46,6 +46,6 @@ def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_pa
     (place.path / "identity_ed25519").write_bytes(b"")
     with pytest.raises(LocalError, match=r"empty, perhaps after a crash of the host; .* `qd rekey web1`"):
         NodeFolder(settings, home)
-    assert rekey(home, "lab", "web1").before is None
+    assert replace_node_key(home, "lab", "web1").before is None
     with pytest.raises(LocalError, match="web2"):
-        rekey(home, "lab", "web2")
+        replace_node_key(home, "lab", "web2")

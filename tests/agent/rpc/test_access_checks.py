@@ -1,0 +1,62 @@
+"""The results of `qd doctor` for the keys that hosts accept."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from agent.core.lists.listing import Listing
+from agent.core.lists.operators import ListedOperator
+from agent.rpc.access_checks import access_checks
+from tests.agent.chain.chain_records import NOW_MS, OPS1, OPS2, STRANGER, fingerprint, line
+
+
+def row(key, name, role="admin", options="", **more):
+    text = options + line(key, name, role)
+    return ListedOperator(fingerprint=fingerprint(key), role=role, comment=name, line=text, **more)
+
+
+ADMIN = row(OPS1, "ops1")
+
+
+def results(*rows, old=()):
+    listing = Listing(msgspec.to_builtins(rows), row_type=ListedOperator)
+    listing.more["own_keys"] = {"0" * 16: fingerprint(STRANGER)}
+    listing.missing.old.update(old)
+    return [(check["ok"], check["text"]) for check in access_checks(listing, NOW_MS)]
+
+
+def test_own_keys_and_added_keys_pass():
+    rows = (
+        ADMIN,
+        row(STRANGER, "root@web-1", node="web-1", source="own"),
+        row(OPS2, "ops2", node="web-1", source="added"),
+    )
+    assert [ok for ok, _ in results(*rows)] == [True]
+
+
+@pytest.mark.parametrize(
+    ("rows", "ok", "phrase"),
+    [
+        ([ADMIN, row(OPS2, "ops2", node="web-2", source="copied")], False, "authorized_operators on web-2"),
+        ([row(OPS1, "ops1", options='expiry-time="20200101Z",')], False, "no unexpired admin"),
+        ([row(OPS1, "ops1", node="web-1", source="own")], False, "no unexpired admin"),
+        ([ADMIN, row(OPS2, "ops2", node="web-2", source="mesh")], None, "operators differs"),
+        ([ADMIN, row(STRANGER, "root@web-1", node="web-2", source="added")], None, "can command web-2"),
+        (
+            [ADMIN, row(OPS2, "ops2", "observe"), row(OPS2, "ops2", node="web-2", source="added")],
+            None,
+            "is observe",
+        ),
+    ],
+)
+def test_unexpected_access_is_reported(rows, ok, phrase):
+    [(result, text)] = results(*rows)
+    assert result is ok
+    assert phrase in text
+
+
+def test_host_that_cannot_be_asked_is_a_warning():
+    [(result, text)] = results(ADMIN, old=["web-3"])
+    assert result is None
+    assert text.startswith("web-3: an older version")
