@@ -67,7 +67,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Longest time for Updating or Draining, counted from the arrival of this record at a viewer."""
     maintenance: Annotated[str, Meta(max_length=MAX_MAINTENANCE)] = "active"
     cordoned: bool = False
-    """True also for a workstation and for a limited node, so that versions which don't know these expect no daemon there."""
+    """True also for a workstation and for a limited or restricted node, so that versions which don't know these expect no
+    daemon there."""
     tags: Annotated[dict[Short, Short], Meta(max_length=MAX_TAGS)] = {}
     reason: Annotated[str, Meta(max_length=96)] = ""
     """Reason for the node's state, in a few words for people (`cpu over 95 % for 15 s`)."""
@@ -97,11 +98,13 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     limit: Annotated[int, Meta(ge=0, le=127)] = 0
     """Number of roles that the node's `max_role` is below admin."""
     limited_and_cordoned: bool = False
-    """True if an operator has cordoned a limited node, whose `cordoned` is always True."""
+    """True if an operator has cordoned a limited or restricted node, whose `cordoned` is always True."""
     outside: Annotated[bytes, Meta(max_length=4)] = b""
     """IPv4 address of the NAT router that the node is behind, as a member outside saw it; empty if it knows of none."""
     watched: bool = False
     """True while a console is attached to the node."""
+    restriction: Annotated[str, Meta(max_length=16)] = ""
+    """Name of the node's restriction (`agent.core.restrictions`); empty if it has none."""
 
     @property
     def id(self) -> int:
@@ -113,6 +116,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return MAX_ROLES[max(0, len(MAX_ROLES) - 1 - self.limit)]
 
     @property
+    def runs_no_programs(self) -> bool:
+        """True if the node's `max_role` or its restriction keeps it from running daemons."""
+        return self.limit > 0 or bool(self.restriction)
+
+    @property
     def has_wrong_clock(self) -> bool:
         """True if its node has found that its clock differs from those of the others."""
         return any(cause.code == CauseCode.CLOCK for cause in self.causes or ())
@@ -120,7 +128,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     @property
     def has_cordon(self) -> bool:
         """True if an operator has cordoned the node."""
-        return self.limited_and_cordoned if self.limit else self.takes_no_work
+        return self.limited_and_cordoned if self.runs_no_programs else self.takes_no_work
 
     @property
     def is_host(self) -> bool:
@@ -129,8 +137,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def takes_no_work(self) -> bool:
-        """True if the node is cordoned or limited. A workstation takes the daemons that name it."""
-        return self.limit > 0 or (self.cordoned and not self.workstation)
+        """True if the node is cordoned, limited or restricted. A workstation takes the daemons that name it."""
+        return self.runs_no_programs or (self.cordoned and not self.workstation)
 
 
 class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -218,9 +226,11 @@ def truncate_to_fit(record: Record) -> Record:
 def tags_excess(record: Record) -> int:
     """Returns by how many bytes the record's tags are too long; 0 or less if they fit. This assumes the longest values
     that the other fields can get during the node's life."""
-    longest = msgspec.structs.replace(record, reason="", causes=None, **LONGEST)
+    # A restricted node runs no daemons, so the name of its restriction fits into the room of `keeps`.
+    longest = msgspec.structs.replace(record, reason="", causes=None, restriction="", **LONGEST)
     # The fields of 0.4.0 fit into the room of `maintenance`, whose longest word has 20 letters.
-    latest_bytes = 4
+    # An empty `restriction` takes one of the bytes that `incarnation` needs only after four billion starts.
+    latest_bytes = 5
     return len(_encode.encode(longest)) - NEWER_BYTES - latest_bytes - RECORD_MAX_BYTES
 
 

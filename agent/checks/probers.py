@@ -38,7 +38,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     workstation: bool = False
     present: bool = True
     limited: bool = False
-    """True if the host's `max_role` setting forbids probing."""
+    """True if the host's `max_role` setting or its restriction forbids probing."""
     is_old: bool = False
     """True if the host's agent is too old to support checks."""
     lacks_spec: bool = False

@@ -25,6 +25,7 @@ from agent.context.node_context import NodeContext
 from agent.core.api.jobs import JOB_BEGIN, JobBeginRequest
 from agent.core.lists.list_spec import Row
 from agent.core.ops.message import role_suffices
+from agent.core.restrictions import Effect, allows, require_allowed
 from agent.core.rights import ADMIN, require_max_role
 from agent.jobs.job_rows import MeshView, job_rows
 from agent.jobs.job_state import (
@@ -142,7 +143,9 @@ class JobManager:
 
     def begin(self) -> None:
         """Resumes a job that this host was running when its agent stopped, and starts tracking unfinished jobs."""
-        if self._turn is None and self.folder.is_dir() and self._context.settings.max_role == ADMIN:
+        settings = self._context.settings
+        may_run_jobs = settings.max_role == ADMIN and allows(settings.restriction, Effect.RUN_PROGRAMS)
+        if self._turn is None and self.folder.is_dir() and may_run_jobs:
             from agent.jobs.turn_state import stored_turns
 
             for state in stored_turns(self.folder):
@@ -451,6 +454,7 @@ class JobManager:
             raise Refused("repeated", f"{name} has had its turn in this job")
         self._check_signer(job)
         require_max_role(name, self._context.settings.max_role, ADMIN, "a job")
+        require_allowed(name, self._context.settings.restriction, Effect.RUN_PROGRAMS)
         if self._id not in next_hosts(job, progress, wall_ms()):
             raise Refused("too_early", f"it is not the turn of {name}")
         if self._turn is not None and not self._turn.ended:

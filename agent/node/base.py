@@ -71,7 +71,7 @@ class RunFiles:
             kind=context.settings.kind,
             addr=addr_text(context.local_addr),
             build=context.build,
-            ends_with_console=context.settings.kind == "console" and context.settings.stdin_goodbye,
+            ends_with_console=context.settings.ends_with_console,
         )
         self._name = context.name
         options = LastOptions(context.settings.kind, context.settings.words)

@@ -87,6 +87,7 @@ def _first_record(context: NodeContext) -> Record:
     millicores, memory_mib = machine().capacity() or capacity()
     cordoned = before.cordoned or journal.get(OVERRIDE) is not None
     limit = MAX_ROLES[::-1].index(settings.max_role)
+    runs_no_programs = limit > 0 or bool(settings.restriction)
     return Record(
         pub=context.identity.pub,
         mesh=context.mesh,
@@ -99,7 +100,7 @@ def _first_record(context: NodeContext) -> Record:
         build=context.build,
         host=addresses.host_fingerprint(),
         maintenance=before.maintenance.value,
-        cordoned=cordoned or settings.workstation or limit > 0,
+        cordoned=cordoned or settings.workstation or runs_no_programs,
         tags=settings.tag,
         millicores=millicores,
         memory_mib=memory_mib,
@@ -107,5 +108,6 @@ def _first_record(context: NodeContext) -> Record:
         workstation=settings.workstation,
         level=LEVEL,
         limit=limit,
-        limited_and_cordoned=cordoned and limit > 0,
+        limited_and_cordoned=cordoned and runs_no_programs,
+        restriction=settings.restriction,
     )

@@ -468,7 +468,7 @@ class NodeMethods:
     def table(self) -> dict[str, Handler]:
         """Returns every method of the node, each behind the check of its rights."""
         me = self._context
-        guard = Guard(me.id, me.name, me.settings.max_role, self._record_refusal)
+        guard = Guard(me.id, me.name, me.settings.max_role, self._record_refusal, me.settings.restriction)
         masking = MASK_SECRETS.serve(partial(mask_secrets, guard, me.place.secrets))
         return guard.protect({**self._for_nodes(), **self._for_people(), **masking})
 

@@ -14,6 +14,8 @@ import msgspec
 from agent.alerts.wiring.new_contact import check_new_contact
 from agent.checks.check_manager import CheckManager
 from agent.context.node_context import NodeContext
+from agent.core.ops.message import Op
+from agent.core.restrictions import VERB_EFFECTS, require_allowed
 from agent.core.rights import OBSERVE
 from agent.host.disks.disk_watch import DiskWatch
 from agent.host.disks.folder_walks import FolderWalks
@@ -158,13 +160,18 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
     handlers |= SecretHandlers(
         context, chains, build_support, secrets, partial(check_new_contact, context)
     ).handlers()
+
+    def check_op(op: Op) -> None:
+        require_allowed(context.name, context.settings.restriction, VERB_EFFECTS.get(op.verb))
+        chains.duplicates.check_op(op)
+
     ops = OpProcessor(
         context,
         chains.authority,
         OpHandlers(life, engine, handlers),
         chains,
         max_role=context.settings.max_role,
-        check=chains.duplicates.check_op,
+        check=check_op,
     )
 
     patches = PatchWatch(context, failed_services.is_reporter, host_services.adopted_units)

@@ -101,8 +101,8 @@ class Assignments:
 
     @property
     def _is_limited(self) -> bool:
-        """True if this host's `max_role` lets nothing of the spec act here."""
-        return self._swim.local.record.limit > 0
+        """True if this host's `max_role` or restriction lets no daemon run here."""
+        return self._swim.local.record.runs_no_programs
 
     def _allowed(self, specs: dict[str, DaemonSpec]) -> dict[str, DaemonSpec]:
         """Returns the daemons that this host may run or adopt: all of them, or none."""
@@ -216,6 +216,8 @@ class Assignments:
             return "its node is in maintenance" if state.maintenance.draining else "its node is drained"
         if spec is None:
             return "removed from the spec"
+        if self._swim.local.record.restriction:
+            return "this node runs no daemons"
         if self._is_limited:
             return f'this host has max_role = "{self._context.settings.max_role}"'
         if (by := self.stopped_by(name)) is not None:
@@ -450,7 +452,7 @@ class Assignments:
 def _placement_facts(member: Member) -> tuple[object, ...]:
     """Returns the facts of a member that matter for placement."""
     r = member.record
-    able = member.present and may_run(member.state.word, r.maintenance) and not r.limit
+    able = member.present and may_run(member.state.word, r.maintenance) and not r.runs_no_programs
     return r.name, r.kind, r.tags, able, r.takes_no_work, r.workstation, r.keeps, r.millicores, r.memory_mib
 
 
@@ -466,7 +468,7 @@ def _candidate_of(
         name=record.name,
         kind=record.kind,
         tags=dict(record.tags),
-        eligible=eligible and not record.limit,
+        eligible=eligible and not record.runs_no_programs,
         cordoned=record.takes_no_work,
         workstation=record.workstation,
         keeps=keeps.get(record.id, frozenset()),

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from agent.core.api.lists import Query
 from agent.core.api.specs import READS_SPEC, ReadsSpecResponse, SpecContent
 from agent.core.lists.unconfirmed import UNCONFIRMED
+from agent.core.restrictions import Effect, require_allowed
 from agent.core.rights import require_max_role
 from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.mesh.inventory.inventory import Inventory
@@ -152,12 +153,13 @@ class BuildSupport:
                 "is back",
             )
 
-    def refuse_limited(self, node: int, needed: str, what: str) -> None:
-        """Raises Refused `max_role` for a host that doesn't allow the role `needed`, by its last record."""
+    def refuse_limited(self, node: int, needed: str, what: str, effect: Effect | None = None) -> None:
+        """Raises Refused for a node that doesn't allow the role `needed` or the effect, by its last record."""
         swim = self._swim
         known = swim.local if node == swim.local.id else swim.members.get(node) or self._inventory.entry(node)
         if known is not None:
             require_max_role(known.record.name, known.record.max_role, needed, what)
+            require_allowed(known.record.name, known.record.restriction, effect)
 
     def refuse_role_append(self, *, instead: bool) -> None:
         """Raises Refused `old_build` with the names of nodes that don't know the role `append`. They ignore such a grant. If

@@ -9,6 +9,7 @@ from agent.chain.admin.admin_state import Spec, parse_grant
 from agent.core.ops.job_args import JobArgs
 from agent.core.ops.message import ApplySpec, Forget, Grant, Op
 from agent.core.ops.order_args import OrderArgs
+from agent.core.restrictions import Effect
 from agent.core.rights import max_role_for
 from agent.process.event_log import wall_ms
 from agent.programs.build_support import BuildSupport
@@ -43,7 +44,7 @@ class CommitChecks:
             self._build_support.refuse_old_host(int(op.args.node, 16))
             self._build_support.refuse_limited(int(op.args.node, 16), max_role_for(op.args.op), op.args.op)
         for host in op.args.hosts if isinstance(op.args, JobArgs) else ():
-            self._build_support.refuse_limited(int(host, 16), op.role, "a job")
+            self._build_support.refuse_limited(int(host, 16), op.role, "a job", Effect.RUN_PROGRAMS)
         if isinstance(op.args, Forget):
             self._check_forget(op.args)
         if op.mesh_wide:

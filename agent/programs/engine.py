@@ -490,8 +490,8 @@ class Engine:
                 reason, causes = "drained", [Cause(CauseCode.DRAINED)]
         wanted: dict[str, Any] = {
             "state": life.state,
-            "cordoned": life.cordoned or record.workstation or record.limit > 0,
-            "limited_and_cordoned": life.cordoned and record.limit > 0,
+            "cordoned": life.cordoned or record.workstation or record.runs_no_programs,
+            "limited_and_cordoned": life.cordoned and record.runs_no_programs,
             "reason": _truncate(reason),
             "causes": causes,
             "maintenance": maintenance.state.value,

@@ -28,6 +28,7 @@ from agent.core.lists.listing import (
     Unread,
     fitting,
 )
+from agent.core.restrictions import METHOD_EFFECTS, require_allowed
 from agent.core.rights import OPERATE, require_max_role, require_role, role_here, role_of
 from agent.mesh.federation.fanout import Fanout, Responses, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME
@@ -131,6 +132,8 @@ class Lists:
         is_mine = about_others or (query.mesh in (None, me.mesh) and is_asked(me.id, me.settings.kind))
         refused = {}
         try:
+            if is_mine:
+                require_allowed(me.name, me.settings.restriction, METHOD_EFFECTS.get(spec.own_method.name))
             if is_mine and query.refresh:
                 what = "this" if spec.role == OPERATE else "--refresh"
                 require_max_role(me.name, me.settings.max_role, OPERATE, what)

@@ -153,6 +153,7 @@ class MemberRows(msgspec.Struct):
             "workstation": workstation if supports(record, WORKSTATIONS) else None,
             "level": level_of(record),
             "max_role": record.max_role,
+            "restriction": record.restriction or None,
             "udp": None if mine or gone else member.id not in self.lost,
             "behind_nat": is_behind_nat(member) and not gone,
             "incompatible": member.id in self.incompatible,
@@ -308,6 +309,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "workstation": None,
         "level": None,
         "max_role": None,
+        "restriction": None,
         "behind_nat": None,
         "causes": [],
     }

@@ -121,14 +121,18 @@ class MissingDaemons:
     def _known_node(self, record: Record, obstacle: str, *, gone: bool, absent: bool) -> KnownNode:
         adopts = absent and any(daemon.adopts for daemon in self._assignments.spec.daemon)
         last = self._chains.replicas.local_postmortem(record.id) if adopts else None
+        if record.limit:
+            obstacle = f'has max_role = "{record.max_role}"'
+        elif record.restriction:
+            obstacle = "runs no daemons"
         return KnownNode(
             record.id,
             record.name,
             record.kind,
             dict(record.tags),
-            f'has max_role = "{record.max_role}"' if record.limit else obstacle,
+            obstacle,
             workstation=record.workstation,
-            limited=record.limit > 0,
+            limited=record.runs_no_programs,
             gone=gone,
             absent=absent,
             planned=not absent and is_planned(record, record.state),

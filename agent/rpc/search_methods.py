@@ -25,6 +25,7 @@ from agent.core.lists.decode_row import decode_row
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Note, Query
 from agent.core.ops.message import OPS_WITH_COMMAND
+from agent.core.restrictions import Effect, allows
 from agent.core.rights import MEMBER, OBSERVE, OPERATE, has_role, role_of
 from agent.core.unanswered import Unanswered
 from agent.host.changes.change import Change, text_of
@@ -95,10 +96,12 @@ class SearchMethods:
         return await self._search_logs(part, query, operates)
 
     async def _search_logs(self, part: str | None, query: LogQuery, operates: bool) -> OwnSearchResponse:
-        logs = operates and self._context.settings.max_role != OBSERVE
+        settings = self._context.settings
+        is_limited = settings.max_role == OBSERVE
+        logs = operates and not is_limited and allows(settings.restriction, Effect.SHOW_LOGS)
         if part == "host":
             found = await self._host_search.host(query, logs=logs)
-            if operates and not logs:
+            if operates and is_limited:  # A console is no host, so nobody misses its logs.
                 found.notes.append(f'its logs are not searched: it has max_role = "{OBSERVE}"')
             return {**found.response(), "boot": boot_id() if logs or not operates else None}
         return (await self._host_search.logs(query) if logs else self._host_search.hits(query)).response()

@@ -31,7 +31,7 @@ class KnownNode(msgspec.Struct, frozen=True):
     absent: bool = False
     workstation: bool = False
     limited: bool = False
-    """True if its `max_role` lets nothing of the spec run there, so no daemon is missing because of it."""
+    """True if its `max_role` or restriction lets no daemon run there, so no daemon is missing because of it."""
     planned: bool = False
     """True while it is drained, in maintenance or being updated."""
     had: frozenset[str] | None = None

@@ -30,6 +30,7 @@ TWO = Identity.from_seed(bytes(31) + b"\2")
 FIXED = frozenset(
     [
         "watched",
+        "restriction",
         "pub",
         "mesh",
         "name",

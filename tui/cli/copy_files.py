@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.core.ops.exec_args import NEW_FILE_MODE
+from agent.core.restrictions import Effect
 from agent.process.host_text import host_text, is_text
 from discovery.errors import Refused
 from discovery.identity import NODE_NAME
@@ -204,7 +205,9 @@ async def _copy(
     copied: list[CopyResult] = []
     try:
         async with scope.resolver() as resolver:
-            selection = await select_targets(resolver, "copy", words, scope.mesh, confirm_with=scope)
+            selection = await select_targets(
+                resolver, "copy", words, scope.mesh, confirm_with=scope, effect=Effect.WRITE_FILES
+            )
             targets, missed = await near_targets(resolver, selection), selection.missed
             signer = await scope.signer()
             what = f"{', '.join(str(path) for path in files)} to {to.path}"

@@ -104,6 +104,7 @@ ANSWERS: dict[str, Answer] = {
             "workstation": "true for an operator's own machine, which filters exclude; null: an older version",
             "level": "feature level of its version: 3 for 0.3.0, 4 for 0.4.0; null: the responding agent doesn't know",
             "max_role": "the highest role that any key has there; null: the responding agent doesn't know",
+            "restriction": "`console` for the node of an open console, which runs no programs and shows no logs; else null",
             "tags": "its labels, by name",
             "rtt_ms": "round-trip time from the responding node",
             "behind_nat": "true if it is behind a NAT router; null: the responding agent doesn't know",

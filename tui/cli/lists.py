@@ -19,6 +19,7 @@ from agent.core.lists.list_spec import ListSpec, R
 from agent.core.lists.listing import AWAY, Listing, Query
 from agent.core.lists.services import SERVICES
 from agent.core.lists.unwatched import UNWATCHED
+from agent.core.restrictions import METHOD_EFFECTS, Effect
 from discovery.errors import Refused
 from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.help_layout import QdCommand
@@ -51,10 +52,11 @@ async def read_list(
     async def ask(client: Client, ids: tuple[str, ...] | None) -> Listing[R]:
         return await client.fetch(spec, msgspec.structs.replace(wanted, nodes=ids))
 
+    if nodes:
+        effect = METHOD_EFFECTS.get(spec.own_method.name)
+        return await _ask_each(scope, nodes, ask, own_mesh=spec.other_meshes is None, effect=effect)
     if spec.other_meshes is not None:
         return await collect(scope, nodes, ask, wanted.mesh, asks_again=spec.asks == "hosts")
-    if nodes:
-        return await _ask_each(scope, nodes, ask, own_mesh=True)
     has_one_mesh = wanted.mesh is not None or (spec.name in ONE_MESH_FOR_SCRIPTS and is_for_script(scope))
     async with await (connect_to_mesh(scope, wanted.mesh) if has_one_mesh else scope.attach()) as client:
         return await ask(client, None)
@@ -85,15 +87,16 @@ async def collect(
     return found
 
 
-async def _ask_each(scope: Scope, nodes: Sequence[str], ask: Ask[R], *, own_mesh: bool = False) -> Listing[R]:
+async def _ask_each(
+    scope: Scope, nodes: Sequence[str], ask: Ask[R], *, own_mesh: bool = False, effect: Effect | None = None
+) -> Listing[R]:
     """Asks about the selected nodes, each through an agent of its own mesh if there is one. `own_mesh`: only such an agent
-    can answer, and it knows of nodes that are gone, too."""
+    can answer, and it knows of nodes that are gone, too. A filter skips the nodes that refuse `effect`."""
     from tui.ops.sender import TargetResolver
 
     async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        targets = {
-            target.id: target for target in await _select(resolver, nodes, scope.mesh, gone_too=own_mesh)
-        }
+        selected = await _select(resolver, nodes, scope.mesh, effect, gone_too=own_mesh)
+        targets = {target.id: target for target in selected}
         ids: dict[Client, list[str]] = {}
         for target in targets.values():
             if own_mesh and target.mesh != target.client.mesh:
@@ -110,14 +113,14 @@ async def _ask_each(scope: Scope, nodes: Sequence[str], ask: Ask[R], *, own_mesh
 
 
 async def _select(
-    resolver: TargetResolver, nodes: Sequence[str], mesh: str | None, *, gone_too: bool
+    resolver: TargetResolver, nodes: Sequence[str], mesh: str | None, effect: Effect | None, *, gone_too: bool
 ) -> list[Target]:
     from tui.cli.targets import is_term, select_targets
     from tui.ops.sender import unlisted_target
 
     if any(map(is_term, nodes)):
         command = str(click.get_current_context().info_name)
-        selection = await select_targets(resolver, command, nodes, mesh, acts=False)
+        selection = await select_targets(resolver, command, nodes, mesh, acts=False, effect=effect)
         if selection.elsewhere:
             say(selection.elsewhere)
         return [await resolver.near(await resolver.updated(target)) for target in selection.targets]

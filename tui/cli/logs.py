@@ -14,12 +14,13 @@ import click
 from agent.core.api.logs import JOURNAL
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
+from agent.core.restrictions import Effect
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from tui.cli.common import is_terminal, json_line, out, run, scoped
 from tui.cli.completion import service_names
 from tui.cli.follow import EVENTS_KEPT
 from tui.cli.help_layout import QdCommand
-from tui.cli.targets import is_term, near_targets, select_targets
+from tui.cli.targets import is_term, near_targets, select_targets, without_refusing
 from tui.cli.time_options import time_option
 from tui.client.reconnect import reconnecting, retry_on_lost_link
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
@@ -347,7 +348,9 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
     from tui.ops.sender import target_of
 
     if words:
-        selection = await select_targets(resolver, "logs", [words], scope.mesh, acts=False)
+        selection = await select_targets(
+            resolver, "logs", [words], scope.mesh, acts=False, effect=Effect.SHOW_LOGS
+        )
         targets = await near_targets(resolver, selection)
         if selection.elsewhere:
             say(selection.elsewhere)
@@ -361,6 +364,7 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
         client = await resolver.first()
         rows = await client.nodes(scope.mesh)
         targets = [await resolver.near(target_of(row, client)) for row in rows if row.get("state")]
+        targets = without_refusing(targets, Effect.SHOW_LOGS)
     by_id = {target.id: target for target in targets}
     found = []
     for client in {id(target.client): target.client for target in targets}.values():

@@ -13,6 +13,7 @@ import click
 from agent.core.ops.job_args import SETTLE_MAX_MS, SETTLE_MS
 from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order, tag_key
 from agent.core.quantities import duration_ms
+from agent.core.restrictions import Effect
 from agent.core.rights import ADMIN, require_max_role
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import PATCHING, SETTLING, supports, too_old
@@ -113,7 +114,9 @@ async def run_rolling(
         preview = partial(_print_plan, scope)
     verb = "patch" if "patch" in fields else "run --rolling" if fields.get("argv") else "reboot"
     async with scope.resolver() as resolver:
-        selection = await select_targets(resolver, verb, words, scope.mesh, confirm_with=scope)
+        selection = await select_targets(
+            resolver, verb, words, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
+        )
         targets = await near_targets(resolver, selection)
         if selection.missed:
             raise Fail(max(status for _, status, _ in selection.missed), f"{verb}: nothing was started")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.core.quantities import duration_ms
+from agent.core.restrictions import Effect
 from tui.cli.common import cancel_tasks, colours, json_out, node_names, run, scoped
 from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
 from tui.cli.help_layout import QdCommand
@@ -190,7 +191,9 @@ async def _run(
     from tui.ops.ways_in import note_ways_in
 
     async with scope.resolver() as resolver:
-        selection = await select_targets(resolver, "run", words, scope.mesh, confirm_with=scope)
+        selection = await select_targets(
+            resolver, "run", words, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
+        )
         targets, missed = await near_targets(resolver, selection), selection.missed
         signer = await scope.signer()
         ask_confirmation(scope, "run", shlex.join(command), selection)

@@ -3,6 +3,7 @@ filter stays within one mesh, and leaves out consoles and workstations that aren
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agent.core.restrictions import Effect, allows
 from discovery.errors import QuarterdeckError
 from discovery.wording import counted, some_names
 from tui.cli.mesh_client import default_mesh
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from agent.views.locator import Locator
     from tui.client.client import Client
     from tui.ops.sender import Target, TargetResolver
+
+logger = logging.getLogger(__name__)
 
 MARKS = ":><="
 CONSOLE = "console"
@@ -73,12 +77,14 @@ async def select_targets(
     in_all_meshes: bool = False,
     away_hint: str = "",
     confirm_with: Scope | None = None,
+    effect: Effect | None = None,
 ) -> Selection:
     """Returns the nodes that names and filters select. Names that match none are printed.
 
     `acts` is False for a command that only reads: its filters select every node that they match, in all meshes.
     `in_all_meshes` has only the latter effect. `away_hint` says what can be done about a node that is away.
     A command that changes something passes its scope as `confirm_with`; see `confirm_added_hosts`.
+    A filter skips the nodes that refuse the command's `effect`.
     """
     terms, names = [w for w in words if is_term(w)], [w for w in words if not is_term(w)]
     if names and not terms:  # before the views are loaded, which takes longer than to ask the nodes
@@ -128,6 +134,9 @@ async def select_targets(
     if terms:
         kept = [by_id[row.id] for row in VIEWS["fleet"].select_rows(seen, locator)]
         kept.sort(key=targets.index if names else _name)
+    if not names:
+        # If the filter matches only such nodes, they stay selected, so that their refusals tell the user why.
+        kept = without_refusing(kept, effect) or kept
     if not kept and not missed:
         hint = (
             offline
@@ -140,8 +149,19 @@ async def select_targets(
     if offline:
         say(f"{verb}: {offline}")
     if terms and confirm_with is not None:
-        confirm_added_hosts(confirm_with, verb, locator, seen)
+        confirm_added_hosts(confirm_with, verb, locator, [target.row for target in kept if target.row])
     return Selection(kept, missed, elsewhere)
+
+
+def without_refusing(targets: Sequence[Target], effect: Effect | None) -> list[Target]:
+    """Returns the targets whose restriction allows the effect."""
+    kept = []
+    for target in targets:
+        if target.row is None or allows(target.row.get("restriction"), effect):
+            kept.append(target)
+        else:
+            logger.debug("skipping %s: its restriction refuses this command", target.name)
+    return kept
 
 
 async def near_targets(resolver: TargetResolver, selection: Selection) -> list[Target]:

@@ -70,7 +70,15 @@ def complete_row(row: NodeInfo) -> NodeInfo:
     if "away" not in row:
         # In the rows of such an old agent, `host` was not the hostname.
         row = {**row, "host": None, "os": None, "uptime_ms": None, "away": False}
-    return {"workstation": None, "level": None, "max_role": None, "behind_nat": None, "causes": None, **row}
+    return {
+        "workstation": None,
+        "level": None,
+        "max_role": None,
+        "restriction": None,
+        "behind_nat": None,
+        "causes": None,
+        **row,
+    }
 
 
 def has_left(row: NodeInfo) -> bool:

@@ -48,7 +48,10 @@ class ConsoleNode:
 
     def start(self) -> None:
         """Starts the node's process with the same network options as the other local nodes, and its stderr in
-        `self.log`. The node leaves the mesh when its stdin closes."""
+        `self.log`. The node leaves the mesh when its stdin closes.
+
+        The kind and the pipe together give the node its restriction (`Settings.restriction`).
+        """
         args = ["--mesh", self.mesh, "--kind", "console", "--port", "0"]
         shared = shared_options(self.home, self.mesh).not_in_environment()
         args += chain.from_iterable(shared.values())

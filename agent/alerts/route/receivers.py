@@ -102,7 +102,7 @@ class Receivers:
     """Looks up this node's receivers.
 
     Contact files are read on each use, so that edits apply at once. A non-empty `ban` is the reason why this host may
-    not send any notification.
+    not send any notification, and a non-empty `program_ban` the reason why it may not start a rule's `run`.
     """
 
     def __init__(
@@ -111,8 +111,10 @@ class Receivers:
         ban: str = "",
         store: SecretStore | None = None,
         results: ContactResults | None = None,
+        program_ban: str = "",
     ) -> None:
         self._ban = ban
+        self._program_ban = program_ban
         self._store = store
         self._results = results
         self._opened: dict[str, str] = {}
@@ -177,6 +179,8 @@ class Receivers:
     def _missing(self, needs: ReceiverNeeds, program_problem: str) -> str:
         if self._ban:
             return self._ban
+        if needs.program and self._program_ban:
+            return self._program_ban
         try:
             for name in needs.contacts:
                 self.urls(name)
@@ -196,7 +200,7 @@ class Receivers:
             else:
                 yield from (each for each in self.receivers_of(to) if not each.is_ping)
         if alert.run:
-            yield Receiver(PROGRAM, program=tuple(alert.run))
+            yield Receiver(PROGRAM, program=tuple(alert.run), problem=self._program_ban)
 
     def receivers_of(self, name: str) -> list[Receiver]:
         """Returns one receiver per URL of a contact.

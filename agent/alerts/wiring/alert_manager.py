@@ -36,6 +36,7 @@ from agent.core.api.lists import Row
 from agent.core.api.watch import AckedAlert, ActiveSilence
 from agent.core.lists.contacts import AlertGap
 from agent.core.ops.secret_args import ReportTimes
+from agent.core.restrictions import Effect, refusal_reason
 from agent.core.rights import ADMIN
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
@@ -114,8 +115,9 @@ class AlertManager:
         self.known_alerts = KnownAlerts()
         max_role = context.settings.max_role
         ban = "" if max_role == ADMIN else f'max_role = "{max_role}" allows no alerts to be sent'
+        program_ban = refusal_reason(context.name, context.settings.restriction, Effect.RUN_PROGRAMS)
         self.contacts = Receivers(
-            context.home.config, ban, context.place.secrets, ContactResults(context.journal)
+            context.home.config, ban, context.place.secrets, ContactResults(context.journal), program_ban
         )
         self.spec: dict[str, AlertRule] = {}
         """The rules in force, by name."""

@@ -129,6 +129,7 @@ class NodeDetails(HostMetrics, MachineInfo, total=False):
     workstation: bool | None
     level: int | None
     max_role: str | None
+    restriction: str | None
     udp: bool | None
     behind_nat: bool | None
     incompatible: bool

@@ -20,6 +20,7 @@ from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
+from agent.core.restrictions import RESTRICTIONS
 from discovery.errors import LocalError, Refused
 
 A = TypeVar("A")
@@ -61,6 +62,7 @@ NOT_AUTHORISED_CODES = frozenset(
         "not_verified",
         "not_touched",
         "here_alone",
+        *RESTRICTIONS,
     }
 )
 """Refusal codes for a missing authorisation (exit status 4)."""

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from agent.core import restrictions
 from agent.core.settings import option_parsers as parse
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, ONE_START, SECTIONS, Option
 from agent.process.system.textfiles import decode_text, parse_toml
@@ -75,6 +76,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Options for another start of this node as words of a command line, by name. Without those of config.toml."""
     sources: dict[str, str] = {}
     """The source of each option that was set: `flag`, `env`, `file` or `spec`."""
+
+    @property
+    def ends_with_console(self) -> bool:
+        """True for the node that an open console runs, and False for `qd agent --kind console`."""
+        return self.kind == "console" and self.stdin_goodbye
+
+    @property
+    def restriction(self) -> str:
+        """Name of the node's restriction; empty if it has none."""
+        return restrictions.CONSOLE if self.ends_with_console else ""
 
     @property
     def back_within_s(self) -> float | None:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from agent.context.node_context import NodeContext
+from agent.core.restrictions import Effect, require_allowed
 from agent.exec.ssh_console.console_process import ConsoleProcess, SessionInfo
 from agent.process.home import Home
 from agent.process.home.spawn import agent_environment
@@ -32,7 +33,8 @@ class SshConsole:
         self._sessions: set[ConsoleProcess] = set()
 
     def start_session(self, visit: StockSession) -> VisitHandler:
-        """Starts to serve a session. Refused `busy` or `failed`."""
+        """Starts to serve a session. Refused `busy` or `failed`, or by the node's restriction."""
+        require_allowed(self._context.name, self._context.settings.restriction, Effect.OPEN_SSH)
         self._sessions = {session for session in self._sessions if session.running}
         if len(self._sessions) >= SESSIONS_MAX:
             reason = (

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from agent.core.redaction import Redact, masked
+from agent.core.restrictions import METHOD_EFFECTS, Effect, require_allowed
 from agent.core.rights import (
     ADMIN,
     MESH,
@@ -31,15 +32,21 @@ RecordRefusal = Callable[[Refused, str, Link, str], None]
 
 
 class Guard:
-    """Refuses the calls that the table of rights, or the `max_role` of the node `name`, doesn't allow."""
+    """Refuses the calls that the table of rights, or the `max_role` or restriction of the node `name`, doesn't allow."""
 
     def __init__(
-        self, node: int, name: str, max_role: str = ADMIN, record: RecordRefusal | None = None
+        self,
+        node: int,
+        name: str,
+        max_role: str = ADMIN,
+        record: RecordRefusal | None = None,
+        restriction: str = "",
     ) -> None:
         self._node = node
         self._name = name
         self._max_role = max_role
         self._record = record
+        self._restriction = restriction
         self._masks = WeakKeyDictionary[Link, Redact]()
 
     def mask(self, link: Link, mask: Callable[[str], str]) -> None:
@@ -52,14 +59,17 @@ class Guard:
         """Returns the methods, each behind its check. Raises LocalError for a method without a row in `rights`."""
         if unlisted := sorted(methods.keys() - rights.keys()):
             raise LocalError(f"{', '.join(unlisted)}: no row in the table of rights (agent/core/rights.py)")
-        return {name: self._protected(handler, rights[name]) for name, handler in methods.items()}
+        return {
+            name: self._protected(handler, rights[name], METHOD_EFFECTS.get(name))
+            for name, handler in methods.items()
+        }
 
-    def _protected(self, handler: Handler, right: Right) -> Handler:
+    def _protected(self, handler: Handler, right: Right, effect: Effect | None) -> Handler:
         serve: Callable[..., Any] = handler.serve if isinstance(handler, TunnelHandler) else handler
 
         @wraps(serve)
         def checked(link: Link, params: object, *tunnel: Tunnel) -> Any:
-            self._check(right, link, params)
+            self._check(right, effect, link, params)
             response = serve(link, params, *tunnel)
             redact = right.redact if right.redact and not has_role(link.login, OPERATE) else None
             if self._masks and redact is None and not tunnel:
@@ -72,7 +82,7 @@ class Guard:
 
         return TunnelHandler(checked) if isinstance(handler, TunnelHandler) else checked
 
-    def _check(self, right: Right, link: Link, params: object) -> None:
+    def _check(self, right: Right, effect: Effect | None, link: Link, params: object) -> None:
         login = link.login
         given = params if isinstance(params, dict) else {}
         named = given.get(right.node_key) if right.node_key else None
@@ -85,6 +95,7 @@ class Guard:
                 require_role(login, right.role)
             if not self._is_other(named):
                 require_max_role(self._name, self._max_role, right.max_role)
+                require_allowed(self._name, self._restriction, effect)
         except Refused as error:
             if right.audited_as is not None and self._record is not None:
                 self._record(error, right.audited_as, link, str(named or id_text(self._node))[:16])

@@ -59,6 +59,8 @@ def hanging_text(entry: RunEntry) -> str:
     import psutil  # late: slow to import, and needed only when an agent hangs
 
     cure = f"`qd spawn --mesh {entry.mesh} --name {entry.name}` kills and restarts it"
+    if entry.ends_with_console:
+        cure = "close the console that started it"
     with contextlib.suppress(psutil.Error):
         process = psutil.Process(entry.pid)
         if _is_managed(process, process.environ()):
@@ -69,12 +71,16 @@ def hanging_text(entry: RunEntry) -> str:
 def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:
     """Ends the process of a node that hangs, and starts the same command again. Its programs keep running meanwhile.
 
-    Returns None where a service manager starts the agent again. LocalError if the process can't be ended.
+    Returns None where a service manager starts the agent again. LocalError if the process can't be ended, or
+    belongs to a console.
     """
     import psutil  # late: slow to import, and needed only when an agent hangs
 
     from agent.process.home.other_agents import is_agent
 
+    if entry.ends_with_console:
+        # Without its console's pipe, the new process would be a permanent node that accepts every command.
+        raise LocalError(hanging_text(entry))
     try:
         process = psutil.Process(entry.pid)
         words, env, folder = process.cmdline(), process.environ(), process.cwd()

@@ -239,7 +239,7 @@ class Host:
             name=self.name,
             mesh="alpha",
             start_ms=wall_ms() - 60_000 + self.id * 1000,
-            settings=SimpleNamespace(max_role="admin", back_within_s=1, workstation=False),
+            settings=SimpleNamespace(max_role="admin", restriction="", back_within_s=1, workstation=False),
             home=SimpleNamespace(config=self.config),
             place=SimpleNamespace(secrets=self.secrets),
             journal=SimpleNamespace(

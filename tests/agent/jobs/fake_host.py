@@ -149,7 +149,7 @@ class FakeHost:
             mesh="lab",
             start_ms=0,
             place=Fake(path=folder),
-            settings=Fake(max_role="admin", reboot_command=("fake-reboot",)),
+            settings=Fake(max_role="admin", restriction="", reboot_command=("fake-reboot",)),
             journal=Fake(append=lambda kind, body, at_ms: self.journal.append(body)),
             events=Fake(emit=lambda kind, **fields: self.events.append((kind, fields))),
         )

@@ -29,7 +29,7 @@ def call(
     max_role: str = "admin",
 ) -> list[Any]:
     """Returns the parts of the answer of a node with `own` rows in every list, whose neighbours give these answers."""
-    settings = SimpleNamespace(kind="compute", max_role=max_role)
+    settings = SimpleNamespace(kind="compute", max_role=max_role, restriction="")
     me: Any = SimpleNamespace(name="me", mesh="lab", id=9, settings=settings)
     members = [
         SimpleNamespace(id=at, record=SimpleNamespace(name=name, mesh="lab", kind="compute", is_host=True))

@@ -85,7 +85,12 @@ ALERT = {"since_ms": 0, "node": "gone", "name": "down", "text": "boom", "state":
 
 
 def search(
-    params: dict[str, Any], role: str = "admin", alert: dict[str, Any] | None = None
+    params: dict[str, Any],
+    role: str = "admin",
+    alert: dict[str, Any] | None = None,
+    *,
+    max_role: str = "admin",
+    restriction: str = "",
 ) -> list[dict[str, Any]]:
     """Returns the frames of a search by a person with that role, on a node that sees five others."""
     members = [
@@ -129,7 +134,7 @@ def search(
 
     async def main() -> list[dict[str, Any]]:
         context: Any = SimpleNamespace(
-            name="me", mesh="lab", id=9, settings=SimpleNamespace(max_role="admin")
+            name="me", mesh="lab", id=9, settings=SimpleNamespace(max_role=max_role, restriction=restriction)
         )
         fanout: Any = FanoutOver(members, call)
         methods = SearchMethods(
@@ -176,6 +181,13 @@ def test_logs_need_the_role_operate_also_those_that_an_older_node_finds() -> Non
         "observe": {"alert", "change", "event", "service"},
         "operate": {"alert", "change", "event", "log", "service"},
     }
+
+
+@pytest.mark.parametrize(("max_role", "restriction"), [("observe", ""), ("admin", "console")])
+def test_node_that_shows_no_logs_does_not_search_them(max_role: str, restriction: str) -> None:
+    frames = search({"text": "boom"}, max_role=max_role, restriction=restriction)
+    own = {row["where"] for frame in frames for row in frame["rows"] if row["node"] == "me"}
+    assert "event" in own and "log" not in own
 
 
 @pytest.mark.parametrize("text", ["", "a\0b", "x" * 2000])

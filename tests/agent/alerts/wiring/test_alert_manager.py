@@ -34,7 +34,8 @@ def test_daemons_of_a_dead_host_include_those_that_maintenance_had_stopped(tmp_p
     held = Postmortem(daemons=[{"name": name, "state": state} for name, state in states.items()])
     replicas = SimpleNamespace(local_postmortem=lambda node: held, postmortem=postmortem)
     context: Any = SimpleNamespace(
-        settings=SimpleNamespace(max_role="admin"),
+        name="a",
+        settings=SimpleNamespace(max_role="admin", restriction=""),
         home=SimpleNamespace(config=tmp_path),
         place=SimpleNamespace(secrets=None),
         journal=SimpleNamespace(get=lambda key, default=None: default),

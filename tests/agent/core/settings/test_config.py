@@ -110,7 +110,7 @@ def test_settings_tags_that_just_fit_can_be_sealed_whatever_else_changes() -> No
         mesh="a",
         name="n" * 128,
         kind=settings.kind,
-        incarnation=2**62,
+        incarnation=2**32 - 1,
         version=2**32 - 1,
         level=4,
         state=State.DRAINING,
