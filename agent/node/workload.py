@@ -148,7 +148,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         engine,
         invitations=network.invitations,
         keys=network.keys,
-        tags=NodeTags(context, gossip.pool, assignments.evaluate_soon),
+        tags=NodeTags(context, gossip.pool, lambda: chains.spec, assignments.evaluate_soon),
     )
     checks = CheckManager(context, swim, network.federation.inventory, fanout)
     host_services.ports.wanted = checks.ports

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import logging
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
 
 from agent.chain.journal.journal import TAGS
 from agent.context.node_context import NodeContext
+from agent.core.ops.message import Op, Tags, role_suffices
+from agent.core.rights import ADMIN
+from agent.spec.spec_file import FleetSpec
+from agent.spec.tag_rights import newly_selecting
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.member import MAX_TAGS, tags_excess
+from discovery.wording import some_names
+
+logger = logging.getLogger(__name__)
 
 Change = tuple[str | None, str | None]
 """A tag's value at the start of the agent when it was changed, and its new one; None where the node has no such tag."""
@@ -39,21 +47,52 @@ def _stored_changes(context: NodeContext) -> dict[str, Change]:
 
 
 class NodeTags:
-    """Changes the tags of the running node. `on_change` is called afterwards: other daemons may have to run here."""
+    """Changes the tags of the running node. `spec` returns the spec in force. `on_change` is called after a change:
+    other daemons may have to run here."""
 
-    def __init__(self, context: NodeContext, pool: GossipPool, on_change: Callable[[], Any]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        pool: GossipPool,
+        spec: Callable[[], FleetSpec],
+        on_change: Callable[[], Any],
+    ) -> None:
         self._context = context
         self._pool = pool
+        self._spec = spec
         self._on_change = on_change
         tags = merge_tags(context.settings.tag, _stored_changes(context))
         if tags != pool.swim.local.record.tags:
             pool.swim.update_self(time.monotonic(), tags=tags)  # before the node joins
 
-    def change(self, add: Mapping[str, str], remove: Collection[str]) -> str | None:
+    def check(self, op: Op) -> None:
+        """Raises Refused `role` if a key below `admin` would bring programs or secrets of the spec onto this node."""
+        if role_suffices(op.signer_role, ADMIN):
+            return
+        record = self._pool.swim.local.record
+        changed = msgspec.structs.replace(record, tags=self._tags_after(op))
+        entries = newly_selecting(self._spec(), record, changed)
+        if entries:
+            logger.debug(
+                "tag change refused: %d more entries of the spec would select this node", len(entries)
+            )
+            raise Refused(
+                "role",
+                f"this tag change needs role admin, because {some_names(entries)} would then run on {record.name}",
+            )
+
+    def _tags_after(self, op: Op) -> dict[str, str]:
+        args = op.args_as(Tags)
+        tags = {**self._pool.swim.local.record.tags, **args.add}
+        return {key: value for key, value in tags.items() if key not in args.remove}
+
+    def change(self, op: Op) -> str | None:
         """Adds or replaces tags, removes others, and stores that. Returns a note if nothing changed. Refused if the node
-        would have too many."""
+        would have too many, or as by `check`."""
+        # Two concurrent changes may each pass the first check, and together match a selector.
+        self.check(op)
         given, record = self._context.settings.tag, self._pool.swim.local.record
-        wanted = {key: value for key, value in {**record.tags, **add}.items() if key not in remove}
+        wanted = self._tags_after(op)
         if wanted == record.tags:
             return "nothing changed: the node already has these tags"
         if len(wanted) > MAX_TAGS or tags_excess(msgspec.structs.replace(record, tags=wanted)) > 0:

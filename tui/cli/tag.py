@@ -27,7 +27,8 @@ FILTER = "tag."
 def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     """Add or change tags of NODEs, such as rack=3. Filters and the spec can select nodes by them.
 
-    Other tags are kept. Daemons whose placement depends on a tag may start, stop or move.
+    Other tags are kept. Daemons whose placement depends on a tag may start, stop or move. A change that brings a
+    daemon, a command check, a check with secrets or a patch window onto a node requires the admin role.
 
     NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 

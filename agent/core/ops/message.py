@@ -405,6 +405,8 @@ class Op(msgspec.Struct, frozen=True):
     message: OpMessage
     verb: str
     args: Args
+    signer_role: str | None = None
+    """Role of the key that signed the op; None until the target has authorised the op."""
 
     @property
     def op_id(self) -> str:

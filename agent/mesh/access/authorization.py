@@ -115,7 +115,7 @@ def authorize(
     """Runs the checks 2 to 7 for a message with a valid signature. Refused at the first one that fails."""
     operator = context.authority.judge(signer.blob, peer_addr, now_ms)
     operator.check_presence(getattr(signer, "flags", None))
-    op = decode_op(message)
+    op = msgspec.structs.replace(decode_op(message), signer_role=operator.role)
     asked = op.message
     if asked.mesh != context.mesh:
         raise Refused("wrong_mesh", f"the command is for mesh {asked.mesh}, this is {context.mesh}")

@@ -10,7 +10,7 @@ from typing import cast
 
 from agent.chain.journal.journal import Handover
 from agent.context.node_context import NodeContext
-from agent.core.ops.message import VERBS, Forget, Invite, Op, Retire, Tags
+from agent.core.ops.message import VERBS, Forget, Invite, Op, Retire
 from agent.core.ops.order_args import OrderArgs
 from agent.core.ops.order_op import check_order
 from agent.mesh.access.processor import ApplyResult
@@ -85,7 +85,7 @@ class NodeHandlers:
             "order": Handler(check=lambda op: check_order(op.args_as(OrderArgs))),
             "forget": Handler(self._forget),
             "invite": Handler(self._invite),
-            "tag": Handler(self._tag),
+            "tag": Handler(self._tag, self._tags.check),
             "rotate_key": Handler(self._rotate_key),
         }
 
@@ -108,7 +108,7 @@ class NodeHandlers:
         self._invitations.reserve_token(op.op_id, op.args_as(Invite).ttl_ms, by)
 
     async def _tag(self, op: Op, by: str) -> str | None:
-        return self._tags.change(op.args_as(Tags).add, op.args_as(Tags).remove)
+        return self._tags.change(op)
 
     async def _rotate_key(self, op: Op, by: str) -> ApplyResult:
         reason = self._keys.rotate(op.args_as(Retire).retire_ms, by, op.op_id)

@@ -1,26 +1,36 @@
-"""Tests of the tags of a node: what was changed while it ran counts after a restart, unless it is started with others."""
+"""Tests of a node's check of tag changes. tests/fleet/test_node_tags.py has those with real agents."""
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import msgspec
 import pytest
 
-from agent.programs.node_tags import Change, merge_tags
+from agent.core.ops.message import Op, Tags
+from agent.programs.node_tags import NodeTags
+from agent.spec.parser import read_spec
+from discovery.errors import Refused
+from tests.discovery.test_member import record
+
+SPEC = read_spec('[[daemon]]\nname = "store"\ncommand = ["true"]\non = "tag.role=db,tag.zone=a"')
 
 
-@pytest.mark.parametrize(
-    ("given", "changes", "tags"),
-    [
-        ({"zone": "a"}, {}, {"zone": "a"}),
-        ({"zone": "a"}, {"role": (None, "db")}, {"zone": "a", "role": "db"}),
-        ({"zone": "a"}, {"zone": ("a", "b")}, {"zone": "b"}),
-        ({"zone": "a"}, {"zone": ("a", None)}, {}),
-        ({"zone": "c"}, {"zone": ("a", "b")}, {"zone": "c"}),
-        ({"zone": "c"}, {"zone": ("a", None)}, {"zone": "c"}),
-        ({}, {"zone": ("a", "b")}, {}),
-        ({"role": "web"}, {"role": (None, "db")}, {"role": "web"}),
-    ],
-)
-def test_change_counts_until_the_node_is_started_with_another_value(
-    given: dict[str, str], changes: dict[str, Change], tags: dict[str, str]
-) -> None:
-    assert merge_tags(given, changes) == tags
+def test_concurrent_changes_cannot_match_a_selector_together() -> None:
+    local = SimpleNamespace(record=record(tags={}))
+
+    def update_self(now: float, tags: dict[str, str]) -> None:
+        local.record = msgspec.structs.replace(local.record, tags=tags)
+
+    context: Any = Mock(settings=SimpleNamespace(tag={}), journal=Mock(get=Mock(return_value={})))
+    pool: Any = Mock(swim=SimpleNamespace(local=local, update_self=update_self))
+    tags = NodeTags(context, pool, lambda: SPEC, lambda: None)
+    first, second = (Op(Mock(), "tag", Tags(add), "operate") for add in ({"role": "db"}, {"zone": "a"}))
+    tags.check(first)
+    tags.check(second)
+    tags.change(first)
+    with pytest.raises(Refused, match="needs role admin"):
+        tags.change(second)
+    assert local.record.tags == {"role": "db"}

@@ -1,0 +1,30 @@
+"""Finds the entries of a spec that a change of tags would bring onto a node, which only an admin may do. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from agent.spec.selector import Matched, read_selector
+from agent.spec.spec_file import FleetSpec
+
+
+def newly_selecting(spec: FleetSpec, before: Matched, after: Matched) -> list[str]:
+    """Returns the entries that run programs or use secrets, and select the node only after the change."""
+    entries = []
+    for entry, on in _privileged_entries(spec):
+        selector = read_selector(on)
+        if selector.matches(after) and not selector.matches(before):
+            entries.append(entry)
+    return entries
+
+
+def _privileged_entries(spec: FleetSpec) -> Iterator[tuple[str, str]]:
+    """Yields the description and the `on` of each entry that runs programs or uses secrets on the nodes it selects."""
+    for daemon in spec.daemon:
+        yield f"daemon {daemon.name}", daemon.on
+    for check in spec.check:
+        # A disabled check counts too, because the admin who enables it again doesn't expect new hosts.
+        if check.command or check.secrets:
+            yield f"check {check.name}", check.on
+    for window in spec.patch:
+        yield f"patch window {window.name}", window.on
