@@ -8,6 +8,11 @@ _UNITS = ((1_000, 120_000, "s"), (60_000, 7_200_000, "min"), (3_600_000, 172_800
 """Size of a unit, the duration from which the next one is used, and its name."""
 
 
+def install_advice(extra: str) -> str:
+    """Returns how to install an optional extra. It names no package index, because Quarterdeck is published on none."""
+    return f"run `uv tool install --reinstall '.[{extra}]'` in your clone of the repository"
+
+
 def counted(count: int, noun: str) -> str:
     """Returns `1 node` or `3 nodes`."""
     return f"{count} {noun}{'s' * (count != 1)}"

@@ -57,6 +57,7 @@ from discovery.errors import LocalError, RemoteError
 from discovery.identity import MESH_NAME, check_mesh
 from discovery.member import U64
 from discovery.summary import SignedSummary, pack_summary, unpack_summary
+from discovery.wording import install_advice
 
 if TYPE_CHECKING:
     from discovery.backbone.jetstream import Connection
@@ -143,7 +144,7 @@ class NatsBackbone:
             self._jetstream: Any = importlib.import_module("discovery.backbone.jetstream")
         except ImportError as error:
             raise LocalError(
-                f"backbone {given[0]}: needs nats-py; pip install 'quarterdeck[nats]'"
+                f"backbone {given[0]}: needs nats-py; {install_advice('nats')}, and deploy the hosts again"
             ) from error
         read_login()
         self._read_login = read_login

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from agent.core.api.operations import KNOWN_KEYS, Challenge, KeyRoles, KnownKeysRequest
 from agent.process.event_log import wall_ms
 from discovery.rpc import Method, Request, Response
+from discovery.wording import install_advice
 
 import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh as it must be, without its warnings)
 
@@ -39,7 +40,7 @@ from tui.keys.key_files import load, read_public
 RSA_ALGORITHM = b"rsa-sha2-512"
 DEFAULT_KEY = Path("~/.ssh/id_ed25519")
 NO_TOKENS = (
-    "is on a hardware token, which needs another library; `pip install 'quarterdeck[fido2]'`, "
+    f"is on a hardware token, which needs another library; {install_advice('fido2')}, "
     "or add the key to an ssh-agent"
 )
 

@@ -291,7 +291,8 @@ def test_missing_library_is_reported_in_one_line(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(LocalError) as refused:
         Node("nats://user:secret@127.0.0.1:4222", "alpha")
     assert str(refused.value) == (
-        "backbone nats://127.0.0.1:4222: needs nats-py; pip install 'quarterdeck[nats]'"
+        "backbone nats://127.0.0.1:4222: needs nats-py; run `uv tool install --reinstall '.[nats]'` in your clone of the "
+        "repository, and deploy the hosts again"
     )
 
 

@@ -169,7 +169,9 @@ def test_file_of_a_token_without_its_library_is_told_with_what_to_install(
     key = _SKEd25519Key(Identity.generate().pub, "ssh:", 1, b"handle", b"")
     file.write_bytes(key.export_private_key("openssh"))
     file.chmod(0o600)
-    with pytest.raises(Refused, match=r"quarterdeck\[fido2\].*or add the key to an ssh-agent"):
+    with pytest.raises(
+        Refused, match=r"uv tool install --reinstall '\.\[fido2\]'.*or add the key to an ssh-agent"
+    ):
         signed_by(home, file)
 
 
