@@ -48,7 +48,9 @@ HELD_LINK_TIMEOUT_S = 3.0
 FORWARD_TIMEOUT_S = 4.0
 """For all gateways together. It leaves time to dial within the 6 s that callers wait."""
 FORWARD_HEAD_START_S = 0.4
-SSH_BANNER = b"SSH-2.0-"
+SSH_BANNER = b"SSH-2.0-AsyncSSH"
+"""Start of the banner of every version's agent. A member may announce any address, so a relay that accepted other SSH
+servers would lead to the sshd of a host that refuses `connect`."""
 
 _NODE_ID = re.compile(r"[0-9a-f]{16}")
 _NOT_A_NODE_ID = "not a node id: a relay connects only to members"
@@ -315,7 +317,7 @@ class _TcpStream(SocketStream):
 
 
 async def _connect_ssh(addr: Addr) -> SocketStream:
-    """Returns a connection to this address on which an SSH server has sent its banner. Raises Unreachable for anything
+    """Returns a connection to this address on which an agent has sent its banner. Raises Unreachable for anything
     else."""
     loop = asyncio.get_running_loop()
     family = socket.AF_INET6 if ":" in addr[0] else socket.AF_INET

@@ -78,13 +78,14 @@ def test_relay_for_mesh_login_reaches_own_mesh_only() -> None:
     asyncio.run(run())
 
 
-def test_relay_to_address_without_ssh_server_refuses() -> None:
+@pytest.mark.parametrize("banner", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"SSH-2.0-OpenSSH_9.2p1\r\n"])
+def test_relay_to_address_of_another_server_refuses(banner: bytes) -> None:
     async def run() -> None:
         async with network("alpha-gateway", "alpha-far") as (w, gateway, target):
             heard: list[bytes] = []
 
             async def web(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                writer.write(banner)
                 heard.append(await reader.read(100))
                 writer.close()
 
