@@ -1,0 +1,213 @@
+"""Maps each claim in the tables of docs/reference/security.md to the tests that show it.
+
+A claim is a part of a "Can't" cell, or of a row that `max_role` blocks. To add one to the page, add it here with its test.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+
+from tests.manual import DOCS, ROOT, TEXTS
+
+PAGE = TEXTS[DOCS / "reference/security.md"]
+
+KEYS = "fleet/test_key_limits.py::"
+CONSOLE = "fleet/test_console_node.py::"
+LIAR = "sim/test_liar.py::"
+RELAY = "agent/mesh/network/test_relay.py::"
+TRUST = "fleet/test_meshes_trust.py::"
+
+METHODS_BY_LOGIN = "agent/node/test_permissions.py::test_every_method_lets_in_whom_it_is_for_and_nobody_else"
+OPS_BY_SIGNER = "agent/node/test_permissions.py::test_op_is_taken_from_whom_it_may_come_and_from_nobody_else"
+ONLY_OPERATORS_SIGN = KEYS + "test_only_an_operator_key_signs_commands"
+RELAYED_TRAFFIC = KEYS + "test_relay_can_neither_read_nor_modify_a_connection"
+GOSSIP_TRAFFIC = KEYS + "test_gossip_shows_no_names"
+GROUP_OBSERVES = (
+    "agent/node/test_group_socket.py::test_user_of_the_host_may_look_without_a_key_and_nothing_else"
+)
+OBSERVER = "fleet/test_rights.py::test_observer_gets_no_log_and_no_command_line_and_is_told_the_missing_role"
+RELAY_GRANTS_NOTHING = (
+    "fleet/test_relay_between_meshes.py::test_any_host_relays_to_the_publisher_only_and_grants_no_rights"
+)
+RELAY_ONLY_TO_AGENTS = RELAY + "test_relay_to_address_of_another_server_refuses"
+PING_TOKEN = KEYS + "test_ping_token_reports_only_its_heartbeat_and_reads_nothing"
+CONSOLE_REFUSES = CONSOLE + "test_command_that_reaches_into_the_machine_is_refused"
+LOGS_NOT_SEARCHED = "agent/rpc/test_search_methods.py::test_node_that_shows_no_logs_does_not_search_them"
+MAX_ROLE_BLOCKS = KEYS + "test_max_role_blocks_a_node_that_calls_the_host_directly"
+
+CANNOT: dict[str, dict[str, list[str]]] = {
+    "No key": {
+        "Log in": [KEYS + "test_unknown_key_cannot_log_in"],
+        "read traffic": [
+            RELAYED_TRAFFIC,
+            GOSSIP_TRAFFIC,
+            "discovery/test_seal.py::test_packet_of_another_key_is_unknown_key",
+        ],
+        "learn the names of hosts": [
+            GOSSIP_TRAFFIC,
+            RELAYED_TRAFFIC,
+            "fleet/test_refusals.py::test_node_with_another_mesh_key_stays_outside",
+        ],
+    },
+    "The mesh key": {
+        "Send commands": [ONLY_OPERATORS_SIGN],
+        "forge another node's record": [
+            LIAR + "test_a_goodbye_for_another_is_refused",
+            LIAR + "test_a_second_key_for_a_known_id_is_refused_and_counted",
+        ],
+        "log in as another node": [
+            KEYS + "test_mesh_key_cannot_log_in_as_a_node",
+            KEYS + "test_unknown_key_cannot_log_in",
+        ],
+    },
+    "A node's key": {
+        "Send commands": [ONLY_OPERATORS_SIGN],
+        "declare a node dead without confirmation if at least two other nodes are alive": [
+            LIAR + "test_accusations_by_liars_never_kill_a_live_node",
+            LIAR + "test_an_accusation_under_anothers_name_is_refused_and_counted",
+        ],
+    },
+    "A configuration folder's client key": {"Sign commands": [ONLY_OPERATORS_SIGN]},
+    "The backbone key": {
+        "Publish your mesh to a mesh that has seen it before": [
+            TRUST + "test_impostor_of_a_mesh_is_told_and_changes_nothing"
+        ],
+        "list its nodes": [
+            TRUST + "test_mesh_that_lists_nobody_shows_counts_until_it_lists_us",
+            METHODS_BY_LOGIN,
+        ],
+        "send commands": [METHODS_BY_LOGIN, RELAY_GRANTS_NOTHING],
+        "reach any other port": [
+            METHODS_BY_LOGIN,
+            RELAY + "test_relay_with_bad_target_refuses",
+            RELAY_ONLY_TO_AGENTS,
+        ],
+    },
+    "A mesh's identity key": {"Sign commands": [ONLY_OPERATORS_SIGN]},
+    "Control of a relay node": {
+        "Read or modify the traffic": [
+            RELAYED_TRAFFIC,
+            "discovery/links/test_dialer.py::test_dial_where_another_key_answers_is_refused_by_name",
+        ],
+        "use your role in the destination mesh": [RELAY_GRANTS_NOTHING],
+    },
+    "An unused invitation": {
+        "Use it twice": ["fleet/test_admission.py::test_two_joins_with_one_token_admit_only_one"],
+        "grant access to an operator": [
+            "fleet/test_admission.py::test_invited_host_joins_and_its_node_finds_the_mesh",
+            METHODS_BY_LOGIN,
+        ],
+    },
+    "Membership of a host's `quarterdeck` group": {
+        "Read logs, processes or operators' command lines": [GROUP_OBSERVES, METHODS_BY_LOGIN, OBSERVER],
+        "send commands": [GROUP_OBSERVES, OPS_BY_SIGNER],
+    },
+    "Access to the `--metrics` port": {
+        "See reasons, messages, URLs or log lines": [
+            KEYS + "test_metrics_port_shows_no_reason_message_url_or_log_line"
+        ],
+        "change anything without a token": [KEYS + "test_metrics_port_accepts_no_change_without_a_token"],
+    },
+    "Access to that port, and a": {
+        "Report another heartbeat": [PING_TOKEN],
+        "read or change anything else": [PING_TOKEN],
+    },
+    "An operator's key": {
+        "Exceed that role": [OPS_BY_SIGNER, METHODS_BY_LOGIN],
+        "use the key after its `expiry-time`": [
+            OPS_BY_SIGNER,
+            "fleet/test_ops.py::test_expired_operator_is_refused",
+        ],
+        "from an address outside `from=`": [OPS_BY_SIGNER],
+    },
+    "Root on a host": {
+        "Send commands to other hosts, unless an operator's key is stored on the host": [ONLY_OPERATORS_SIGN],
+    },
+    "The `operate` role": {
+        "Add or remove a tag so that a daemon, command check, check with `secrets` or patch window newly selects the host": [
+            "fleet/test_node_tags.py::test_operate_role_cannot_bring_a_daemon_onto_a_host",
+            "agent/spec/test_tag_rights.py::test_entry_counts_if_it_runs_programs_or_uses_secrets",
+            "agent/programs/test_node_tags.py::test_concurrent_changes_cannot_match_a_selector_together",
+        ],
+    },
+    "A role or a node in the console's mesh": {
+        "Run a command or job": [CONSOLE_REFUSES],
+        "copy a file": [CONSOLE_REFUSES],
+        "start or stop a service": [CONSOLE_REFUSES],
+        "place a daemon or check": [CONSOLE + "test_spec_runs_nothing_there_and_misses_nothing"],
+        "run an alert's program": [CONSOLE + "test_program_of_an_alert_is_not_run_even_without_another_node"],
+        "connect to your sshd": [CONSOLE + "test_connection_to_its_sshd_is_refused", RELAY_ONLY_TO_AGENTS],
+        "open the console over ssh": [CONSOLE + "test_console_over_ssh_is_refused"],
+        "probe an address": [CONSOLE_REFUSES],
+        "read logs, processes or file names": [CONSOLE_REFUSES, LOGS_NOT_SEARCHED],
+    },
+}
+"""The claims of each "Can't" cell, by the start of the row's first cell."""
+
+BLOCKED_BY_MAX_ROLE: dict[str, list[str]] = {
+    "Read its logs, processes and file names": [
+        MAX_ROLE_BLOCKS,
+        LOGS_NOT_SEARCHED,
+        "fleet/test_rights.py::test_dead_host_at_observe_has_left_no_processes_and_takes_no_order",
+    ],
+    "Make it probe any address (recorded in the audit log)": [
+        MAX_ROLE_BLOCKS,
+        "fleet/test_rights.py::test_limited_host_still_does_what_it_allows_and_passes_calls_on",
+    ],
+    "Read its settings": [MAX_ROLE_BLOCKS],
+    "List its open ports, and make it connect to them": [MAX_ROLE_BLOCKS],
+    "Connect to its sshd, which still requires a login": [MAX_ROLE_BLOCKS, RELAY_ONLY_TO_AGENTS],
+    "Read the output of commands and jobs": [
+        MAX_ROLE_BLOCKS,
+        "fleet/test_rights.py::test_host_refuses_what_is_above_its_max_role",
+    ],
+    "Fetch its [secrets and contacts](#secrets-and-contacts), and make it send a test notification": [
+        MAX_ROLE_BLOCKS,
+        "fleet/test_secrets.py::test_late_and_returning_hosts_get_the_new_value_and_a_limited_one_none",
+    ],
+}
+"""The rows of the table "blocked by `max_role`", by their first cell."""
+
+
+def rows_under(last_heading: str) -> list[list[str]]:
+    """Returns the cells of each row in the page's tables whose last column has this heading."""
+    rows = []
+    for block in PAGE.split("\n\n"):
+        heading, *lines = block.strip().splitlines()
+        if heading.endswith(f"| {last_heading} |"):
+            rows += [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[1:]]
+    return rows
+
+
+def test_each_row_with_a_cannot_cell_has_one_entry() -> None:
+    holders = [row[0] for row in rows_under("Can't")]
+    entries = [[start for start in CANNOT if holder.startswith(start)] for holder in holders]
+    assert sorted(entries) == sorted([start] for start in CANNOT), holders
+
+
+@pytest.mark.parametrize("holder", CANNOT)
+def test_claims_cover_the_whole_cell(holder: str) -> None:
+    (rest,) = (row[-1] for row in rows_under("Can't") if row[0].startswith(holder))
+    for claim in CANNOT[holder]:
+        assert claim in rest, f"the page no longer claims: {claim}"
+        rest = rest.replace(claim, "", 1)
+    assert re.findall(r"\b(?!or\b)\w+", rest) == [], "this claim has no entry"
+
+
+def test_each_row_that_max_role_blocks_has_an_entry() -> None:
+    assert [row[0] for row in rows_under("blocked by `max_role`")] == list(BLOCKED_BY_MAX_ROLE)
+
+
+def test_each_claim_names_tests_that_exist() -> None:
+    lists = [
+        *BLOCKED_BY_MAX_ROLE.values(),
+        *(tests for claims in CANNOT.values() for tests in claims.values()),
+    ]
+    assert all(lists)
+    for test in sorted({test for tests in lists for test in tests}):
+        file, _, name = test.partition("::")
+        module = ast.parse((ROOT / "tests" / file).read_text(encoding="utf-8"))
+        assert name in {getattr(node, "name", None) for node in module.body}, test
