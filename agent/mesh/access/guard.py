@@ -14,6 +14,7 @@ from agent.core.redaction import Redact, masked
 from agent.core.restrictions import METHOD_EFFECTS, Effect, require_allowed
 from agent.core.rights import (
     ADMIN,
+    MEMBER,
     MESH,
     OP,
     OPERATE,
@@ -40,8 +41,10 @@ class Guard:
         name: str,
         max_role: str = ADMIN,
         record: RecordRefusal | None = None,
+        is_expelled: Callable[[int], bool] = lambda node: False,
         restriction: str = "",
     ) -> None:
+        self._is_expelled = is_expelled
         self._node = node
         self._name = name
         self._max_role = max_role
@@ -91,6 +94,8 @@ class Guard:
         try:
             if login.kind not in right.logins:
                 raise Refused("login", f"a {login.kind} login may not call this")
+            if login.kind == MEMBER and login.node is not None and self._is_expelled(login.node):
+                raise Refused("login", "the calling node was locked out of the mesh")
             if login.kind in (OP, MESH) and right.role is not None:
                 require_role(login, right.role)
             if not self._is_other(named):

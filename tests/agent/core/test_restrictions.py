@@ -28,7 +28,7 @@ VERBS_WITHOUT_EFFECT = {
     "act only on what the node has accepted earlier": "restart_daemons confirm",
     "are only recorded by their target; each node decides for itself what it does about them": """order withdraw_order
         forget forget_mesh ack silence job job_pause job_resume job_cancel rotate_key apply set_secret remove_secret
-        add_contact remove_contact grant_operator revoke_operator""",
+        add_contact remove_contact grant_operator revoke_operator lock_out finish_lock_out""",
 }
 METHODS_WITHOUT_EFFECT = {
     "carry a signed op, whose verb decides": """hello challenge known_keys op run run_resume copy confirm_change invite
@@ -40,7 +40,7 @@ METHODS_WITHOUT_EFFECT = {
         watch others_events audit past history unsendable alert_rules dead_failures service_named mask_secrets
         own_alerts own_chains own_changes own_checks own_config own_contacts own_daemons own_defects own_disks
         own_events own_failures own_hardware own_history own_past own_patches own_ping_port own_refusals own_services
-        own_unconfirmed own_unsendable own_unwatched own_usage""",
+        own_unconfirmed own_unsendable own_unwatched own_usage own_lock_out own_operators""",
     "leave out the part that the node refuses": "own_search test_alert own_test_contact probe_checks",
     "is only for the machine's own user": "self_test",
     "use only the node's state folder": """tail artifact pulls blob blob_list blob_suspect fetch fetch_list
