@@ -141,8 +141,7 @@ CANNOT: dict[str, dict[str, list[str]]] = {
         "run an alert's program": [CONSOLE + "test_program_of_an_alert_is_not_run_even_without_another_node"],
         "connect to your sshd": [CONSOLE + "test_connection_to_its_sshd_is_refused", RELAY_ONLY_TO_AGENTS],
         "open the console over ssh": [CONSOLE + "test_console_over_ssh_is_refused"],
-        "probe an address": [CONSOLE_REFUSES],
-        "read logs, processes or file names": [CONSOLE_REFUSES, LOGS_NOT_SEARCHED],
+        "read logs or processes": [CONSOLE_REFUSES, LOGS_NOT_SEARCHED],
     },
 }
 """The claims of each "Can't" cell, by the start of the row's first cell."""

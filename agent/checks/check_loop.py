@@ -25,7 +25,6 @@ from agent.core.api.checks import CHECK_NEWS, CheckUpdateRequest
 from agent.core.ops.endpoint import is_header_value
 from agent.core.ops.probe_result import Expectation, ProbeResult
 from agent.core.planned_work import is_planned
-from agent.core.restrictions import Effect, allows
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.network.clock_skew import has_wrong_clock
@@ -379,7 +378,7 @@ def _host(record: Record, spec_level: int, *, present: bool) -> Host:
         tags=record.tags,
         workstation=record.workstation,
         present=present,
-        limited=record.limit > 0 or not allows(record.restriction, Effect.PROBE),
+        limited=record.runs_no_programs,
         is_old=not supports(record, CHECKS),
         lacks_spec=not supports(record, spec_level),
         planned=is_planned(record, record.state if present else State.DEAD),

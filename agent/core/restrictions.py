@@ -23,10 +23,8 @@ class Effect(Enum):
     WRITE_FILES = "write files"
     CONTROL_SERVICES = "control services"
     OPEN_SSH = "open ssh sessions"
-    PROBE = "probe addresses"
     SHOW_LOGS = "show logs"
     SHOW_PROCESSES = "show processes"
-    SHOW_FILE_NAMES = "show file names"
 
 
 class Restriction(NamedTuple):
@@ -58,13 +56,10 @@ METHOD_EFFECTS: dict[str, Effect] = {
     "job_begin": Effect.RUN_PROGRAMS,
     "connect": Effect.OPEN_SSH,
     "sshd": Effect.OPEN_SSH,
-    "own_reach": Effect.PROBE,
-    "own_suggestions": Effect.PROBE,
     "daemon_log": Effect.SHOW_LOGS,
     "service_log": Effect.SHOW_LOGS,
     "job_output": Effect.SHOW_LOGS,
     "own_processes": Effect.SHOW_PROCESSES,
-    "own_du": Effect.SHOW_FILE_NAMES,
 }
 """The effect of each method on the node that it concerns. A node still forwards calls that concern another node.
 tests/agent/core/test_restrictions.py lists the methods that have none."""

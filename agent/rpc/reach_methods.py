@@ -20,7 +20,6 @@ from agent.core.api.reach import (
     ReachRow,
 )
 from agent.core.ops.endpoint import Endpoint, parse_endpoint
-from agent.core.restrictions import METHOD_EFFECTS, require_allowed
 from agent.core.rights import OPERATE, require_max_role
 from agent.mesh.access.unsigned import record_unsigned
 from agent.mesh.federation.fanout import Fanout
@@ -125,7 +124,6 @@ class ReachMethods:
         address = f"{endpoint.host}:{endpoint.port}"
         try:
             require_max_role(me.name, me.settings.max_role, OPERATE, "reach")
-            require_allowed(me.name, me.settings.restriction, METHOD_EFFECTS[OWN_REACH.name])
         except Refused as error:
             return _not_probed(error.code, error.sentence)
         if self._running >= CHECKS_MAX:

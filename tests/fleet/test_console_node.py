@@ -142,9 +142,6 @@ def desk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Desk]:
         "logs CONSOLE/journal",
         "logs CONSOLE/everywhere",
         "top CONSOLE",
-        "du CONSOLE:HOME",
-        "reach ADDR CONSOLE",
-        "suggest CONSOLE",
     ],
 )
 def test_command_that_reaches_into_the_machine_is_refused(desk: Desk, line: str, via: str) -> None:
@@ -196,7 +193,6 @@ def test_console_over_ssh_is_refused(desk: Desk) -> None:
         "run --json !kind:gateway -- true",
         "run --json --rolling --settle 0 kind:compute,console -- true",
         "copy --json HOME/spec.toml kind:compute,console:HOME/copied",
-        "reach --json ADDR kind:compute,console",
         "top --json state:alive,degraded",
     ],
 )
@@ -253,6 +249,7 @@ def test_node_otherwise_works_as_before(desk: Desk) -> None:
         done = desk.qd(line, "CONSOLE")
         assert done.returncode == 0, (line, done.stderr)
     wait_until(lambda: row()["cordoned"], "it is cordoned")
+    assert desk.qd("reach ADDR CONSOLE").returncode == 0
     assert desk.qd("uncordon CONSOLE").returncode == 0
     wait_until(lambda: not row()["cordoned"], "it is uncordoned")
     assert desk.name not in desk.qd("search sleep").stderr

@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, TypedDict
 import click
 
 from agent.core.api.reach import ReachRow
-from agent.core.ops.message import NOT_AUTHORISED_CODES
-from agent.core.restrictions import Effect
 from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import document, is_terminal, node_names, out, run, scoped
@@ -82,7 +80,7 @@ async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
 
     async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         selection = await select_targets(
-            resolver, "reach", words, scope.mesh, acts=bool(words), in_all_meshes=True, effect=Effect.PROBE
+            resolver, "reach", words, scope.mesh, acts=bool(words), in_all_meshes=True
         )
         targets = selection.targets
         if not words:
@@ -151,7 +149,7 @@ def _status(row: NodeResult) -> int:
         UNREACHABLE
         if row.get("code") in NO_ANSWER
         else NOT_AUTHORISED
-        if row.get("code") in NOT_AUTHORISED_CODES
+        if row.get("code") in ("max_role", "role")
         else FAILED
     )
 

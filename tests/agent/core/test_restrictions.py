@@ -42,6 +42,7 @@ METHODS_WITHOUT_EFFECT = {
         own_events own_failures own_hardware own_history own_past own_patches own_ping_port own_refusals own_services
         own_unconfirmed own_unsendable own_unwatched own_usage own_lock_out own_operators""",
     "leave out the part that the node refuses": "own_search test_alert own_test_contact probe_checks",
+    "read folder sizes or probe an address, for the role `operate`": "own_du own_reach own_suggestions",
     "is only for the machine's own user": "self_test",
     "use only the node's state folder": """tail artifact pulls blob blob_list blob_suspect fetch fetch_list
         fetch_suspect chain_vectors chain_pull chain_push chain_trace chain_latest holdings holdings_changed place
@@ -54,7 +55,7 @@ SPEC_TABLES = {
     "daemon": Effect.RUN_PROGRAMS,
     "alert": Effect.RUN_PROGRAMS,
     "patch": Effect.RUN_PROGRAMS,
-    "check": Effect.PROBE,
+    "check": Effect.RUN_PROGRAMS,
     **dict.fromkeys(("chain", "artifact", "host", "route", "silence")),
 }
 """tests/fleet/test_console_node.py applies each table that has an effect."""
