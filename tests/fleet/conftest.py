@@ -9,6 +9,7 @@ import pytest
 
 from agent.programs.supervisor.orphans import end_orphans
 from tests.fleet.harness import Fleet
+from tests.fleet.machines import Site, open_site
 
 
 @pytest.fixture
@@ -22,3 +23,10 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
             for failure in agent.of("node.failure")[-2:]:
                 print(f"{agent.name}: {failure['reason']}")
     end_orphans(fleet.home / "state")
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    """Returns an operator's machine with mesh alpha, to which a test adds machines with homes of their own."""
+    with open_site(tmp_path) as site:
+        yield site

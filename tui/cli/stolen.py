@@ -29,7 +29,7 @@ from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import asks, require_yes
 from tui.client import attach
 from tui.client.nearby_agents import forget_host
-from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.exit_codes import FAILED, OK, USAGE, Fail, status_of
 from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import allowed_roles
 from tui.model.did_you_mean import suggest
@@ -203,6 +203,9 @@ async def _lock_out(
         await _run_steps(session, theft, plan, report)
     except OSError as error:
         raise LocalError(f"{error.filename}: {error.strerror}; fix that, and repeat the command") from error
+    except QuarterdeckError as error:
+        text = f"{error}; the lock-out is incomplete, so repeat the command"
+        raise Fail(status_of(error), text) from error
     await _add_next_steps(session, theft, plan, report)
     _print(scope, report, ["still to do:", *(f"  {step}" for step in report["next_steps"])])
     return FAILED if problems else OK

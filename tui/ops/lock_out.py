@@ -247,22 +247,29 @@ class LockOutSession:
         remain: a host that fails meanwhile is left out."""
         remaining = set(hosts)
         for attempt in range(1, ATTEMPTS + 1):
-            locked = await self._send("lock_out", {"hosts": sorted(remaining), "stolen": sorted(stolen)})
-            _require_done(locked, "locking out")
-            client = await self.client()
-            current = (await client.ask(KEYS, Empty()))["generation"]
-            # A rotation takes two generations, and an odd generation is an unfinished rotation.
-            generation = current + current % 2 + 2
-            result = await self._send(
-                "finish_lock_out", {"lock_out": locked["op_id"], "generation": generation}
-            )
-            if result["code"] not in RETRIED_CODES or attempt == ATTEMPTS:
+            try:
+                await self._lock_out_and_rotate(remaining, stolen)
                 break
+            except (Refused, Unreachable) as error:
+                is_temporary = isinstance(error, Unreachable) or error.code in RETRIED_CODES
+                if not is_temporary or attempt == ATTEMPTS:
+                    raise
+                logger.debug("attempt %d failed: %s", attempt, error)
             remaining &= await self._running_nodes()
-        _require_done(result, "replacing the mesh key")
-        await self._wait_until_retired(generation)
         await take_new_key(self.scope, await self.client())
         return remaining & await self._running_nodes()
+
+    async def _lock_out_and_rotate(self, hosts: Collection[str], stolen: Collection[str]) -> None:
+        locked = await self._send("lock_out", {"hosts": sorted(hosts), "stolen": sorted(stolen)})
+        _require_done(locked, "locking out")
+        current = (await (await self.client()).ask(KEYS, Empty()))["generation"]
+        # A rotation takes two generations, and an odd generation is an unfinished rotation.
+        generation = current + current % 2 + 2
+        finished = await self._send(
+            "finish_lock_out", {"lock_out": locked["op_id"], "generation": generation}
+        )
+        _require_done(finished, "replacing the mesh key")
+        await self._wait_until_retired(generation)
 
     async def _running_nodes(self) -> set[str]:
         client = await self.client()
@@ -278,7 +285,7 @@ class LockOutSession:
                 return
             if time.monotonic() >= deadline:
                 waiting = ", ".join(keys["waiting_for"]) or "all hosts"
-                raise Fail(TIMED_OUT, f"the new mesh key hasn't reached {waiting} yet; repeat the command")
+                raise Fail(TIMED_OUT, f"the new mesh key hasn't reached {waiting} yet")
             await asyncio.sleep(POLL_EVERY_S)
 
 
@@ -290,7 +297,5 @@ async def _has_revoked(client: Client, keys: Collection[str]) -> bool:
 def _require_done(result: OpResult, step: str) -> None:
     if result["result"] in TAKEN:
         return
-    text = (
-        f"{step}: {result['reason'] or result['result']}; the lock-out is incomplete, so repeat the command"
-    )
+    text = f"{step}: {result['reason'] or result['result']}"
     raise Refused(str(result["code"]), text) if result["result"] == "refused" else Unreachable(text)
