@@ -79,8 +79,8 @@ class LockOutSession:
         return self._client
 
     async def _connect(self) -> Client:
-        """Connects as every command does, and moves on if the responding node can't be used."""
-        client = await self.scope.attach()
+        """Connects to the mesh, and moves on if the responding node can't be used."""
+        client = await self._connect_to_known_host() or await self.scope.attach()
         try:
             better = await self._connect_elsewhere(client)
         except BaseException:
@@ -91,6 +91,25 @@ class LockOutSession:
         logger.debug("using %s instead of %s", better.name, client.name)
         await client.close()
         return better
+
+    async def _connect_to_known_host(self) -> Client | None:
+        """Returns a connection to a known host that isn't stolen. Returns None if the usual choice of an agent is safe,
+        or if no such host responds.
+
+        The usual choice stores the responding host's list of hosts, with which a thief could hide or replace the others.
+        """
+        scope = self.scope
+        if scope.mesh is None or scope.via is not None:
+            return None
+        known = hosts_of(scope.home, scope.mesh)
+        trusted = [host for host in known if not self._is_stolen(host.name, host.id)]
+        if len(trusted) in (0, len(known)):
+            return None
+        try:
+            return await attach_any(scope.home, trusted, scope.operator_key, {scope.mesh})
+        except Unreachable as error:
+            logger.debug("no other known host responds: %s", error)
+            return None
 
     async def _connect_elsewhere(self, client: Client) -> Client | None:
         """Returns a connection to a more suitable host, or None if there is no need or no such host."""
@@ -104,10 +123,6 @@ class LockOutSession:
         is_stolen = self._is_stolen(client.name, client.id)
         if not is_stolen and supports(client.hello, LOCK_OUTS):
             return None
-        known = [host for host in hosts_of(scope.home, mesh) if not self._is_stolen(host.name, host.id)]
-        if is_stolen and known:
-            # The stolen host could misreport the other hosts, so this machine's own list of them comes first.
-            return await attach_any(scope.home, known, scope.operator_key, {mesh}, has_partial_view=True)
         running = [row for row in await client.nodes(mesh) if is_host(row) and is_up(row)]
         others = [row for row in running if not self._is_stolen(str(row["name"]), row["id"])]
         upgraded = [row for row in others if supports(row, LOCK_OUTS)]
