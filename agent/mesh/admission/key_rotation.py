@@ -338,6 +338,8 @@ class KeyRotation:
 
     async def _exchange(self, member: Member) -> None:
         """Exchanges rings with a member, so that both have the newer one."""
+        if member.id not in self._members():
+            return  # the member was locked out while this exchange waited for its turn
         self._asked_at[member.id] = boottime_s()
         known = self._member_rings.get(member.id)
         try:
