@@ -36,6 +36,8 @@ CONFIRM_TIMEOUT_S = 10.0
 """Maximum wait for the remaining hosts to confirm a lock-out."""
 CALL_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.2
+LATE_LINKS_S = 15.0
+"""Time after an expulsion in which a link that was already being dialled can still open."""
 
 
 class LockOutGuard:
@@ -90,6 +92,8 @@ class LockOutGuard:
             swim.expel(node, time.monotonic())
             self._expelled.add(node)
         self._router.abort_member_links(is_selected)
+        # Such a link can deliver the lock-out to the expelled node, which then deletes its contacts. It serves no calls.
+        asyncio.get_running_loop().call_later(LATE_LINKS_S, self._router.abort_member_links, self.is_expelled)
         self._pool.flush()
 
     # --- the second step
