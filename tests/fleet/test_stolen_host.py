@@ -1,0 +1,270 @@
+"""Tests `qd forget HOST --stolen`, with the stolen machine online, offline or frozen."""
+
+from __future__ import annotations
+
+import json
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.fleet import preloaded
+from tests.fleet.alert_receiver import AlertReceiver
+from tests.fleet.harness import BIN
+from tests.fleet.machines import (
+    IMPATIENT,
+    PATIENT,
+    Site,
+    address,
+    fingerprint,
+    lock_out,
+    members,
+    restart,
+    role_at,
+    wait_for_members,
+    wait_for_role,
+)
+from tests.fleet.terminal import Terminal
+from tests.fleet.theft import accepted_logins, assert_locked_out, assert_new_secret_stays_with, mesh_keys
+from tests.stored.deployed import open_deployed
+from tests.stored.releases import code_of
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+
+
+def test_online_host_and_nodes_from_its_copy_get_no_login_key_or_secret(site: Site) -> None:
+    desk = site.desk
+    web_1, web_2, stolen = site.deploy("web-1", "web-2", "web-3")
+    remaining = [web_1.own, web_2.own]
+    desk.grant(stolen.key, "admin")
+    desk.set_secret("old", "known-to-the-thief")
+    wait_until(lambda: stolen.has_secret("known-to-the-thief"), "the stolen host has the secret")
+    wait_for_role(remaining, stolen.key, "admin")
+    copy = site.copy(stolen)
+    own_token = copy.qd_json("invite", "--via", address(web_1.own))["token"]
+    desks_token = desk.qd_json("invite", "--via", "web-2")["token"]
+    extras = [
+        copy.start_node("extra-console", *PATIENT, peers=remaining, kind="console"),
+        copy.start_node("extra-laptop", "--workstation", *PATIENT, peers=remaining),
+        copy.start_node("extra-host", *PATIENT, peers=remaining),
+    ]
+    wait_for_members(*remaining, stolen.own, *extras)
+    assert accepted_logins(copy, web_1.own) == {"op", "member"}
+
+    # The plan names every host that would get the key, so the operator can spot the thief's host.
+    plan = lock_out(desk, "forget", "web-3", "--dry-run")
+    assert "extra-host" in [*plan["hosts"], *plan["left_out"]]
+    report = lock_out(desk, "forget", "web-3")
+
+    assert report["hosts"] == ["web-1", "web-2"]
+    assert sorted(report["left_out"]) == ["extra-console", "extra-host", "extra-laptop"]
+    assert report["revoked"] == [fingerprint(stolen.key)]
+    assert report["secrets"] == ["old"]
+    assert any("backbone" in step for step in report["next_steps"])
+    thieves = [stolen, copy]
+    assert_locked_out(thieves, remaining)
+    for token in (own_token, desks_token):
+        assert copy.qd("join", token).returncode == 1
+    assert_new_secret_stays_with(desk, [web_1, web_2], thieves, "after-lock-out")
+
+    desk.ok("rotate-key", "--yes")
+    for agent in (*remaining, stolen.own, *extras):
+        restart(agent)
+    assert_new_secret_stays_with(desk, [web_1, web_2], thieves, "after-restarts")
+    assert_locked_out(thieves, remaining)
+    assert "web-3" not in desk.ok("nodes", "--all")
+
+
+@pytest.mark.parametrize("condition", [signal.SIGSTOP, signal.SIGKILL], ids=["frozen", "offline"])
+def test_silent_host_stays_out_when_it_returns(site: Site, condition: int) -> None:
+    web_1, stolen = site.deploy("web-1", "web-2")
+    site.desk.ok("nodes", "--via", "web-2")  # the desk now asks the stolen host first
+    stolen.own.signal(condition)
+
+    report = lock_out(site.desk, "forget", "web-2")
+
+    assert report["hosts"] == ["web-1"]
+    assert report["revoked"] == [fingerprint(stolen.key)]
+    rejected = web_1.foreign(web_1.own)
+    if condition == signal.SIGSTOP:
+        stolen.own.signal(signal.SIGCONT)
+    else:
+        restart(stolen.own)
+    wait_until(lambda: web_1.foreign(web_1.own) > rejected, "web-1 rejects the stolen host's packets")
+    assert_new_secret_stays_with(site.desk, [web_1], [stolen], "new")
+    assert_locked_out([stolen], [web_1.own])
+
+
+@pytest.mark.parametrize("flags", [("--kind", "console"), ("--workstation",)], ids=["console", "workstation"])
+def test_online_laptop_loses_its_node_and_its_operator_key(site: Site, flags: tuple[str, ...]) -> None:
+    (web_1,) = site.deploy("web-1")
+    laptop = site.enrol("laptop")
+    site.desk.grant(laptop.key, "admin")
+    wait_for_members(web_1.own, laptop.start_node("laptop", *flags, *PATIENT, peers=[web_1.own]))
+
+    report = lock_out(site.desk, "forget", "laptop")
+
+    assert report["revoked"] == [fingerprint(laptop.key)]
+    assert_locked_out([laptop], [web_1.own])
+
+
+def test_stolen_host_is_not_asked_for_the_other_hosts(site: Site) -> None:
+    desk = site.desk
+    _, stolen = site.deploy("web-1", "web-2")
+    desk.ok("nodes", "--via", "web-2")  # the desk now asks the stolen host first
+    argv = [str(BIN / "qd"), "-v", *desk.argv("forget", "web-2", "--stolen", "--dry-run")[1:]]
+    done = preloaded.run(argv, desk.env, 120)
+    assert done.returncode == 0, done.stderr
+    assert address(stolen.own) not in done.stderr
+    assert "host web-1: logging in" in done.stderr
+
+
+def test_open_console_of_the_operator_rejoins_by_itself(site: Site) -> None:
+    desk = site.desk
+    web_1, stolen = site.deploy("web-1", "web-2")
+    with Terminal(desk.argv("console"), desk.env) as terminal:
+        wait_until(lambda: len(members(web_1.own)) == 3, "the console's node joins")
+        expected = members(web_1.own) - {"web-2"}
+
+        report = lock_out(desk, "forget", "web-2")
+
+        assert report["left_out"] == []
+        wait_until(lambda: members(web_1.own) == expected, "the console's node joins again")
+        assert mesh_keys(stolen).isdisjoint(mesh_keys(web_1))
+        terminal.shows("web-1")
+        terminal.keys("q")
+        terminal.shows("LEFT ")
+    wait_until(lambda: not desk.files.running(), "the console's node ends")
+
+
+def test_only_host_cannot_be_locked_out_and_nothing_changes(site: Site) -> None:
+    (web_1,) = site.deploy("web-1")
+    before = mesh_keys(web_1)
+    done = site.desk.qd("forget", "web-1", "--stolen", "--yes")
+    assert done.returncode == 1
+    assert "nothing was changed" in done.stderr
+    assert mesh_keys(web_1) == before
+    assert role_at(web_1.own, web_1.key) == "admin"
+
+
+def test_offline_host_that_meets_the_thief_gets_the_new_key_and_keeps_it(site: Site) -> None:
+    desk = site.desk
+    web_1, stolen, late = site.deploy("web-1", "web-2", "web-3")
+    desk.grant(stolen.key, "admin")
+    wait_for_role([late.own], stolen.key, "admin")
+    copy = site.copy(stolen)
+    late.own.stop()
+    wait_for_members(web_1.own, stolen.own)
+
+    report = lock_out(desk, "forget", "web-2")
+
+    assert report["left_out"] == ["web-3"]
+    assert any("qd deploy web-3" in step for step in report["next_steps"])
+    restart(late.own)
+    extra = copy.start_node("extra", *PATIENT, peers=[late.own])
+    wait_until(lambda: "extra" in members(late.own), "web-3 meets the thief")
+
+    late.ok("join", desk.qd_json("invite", "--via", "web-1")["token"])
+    wait_for_members(web_1.own, late.own)
+    wait_for_role([late.own], stolen.key, None)
+    assert_new_secret_stays_with(desk, [web_1, late], [stolen, copy], "new")
+    assert_locked_out([stolen, copy], [web_1.own, late.own])
+    assert extra.running
+
+
+def test_lock_out_sends_no_notification(site: Site) -> None:
+    desk = site.desk
+    web_1, web_2, stolen = site.deploy("web-1", "web-2", "web-3", flags=IMPATIENT)
+    laptop = site.enrol("laptop")
+    workstation = laptop.start_node("laptop", "--workstation", *IMPATIENT, peers=[web_1.own])
+    wait_for_members(web_1.own, web_2.own, stolen.own, workstation)
+    with AlertReceiver() as receiver:
+        desk.ok("contacts", "add", "phone", receiver.url, "--no-test")
+        spec = site.folder / "spec.toml"
+        rule = '[[alert]]\nname = "{}"\nwhen = "{}"\nfor = "{}"\nto = ["phone"]\n'
+        spec.write_text(
+            rule.format("host down", "fleet state:dead", "5s")
+            + rule.format("marker", "fleet cordoned:yes", "20s")
+        )
+        desk.ok("apply", str(spec), "--yes")
+        wait_until(lambda: stolen.has_secret(receiver.url), "the stolen host has the contact")
+
+        report = lock_out(desk, "forget", "web-3")
+
+        assert report["contacts"] == ["phone"]
+        wait_until(lambda: members(stolen.own) == {"web-3"}, "the stolen agent misses the other hosts")
+        # This alert takes longer than a false one would, and shows that notifications still work.
+        desk.ok("cordon", "web-1", "--yes")
+        receiver.wait("marker", timeout_s=120)
+        assert [sent["title"] for sent in receiver.received if "marker" not in sent["message"]] == []
+    assert_locked_out([stolen], [web_1.own, web_2.own])
+
+
+def test_terminal_shows_the_hosts_and_sends_nothing_without_a_yes(site: Site) -> None:
+    desk = site.desk
+    web_1, stolen = site.deploy("web-1", "web-2")
+    argv = desk.argv("forget", "web-2", "--stolen")
+    with Terminal(argv, desk.env) as terminal:
+        terminal.shows("revoke root@web-2", "lock out web-2", "new mesh key only to: web-1", "continue?")
+        terminal.keys("Enter")
+        terminal.shows("nothing was sent", "LEFT 1")
+    assert accepted_logins(stolen, web_1.own) == {"member"}
+
+    with Terminal(argv, desk.env) as terminal:
+        terminal.shows("continue?")
+        # A host that joins after the question wasn't confirmed.
+        unconfirmed = site.enrol("web-9")
+        wait_for_members(web_1.own, stolen.own, unconfirmed.start_node("web-9", *PATIENT, peers=[web_1.own]))
+        terminal.keys("y", "Enter")
+        screen = terminal.shows("LEFT ")
+    assert "LEFT 0" in screen
+    assert "gave a new mesh key to web-1\n" in screen
+    assert_locked_out([stolen, unconfirmed], [web_1.own])
+
+
+def test_older_host_is_named_and_a_repeat_after_its_upgrade_completes(tmp_path: Path) -> None:
+    with open_deployed("0.6.0", tmp_path) as mesh:
+        mesh.start("web-1")
+        mesh.start("web-2", "web-3", code=code_of("0.6.0", tmp_path / "code"))
+        desk = mesh.fleets["desk"]
+        stolen_key = mesh.keys["root@web-3"]
+        words = ("forget", "web-3", "--stolen", "--via", mesh.address("web-1"))
+
+        # 0.6.0 doesn't report which key a host stores, so the command asks.
+        argv = [str(BIN / "qd"), "--home", str(desk.home), *words]
+        with Terminal(argv, desk.env) as terminal:
+            terminal.shows("web-3 never reported", "which of them were stored on web-3?")
+            terminal.keys("C-u", fingerprint(stolen_key), "Enter")
+            terminal.shows(f"revoke {fingerprint(stolen_key)}", "continue?")
+            terminal.keys("y", "Enter")
+            screen = terminal.shows("LEFT ")
+        assert "LEFT 1" in screen
+        assert "incomplete: web-2" in screen
+
+        del mesh.agents["web-3"]  # it keeps running, but the others are no longer expected to see it
+        mesh.start("web-2")
+        done = desk.qd(*words, "--yes", timeout_s=180)
+
+        assert done.returncode == 0, done.stdout + done.stderr
+        remaining = [mesh.agents["web-1"], mesh.agents["web-2"]]
+        wait_for_members(*remaining)
+        node_key = mesh.homes["web-3"] / "state" / "lab" / "web-3" / "identity_ed25519"
+        for host in remaining:
+            assert role_at(host, stolen_key) is None
+            assert role_at(host, node_key, "member") is None
+
+
+def test_mesh_of_older_hosts_revokes_the_key_and_asks_for_an_upgrade(tmp_path: Path) -> None:
+    with open_deployed("0.6.0", tmp_path) as mesh:
+        mesh.start("web-1", "web-2", code=code_of("0.6.0", tmp_path / "code"))
+        stolen_key = mesh.keys["root@web-1"]
+        assert role_at(mesh.agents["web-2"], stolen_key) == "admin"
+        flags = ("--stolen", "--yes", "--json", "--via", mesh.address("web-1"))
+
+        done = mesh.qd("desk", "operators", "revoke", fingerprint(stolen_key), *flags)
+
+        assert done.returncode == 1, done.stderr
+        assert "incomplete: web-1, web-2" in done.stderr
+        assert json.loads(done.stdout)["hosts"] == []
+        wait_for_role([mesh.agents["web-2"]], stolen_key, None)

@@ -1,0 +1,193 @@
+"""Tests `qd operators revoke KEY --stolen`."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.fleet.machines import (
+    PATIENT,
+    Site,
+    address,
+    expiring,
+    fingerprint,
+    lock_out,
+    members,
+    role_at,
+    wait_for_members,
+    wait_for_role,
+)
+from tests.fleet.terminal import Terminal
+from tests.fleet.theft import accepted_logins, assert_locked_out, assert_new_secret_stays_with, mesh_keys
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+
+REVOKE = ("operators", "revoke")
+
+
+def test_stolen_signer_is_replaced_while_the_thief_runs_nodes(site: Site) -> None:
+    desk = site.desk
+    web_1, web_2 = site.deploy("web-1", "web-2")
+    hosts = [web_1.own, web_2.own]
+    copy = site.copy(desk)
+    token = copy.qd_json("invite")["token"]
+    console = copy.start_node("thief-console", *PATIENT, peers=hosts, kind="console")
+    host = copy.start_node("thief-host", *PATIENT, peers=hosts)
+    wait_for_members(*hosts, console, host)
+
+    report = lock_out(desk, *REVOKE, "desk")
+
+    assert report["new_key"] == str(desk.key)
+    assert report["revoked"] == [fingerprint(copy.key)]
+    assert report["hosts"] == ["web-1", "web-2"]
+    assert [role_at(agent, desk.key) for agent in hosts] == ["admin", "admin"]
+    assert copy.qd("join", token).returncode == 1
+    assert_new_secret_stays_with(desk, [web_1, web_2], [copy], "new")
+    assert_locked_out([copy], hosts)
+    assert mesh_keys(desk) == mesh_keys(web_1), "the desk can add hosts with the new key"
+
+
+def test_granted_keys_are_revoked_transitively_except_the_signer_and_kept_keys(site: Site) -> None:
+    desk = site.desk
+    (web_1,) = site.deploy("web-1")
+    granters = {
+        "stolen": None,
+        "child": "stolen",
+        "grandchild": "child",
+        "signer": "stolen",
+        "kept": "stolen",
+        "child-of-kept": "kept",
+        "unrelated": None,
+    }
+    keys = {name: site.new_key(name) for name in granters}
+    for name, granter in granters.items():
+        desk.grant(keys[name], "admin", "--operator-key", str(keys[granter] if granter else desk.key))
+    operate = site.new_key("operate")
+    desk.grant(operate, "operate")
+    words = (*REVOKE, "stolen", "--keep", "kept", "--operator-key", str(keys["signer"]))
+    revoked = {fingerprint(keys[name]) for name in ("stolen", "child", "grandchild")}
+
+    def state() -> object:
+        files = {path: path.read_bytes() for path in desk.files.config.rglob("*") if path.is_file()}
+        return desk.qd_json("audit"), mesh_keys(web_1), files
+
+    before = state()
+    refused = desk.qd(*REVOKE, "stolen", "--stolen", "--yes", "--operator-key", str(operate))
+    assert refused.returncode == 4
+    assert "admin" in refused.stderr
+    assert set(lock_out(desk, *words, "--dry-run")["revoked"]) == revoked
+    assert lock_out(desk, *REVOKE, "desk", "--dry-run")["dry_run"] is True
+    assert state() == before
+
+    report = lock_out(desk, *words)
+
+    assert set(report["revoked"]) == revoked
+    assert report["new_key"] is None
+    admins = {name for name, key in keys.items() if role_at(web_1.own, key) == "admin"}
+    assert admins == {"signer", "kept", "child-of-kept", "unrelated"}
+
+
+def test_last_unexpired_admin_is_replaced_with_a_key_beside_the_machines_own(site: Site) -> None:
+    desk = site.desk
+    (web_1,) = site.deploy("web-1")
+    last = site.new_key("last")
+    desk.grant(last, "admin")
+    desk.grant(desk.key, "admin", options=expiring())
+    wait_for_role([web_1.own], desk.key, None)
+    refused = web_1.qd(*REVOKE, "last", "--stolen", "--yes")
+    assert refused.returncode == 4, "root on a host is no admin of the mesh"
+
+    report = lock_out(desk, *REVOKE, "last", "--operator-key", str(last))
+
+    assert role_at(web_1.own, Path(report["new_key"])) == "admin"
+    assert role_at(web_1.own, last) is None
+    assert any(f"--operator-key {report['new_key']}" in step for step in report["next_steps"])
+
+
+def test_host_in_the_operators_own_folder_is_locked_out_until_it_has_a_new_key(site: Site) -> None:
+    desk = site.desk
+    (web_1,) = site.deploy("web-1")
+    own_host = desk.start_node("desk", *PATIENT, peers=[web_1.own])
+    wait_for_members(web_1.own, own_host)
+    copy = site.copy(desk)
+
+    report = lock_out(desk, *REVOKE, "desk")
+
+    assert report["hosts"] == ["web-1"]
+    assert_locked_out([copy], [web_1.own])
+    assert accepted_logins(copy, own_host) == set()
+    own_host.stop()
+    desk.ok(*suggested_command(report["next_steps"], "qd rekey"))
+    own_host.start()
+    assert_locked_out([copy], [web_1.own, own_host])
+    assert lock_out(desk, *REVOKE, "desk")["hosts"] == ["desk", "web-1"]
+
+
+def test_mesh_in_the_operators_own_folder_needs_new_node_keys_and_a_repeat(site: Site) -> None:
+    desk = site.desk
+    agents = desk.boot("a", "b", flags=PATIENT)
+    copy = site.copy(desk)
+    assert accepted_logins(copy, agents[0]) == {"op", "home", "member"}
+
+    report = lock_out(desk, *REVOKE, "desk", status=1)
+
+    assert accepted_logins(copy, agents[0]) == {"member"}
+    for agent, problem in zip(agents, report["problems"], strict=True):
+        agent.stop()
+        desk.ok(*suggested_command([problem], "qd rekey"))
+        agent.start()
+    wait_for_members(*agents)
+    report = lock_out(desk, *REVOKE, "desk")
+    assert (report["hosts"], report["left_out"]) == (["a", "b"], [])
+    desk.ok("run", "a", "b", "--yes", "--", "true")
+    assert_locked_out([copy], agents)
+
+
+def test_open_console_of_the_operator_is_locked_out_with_its_copy_and_can_return(site: Site) -> None:
+    desk = site.desk
+    (web_1,) = site.deploy("web-1")
+    with Terminal(desk.argv("console"), desk.env) as terminal:
+        terminal.shows("web-1")
+        wait_until(lambda: len(members(web_1.own)) == 2, "the console's node joins")
+        copy = site.copy(desk)
+
+        report = lock_out(desk, *REVOKE, "desk")
+
+        assert_locked_out([copy], [web_1.own])
+        desk.ok("run", "web-1", "--yes", "--", "true")
+        terminal.keys("q")
+        terminal.shows("LEFT ")
+    wait_until(lambda: not desk.files.running(), "the console's node ends")
+    desk.ok(*suggested_command(report["next_steps"], "qd rekey"))
+    with Terminal(desk.argv("console"), desk.env) as terminal:
+        wait_until(lambda: len(members(web_1.own)) == 2, "the console's node joins again")
+        terminal.shows("web-1")
+        terminal.keys("q")
+        terminal.shows("LEFT ")
+    wait_until(lambda: not desk.files.running(), "the console's node ends")
+
+
+def test_report_has_the_command_for_another_mesh_with_the_same_key(site: Site) -> None:
+    desk = site.desk
+    (web_1,) = site.deploy("web-1")
+    (db_1,) = site.deploy("db-1", mesh="beta")
+    copy = site.copy(desk)
+
+    report = lock_out(desk, *REVOKE, "desk", "--mesh", "alpha")
+
+    assert_locked_out([copy], [web_1.own])
+    assert role_at(db_1.own, copy.key) == "admin"
+    desk.ok(*suggested_command(report["next_steps"], "qd operators revoke"), "--yes")
+    assert_locked_out([copy], [web_1.own])
+    assert_locked_out([copy], [db_1.own])
+    for host in (web_1, db_1):
+        desk.ok("run", host.name, "--yes", "--via", address(host.own), "--", "true")
+
+
+def suggested_command(steps: list[str], start: str) -> list[str]:
+    """Returns the arguments of the one suggested command that begins with `start`."""
+    (command,) = [part for step in steps for part in step.split("`") if part.startswith(start)]
+    return shlex.split(command)[1:]
