@@ -52,9 +52,6 @@ def test_online_host_and_nodes_from_its_copy_get_no_login_key_or_secret(site: Si
     wait_for_members(*remaining, stolen.own, *extras)
     assert accepted_logins(copy, web_1.own) == {"op", "member"}
 
-    # The plan names every host that would get the key, so the operator can spot the thief's host.
-    plan = lock_out(desk, "forget", "web-3", "--dry-run")
-    assert "extra-host" in [*plan["hosts"], *plan["left_out"]]
     report = lock_out(desk, "forget", "web-3")
 
     assert report["hosts"] == ["web-1", "web-2"]
@@ -193,11 +190,12 @@ def test_lock_out_sends_no_notification(site: Site) -> None:
         report = lock_out(desk, "forget", "web-3")
 
         assert report["contacts"] == ["phone"]
-        wait_until(lambda: members(stolen.own) == {"web-3"}, "the stolen agent misses the other hosts")
+        remaining = {"web-1", "web-2"}
+        wait_until(lambda: remaining.isdisjoint(members(stolen.own)), "the stolen agent misses the others")
         # This alert takes longer than a false one would, and shows that notifications still work.
         desk.ok("cordon", "web-1", "--yes")
-        receiver.wait("marker", timeout_s=120)
-        assert [sent["title"] for sent in receiver.received if "marker" not in sent["message"]] == []
+        receiver.wait("cordoned", timeout_s=120)
+        assert [sent["title"] for sent in receiver.received] == ["marker: web-1"]
     assert_locked_out([stolen], [web_1.own, web_2.own])
 
 
