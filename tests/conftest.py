@@ -17,7 +17,7 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
-from agent.process import log_masking
+from agent.process import masking
 from tests import needs
 from tests.scheduling import MixedScheduling, sort_longest_first
 
@@ -124,8 +124,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_runtest_logfinish() -> None:
     """Forgets the secrets that a test has loaded, which would otherwise be masked in the texts of later tests."""
-    log_masking._spellings_by_secret.clear()
-    log_masking._spellings = ()
+    masking._spellings_by_secret.clear()
+    masking._spellings = masking._Spellings()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -20,7 +20,8 @@ from agent.checks.reports import CommandResult, Probed, Runs, Verdict
 from agent.checks.verdict import FRESH_PERIODS, evaluate_results
 from agent.core.lists.checks import COMMAND, DISABLED, DOWN, PARTIAL, PENDING, UNKNOWN, UP
 from agent.core.ops.endpoint import parse_check_url
-from agent.spec.check_rules import COUNT, masked_url
+from agent.process.masking import Source, mask
+from agent.spec.check_rules import COUNT
 from agent.spec.spec_file import CheckSpec
 from discovery.wording import some_names
 
@@ -109,7 +110,11 @@ class CheckStatus:
     def target_text(self) -> str:
         if self.check.command:
             return self.check.command[0]  # Plug-ins take passwords in too many forms to mask their arguments.
-        return masked_url(self.check.url) if self.check.url else str(self.check.heartbeat)
+        if self.check.url:
+            # Alerts find a check's host and port in this text.
+            origin = "/".join(self.check.url.partition("?")[0].split("/")[:3])
+            return mask(Source.CHECK_URL, self.check.url, public_names=[origin])
+        return str(self.check.heartbeat)
 
 
 class Aggregator:

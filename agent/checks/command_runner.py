@@ -12,11 +12,12 @@ import signal
 import time
 from functools import partial
 
-from agent.checks.heartbeat_runs import sanitize_line
+from agent.checks.heartbeat_runs import quote_line
 from agent.checks.own_commands import Outcome
 from agent.core.lists.checks import DOWN, UNKNOWN, UP, WARNING
 from agent.core.quantities import duration_text
 from agent.process.host_text import host_text
+from agent.process.masking import Source
 from agent.process.process_id import ProcessEnd, any_of_groups, end_of
 from agent.process.program import Account, Program
 from agent.process.run_program import START_ERRORS, Child, start_program
@@ -69,7 +70,7 @@ class CommandRunner:
                 )
             except START_ERRORS as error:
                 logger.debug("check %s: can't start: %s", check.name, type(error).__name__)
-                return Outcome(DOWN, sanitize_line(_start_failure(check, error)))
+                return Outcome(DOWN, quote_line(Source.COMMAND_CHECK, _start_failure(check, error)))
             lifeline.attach(child.pid)
             end = await _wait_and_kill(child, timeout_ms(check) / 1000)
             took_ms = round((time.monotonic() - started_s) * 1000, 1)
@@ -137,10 +138,13 @@ class _OutputPipe:
             self._head += chunk[: HEAD_BYTES - len(self._head)]
 
     def first_line(self) -> str:
-        """Returns the first line that isn't blank, without performance data and passwords."""
+        """Returns the first line that isn't blank, without performance data and secrets."""
         self._read()
-        line = self._head.lstrip().partition(b"\n")[0]
-        return sanitize_line(host_text(line.partition(b"|")[0].rstrip()))
+        line, newline, _ = self._head.lstrip().partition(b"\n")
+        is_truncated = not newline and len(self._head) == HEAD_BYTES
+        # A secret may have a vertical bar, so the performance data is removed last.
+        quoted = quote_line(Source.COMMAND_CHECK, host_text(line), is_truncated=is_truncated)
+        return quoted.partition("|")[0].rstrip()
 
     def close(self) -> None:
         if self._pause is not None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Container
 
 from msgspec.structs import replace
@@ -11,20 +10,14 @@ from agent.checks.reports import FailedRun, Runs
 from agent.host.services.service import signal_text
 from agent.process.event_log import plain
 from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
+from agent.process.masking import Masked, Source, mask
+from agent.process.system.textfiles import strip_colours
 
-_COLOURS = re.compile(r"\x1b\[[0-9;?]*[a-zA-Z]")
 
-
-def sanitize_line(line: str) -> str:
-    """Returns an output line without colours and passwords, safe for notifications and for every role.
-
-    The line is truncated last, because half a password would not be recognised."""
-    from agent.process.system.passwords import (
-        without_passwords,  # late: only a host with a heartbeat needs it
-    )
-
-    text = plain(_COLOURS.sub("", line).expandtabs(4)).rstrip()
-    return without_passwords(text[: 2 * LINE_MAX_CHARS])[:LINE_MAX_CHARS]
+def quote_line(source: Source, line: str, *, is_truncated: bool = False) -> Masked:
+    """Returns an output line without colours and secrets, safe for notifications and for every role."""
+    printable = plain(strip_colours(line).replace("\t", "    ")).rstrip()
+    return mask(source, printable, max_chars=LINE_MAX_CHARS, is_truncated=is_truncated)
 
 
 def with_report(
@@ -54,7 +47,8 @@ def with_report(
     if is_good:
         runs = replace(runs, good_at_ms=newest(runs.good_at_ms, report.ended_at_ms))
     ended_at_ms = min(report.ended_at_ms, now_ms)
-    lines = tuple(filter(None, map(sanitize_line, report.lines)))[-LINES_MAX:] if with_lines else ()
+    quoted = [quote_line(Source.HEARTBEAT, line) for line in report.lines] if with_lines else []
+    lines = tuple(filter(None, quoted))[-LINES_MAX:]
     if outcome:
         detail = outcome
     elif report.status >= 0:

@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from agent.process.masking import Masked
 from agent.spec.check_rules import FAILURES
 
 UnixMs = Annotated[int, Meta(ge=0, le=2**53)]
@@ -18,7 +19,7 @@ class FailedRun(msgspec.Struct, frozen=True):
 
     ended_at_ms: int
     detail: str
-    lines: tuple[str, ...] = ()
+    lines: tuple[Masked, ...] = ()
 
 
 class Runs(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -32,7 +33,7 @@ class Runs(msgspec.Struct, frozen=True, omit_defaults=True):
     took_ms: int | None = None
     detail: str = ""
     """One-line outcome of the latest completed run. Visible to every role."""
-    lines: tuple[str, ...] = ()
+    lines: tuple[Masked, ...] = ()
     """Last output lines of the latest completed run. Reading them needs the role `operate`."""
     good_at_ms: int | None = None
     """End of the latest successful run."""

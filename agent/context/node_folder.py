@@ -56,6 +56,9 @@ class NodeFolder:
                 raise _already_running(home, settings.mesh, self.name, entry)
         holder = may_hold_secrets(settings.kind, settings.max_role)
         self.secrets = SecretStore(self.path / "secrets", self.identity, holder=holder)
+        # The logs of running daemons are read before the admin chain, and have to be masked.
+        with contextlib.suppress(OSError):  # `follow` tries again, and its error is reported
+            self.secrets.load()
         journal = self.path / "journal.db"
         former = read_facts(journal) if fresh else {}
         self._reserve = DiskReserve(self.path)

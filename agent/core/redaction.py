@@ -14,6 +14,7 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.failures import FAILURES
 from agent.core.ops.message import OPS_WITH_COMMAND
+from agent.process.masking import Source, mask
 
 if TYPE_CHECKING:
     from agent.core.api.audit import AuditPage, AuditRecord
@@ -34,13 +35,13 @@ NAME_KEYS = frozenset({"id", "node_id", "name", "node", "mesh", "kind", "state"}
 """Keys whose values no program has printed. A secret may be the same word."""
 
 
-def masked(value: Any, mask: Callable[[str], str]) -> Any:
-    """Returns any response with `mask` applied to its texts."""
+def mask_fields(source: Source, value: Any) -> Any:
+    """Returns an event or any response with all its texts masked, except names."""
     if isinstance(value, Mapping):
-        return {key: each if key in NAME_KEYS else masked(each, mask) for key, each in value.items()}
+        return {key: each if key in NAME_KEYS else mask_fields(source, each) for key, each in value.items()}
     if isinstance(value, list | tuple):
-        return [masked(each, mask) for each in value]
-    return mask(value) if isinstance(value, str) else value
+        return [mask_fields(source, each) for each in value]
+    return mask(source, value) if isinstance(value, str) else value
 
 
 def event(found: Event) -> Event:

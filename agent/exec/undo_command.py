@@ -14,12 +14,14 @@ from agent.exec.change_store import Change, ChangeStore
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
+from agent.process.masking import Source, mask_last_line, without_first_line
 from agent.process.system.deadline import Clocks
 from discovery.errors import Refused
 
 LATER_UNDO_S = 60.0
 """Time for which an undo waits for that of a later change. One that hangs must not keep the host locked."""
 OUTPUT_CHARS = 200
+TAIL_BYTES = 16 * 1024
 UNDO_COMMAND = "undo"
 """Folder of the running undo command, within that of its change."""
 
@@ -58,12 +60,14 @@ async def run_undo(store: ChangeStore, change: Change, variables: Mapping[str, s
 
 async def _failure(command: RemoteCommand, ending: Ending) -> str:
     """Returns the exit status of a command, and the last line that it printed."""
-    text = b""
+    tail = b""
     async with contextlib.aclosing(command.output()) as pieces:
         async for piece in pieces:
-            text = (text + piece.data)[-2000:]
-    lines = host_text(text).split("\n")
-    last = next((line.strip() for line in reversed(lines) if line.strip()), "")[:OUTPUT_CHARS]
+            tail = (tail + piece.data)[-TAIL_BYTES:]
+    is_truncated = len(tail) == TAIL_BYTES
+    if is_truncated:
+        tail = without_first_line(tail)
+    last = mask_last_line(Source.UNDO_COMMAND, host_text(tail), max_chars=OUTPUT_CHARS)
     return f"exit {ending.status}{f': {last}' if last else ''}"
 
 

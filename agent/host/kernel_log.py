@@ -18,6 +18,7 @@ from agent.host.memory_kills import KillLines, MemoryKill
 from agent.process.event_log import plain
 from agent.process.host_text import host_text
 from agent.process.host_time import host_time_ms
+from agent.process.masking import Source, mask
 
 KMSG = Path("/dev/kmsg")
 ERROR = 3
@@ -112,7 +113,7 @@ def parse_record(record: bytes, boot_ms: int) -> KernelLine | None:
     whole = _whole_line(record, boot_ms)
     if whole is None or whole[0] > ERROR:
         return None
-    return whole[1]._replace(text=whole[1].text[:LINE_MAX_CHARS])
+    return whole[1]._replace(text=mask(Source.KERNEL_LOG, whole[1].text, max_chars=LINE_MAX_CHARS))
 
 
 def _whole_line(record: bytes, boot_ms: int) -> tuple[int, KernelLine] | None:

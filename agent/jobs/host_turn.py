@@ -43,7 +43,7 @@ from agent.jobs.turn_state import COMMAND_FOLDER, STATE_FILE, Result, TurnFailed
 from agent.patches.package_state import joined
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
-from agent.process.log_masking import mask_known_secrets
+from agent.process.masking import Source, mask, mask_last_line
 from agent.process.process_id import boot_id
 from agent.process.system.small_files import sync_folder, write_file
 from agent.programs.engine import Engine
@@ -614,7 +614,7 @@ class HostTurn:
 def last_lines(output: bytes) -> str | None:
     """Returns the last lines with text, without secrets and control characters; None if there are none."""
     lines = [line for line in output.splitlines() if line.strip()][-OUTPUT_LINES:]
-    texts = [escaped(mask_known_secrets(host_text(line.rstrip()))) for line in lines]
+    texts = [escaped(mask(Source.JOB_OUTPUT, host_text(line.rstrip()))) for line in lines]
     texts = [text if len(text) <= LINE_CHARS else f"{text[: LINE_CHARS - 1]}…" for text in texts]
     while len("\n".join(texts)) > OUTPUT_CHARS:
         del texts[0]
@@ -622,6 +622,6 @@ def last_lines(output: bytes) -> str | None:
 
 
 def last_line(text: str) -> str:
-    """Returns the last line with text, without control characters."""
-    lines = [line.strip() for line in text.splitlines() if line.strip()]
-    return "".join(char if char.isprintable() else "?" for char in lines[-1])[:200] if lines else ""
+    """Returns the last line with text, without secrets and control characters."""
+    line = mask_last_line(Source.HOST_COMMAND, text, max_chars=200)
+    return "".join(char if char.isprintable() else "?" for char in line)

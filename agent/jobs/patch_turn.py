@@ -19,7 +19,7 @@ from agent.jobs.host_reboot import run_quietly
 from agent.jobs.job_state import PACKAGES_CHARS
 from agent.jobs.turn_state import COMMAND_FOLDER, TurnFailed, TurnState
 from agent.patches.kernels import is_kernel
-from agent.patches.package_state import PLAN_FILE, Plan, joined, load
+from agent.patches.package_state import PLAN_FILE, Plan, joined, load, mask_plan_errors
 from agent.patches.patch_watch import find_stale_units, patch_command
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
@@ -162,7 +162,8 @@ class PatchTurn:
         return plan
 
     def _plan(self) -> Plan | None:
-        return load(self._folder / PLAN_FILE, Plan)
+        plan = load(self._folder / PLAN_FILE, Plan)
+        return None if plan is None else mask_plan_errors(plan)
 
 
 async def failed_units(unmet: Sequence[UnmetCondition]) -> list[UnmetCondition]:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from agent.host.services.process_table import (
     Process,
     age_ms,
+    command_matches,
     command_of,
     process_tree,
     read_text,
@@ -186,4 +187,4 @@ def _is_reboot_entry(job: Process, processes: Processes, names: Mapping[int, str
 
 def _waits_for_reboot(tree: Sequence[Process]) -> bool:
     """Returns True for a task that runs this agent or the rollout's own `qd`. Waiting for that would be a deadlock."""
-    return any(each.pid == os.getpid() or ROLLOUT_COMMAND.search(command_of(each.pid)) for each in tree)
+    return any(each.pid == os.getpid() or command_matches(each.pid, ROLLOUT_COMMAND) for each in tree)

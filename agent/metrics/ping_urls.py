@@ -15,6 +15,7 @@ import msgspec
 from agent.checks.check_manager import CheckManager
 from agent.metrics.http_connection import Connection, Request, Response
 from agent.metrics.http_server import Admit, Taker
+from agent.process.masking import without_first_line
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused
 from discovery.token_bucket import TokenBucket
@@ -26,7 +27,6 @@ ADDRESSES_MAX = 4096
 METHODS = ("GET", "HEAD", "POST", "PUT")
 
 _FAILURE = re.compile(r"(?i)(?:^|[&?])(?:status=(?:down|fail|error)|success=(?:false|no|0))")
-_IN_URL = re.compile(rb"(/ping/|/api/push/)[\w-]{10,}")
 
 
 class Ping(NamedTuple):
@@ -75,11 +75,6 @@ class _Dialect(NamedTuple):
 _DIALECTS = (_Dialect("/ping/", read_healthchecks, _text), _Dialect("/api/push/", read_kuma, _json))
 
 
-def masked(output: bytes, token: str) -> bytes:
-    """Returns a job's output without its token, and without those in other ping URLs: borgmatic logs its URLs."""
-    return _IN_URL.sub(rb"\1***", output).replace(token.encode(), b"***")
-
-
 class PingUrls:
     """Gives reports with a right token to the checks. The limit for wrong tokens never applies to a right one."""
 
@@ -110,7 +105,10 @@ class PingUrls:
         if (ping := dialect.read(ending, request.query)) is None:
             return HTTPStatus.NOT_FOUND, "the token is valid, but the rest of the URL is not"
         body = await connection.body_end(request, OUTPUT_MAX_BYTES)
-        output = masked(body if ping.output is None else ping.output, token)
+        is_truncated = len(body) == OUTPUT_MAX_BYTES
+        if is_truncated:
+            body = without_first_line(body)
+        output = body if ping.output is None else ping.output
         try:
             await inbox.take(name, ping.event, output, connection.waited_ms())
         except Refused as error:

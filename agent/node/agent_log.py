@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from agent.node.part_failures import REPEAT_S
 from agent.process.event_log import EventLog
-from agent.process.log_masking import mask_message
 from agent.process.log_setup import exception_of, install_handler, is_verbose, message_of
+from agent.process.masking import mask_message
 from agent.process.stack_trace import location_of, printable, stack_trace
 from agent.process.tasks import PEER_ERRORS
 from discovery.error_log import log_error

@@ -18,7 +18,7 @@ from agent.context.host_settings import HostSettings
 from agent.context.node_context import NodeContext
 from agent.context.node_folder import NodeFolder
 from agent.context.node_topics import NodeTopics
-from agent.core.redaction import masked
+from agent.core.redaction import mask_fields
 from agent.core.settings.config import Settings
 from agent.exec.running_commands import spare_folder
 from agent.mesh.admission.keyring import KeptKeys, KeyFile
@@ -29,7 +29,7 @@ from agent.process import build_id
 from agent.process.event_log import EventLog, LineWriter, wall_ms
 from agent.process.home import Boot, Home, RunEntry, write_private
 from agent.process.home.last_options import LastOptions
-from agent.process.log_masking import mask_text
+from agent.process.masking import Source
 from agent.process.process_id import own_start
 from agent.process.shutdown import Shutdown
 from agent.process.system import addresses
@@ -141,7 +141,7 @@ async def open_base(
         settings.mesh,
         form=settings.log,
         writer=log,
-        mask=partial(masked, mask=mask_text),
+        mask=partial(mask_fields, Source.LOGGED_EVENT),
     )
     failures = PartFailures(events, lambda: life.stopping)
     AgentLog(events, failures.report_logged).install(settings.log_level)

@@ -24,7 +24,7 @@ from agent.process.home import Home
 from agent.process.home.host_home import LOST_KEYS, has_lost_keys
 from agent.process.host_text import error_text
 from agent.process.linux import require_linux
-from agent.process.log_masking import mask_message
+from agent.process.masking import mask_message
 from agent.process.startup_interrupt import GC_THRESHOLDS
 from discovery.errors import LocalError, QuarterdeckError
 

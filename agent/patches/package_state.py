@@ -11,6 +11,7 @@ import msgspec
 
 from agent.core.lists.patches import Package
 from agent.patches.kernels import is_kernel
+from agent.process.masking import Source, mask
 from agent.process.system.small_files import write_file
 from discovery.wording import some_names, span_text
 
@@ -178,6 +179,23 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             return "no source marks security fixes"
         names = some_names(self.unjudged, 4)
         return f"not classified, because their source marks no security fixes: {names}" if names else None
+
+
+def mask_errors(state: PackageState) -> PackageState:
+    """Returns a state without secrets in its errors. The process that read the state doesn't know the secrets."""
+    failed_sources = [
+        msgspec.structs.replace(source, error=mask(Source.PACKAGE_MANAGER, source.error))
+        for source in state.failed_sources
+    ]
+    reason = state.reason and mask(Source.PACKAGE_MANAGER, state.reason)
+    return msgspec.structs.replace(state, reason=reason, failed_sources=failed_sources)
+
+
+def mask_plan_errors(plan: Plan) -> Plan:
+    """Returns a plan without secrets in its error and note."""
+    error = plan.error and mask(Source.PACKAGE_MANAGER, plan.error)
+    note = plan.note and mask(Source.PACKAGE_MANAGER, plan.note)
+    return msgspec.structs.replace(plan, error=error, note=note)
 
 
 def joined(*texts: str | None) -> str | None:

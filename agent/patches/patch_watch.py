@@ -33,6 +33,7 @@ from agent.patches.package_state import (
     StaleUnits,
     joined,
     load,
+    mask_errors,
     stamp_files,
 )
 from agent.process.event_log import wall_ms
@@ -257,7 +258,7 @@ class PatchWatch:
         """Returns the latest package state, including the package list if the copy on disk still matches."""
         last = self._reading.value
         stored = load(self._folder / STATE_FILE, PackageState)
-        return stored if stored is not None and stored.stamp == last.stamp else last
+        return mask_errors(stored) if stored is not None and stored.stamp == last.stamp else last
 
     def _is_refresh_due(self) -> bool:
         last = self._reading.value
@@ -404,7 +405,7 @@ class PatchWatch:
 
     def _set_state(self, state: PackageState) -> None:
         found = state.packages
-        self._reading.succeed(state)
+        self._reading.succeed(mask_errors(state))
         self._tried_stamp = state.stamp
         security = None if state.security is None else min(state.security, COUNT_MAX)
         self._counts = None if found is None else (min(len(found), COUNT_MAX), security)

@@ -17,7 +17,7 @@ class MaskingFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         # Late: only `qd -v` needs these modules.
-        from agent.process.log_masking import mask_message
+        from agent.process.masking import mask_message
         from agent.process.stack_trace import printable, stack_trace
 
         clock = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"

@@ -17,6 +17,7 @@ import msgspec
 
 from agent.process.host_text import error_text
 from agent.process.machine import machine
+from agent.process.masking import Source, mask
 from agent.process.process_id import ProcessEnd
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end
@@ -75,7 +76,8 @@ class Reader(Generic[Request, Answer]):
         if end.signal is not None:
             raise ReaderFailed("killed", f"the reader was killed by signal {end.signal}")
         if end.status:
-            failure = ReaderFailed("error", last_line or f"the reader exited with status {end.status}")
+            error_line = mask(Source.HOST_COMMAND, last_line)
+            failure = ReaderFailed("error", error_line or f"the reader exited with status {end.status}")
             _log_if_bug(self.function, failure, output)
             raise failure
         try:

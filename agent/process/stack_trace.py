@@ -5,7 +5,7 @@ from __future__ import annotations
 import traceback
 
 from agent.process.host_text import host_text
-from agent.process.log_masking import mask_message
+from agent.process.masking import mask_message
 
 FRAMES_MAX = 40
 CHAIN_MAX = 5

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, ParamSpec
 
 from agent.process.event_log import plain
-from agent.process.log_masking import mask_message
+from agent.process.masking import mask_message
 from discovery.errors import QuarterdeckError
 
 P = ParamSpec("P")

@@ -136,7 +136,7 @@ class LocalNode:
             if log is None:
                 return None
             began_ms = 0 if age_ms is None else now_ms - age_ms
-            found = error_rate(log.newer(log.added - SAMPLE_LINES), now_ms, began_ms, log.secrets)
+            found = error_rate(log.newer(log.added - SAMPLE_LINES), now_ms, began_ms)
             if name not in self._errors:  # so the names of former daemons go
                 self._errors = {n: kept for n, kept in self._errors.items() if self._engine.daemons.log(n)}
             self._errors[name] = now_ms, pid, found

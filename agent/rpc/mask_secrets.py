@@ -11,8 +11,6 @@ from discovery.rpc import Empty
 
 async def mask_secrets(guard: Guard, store: SecretStore, link: Link, request: Empty) -> MaskSecretsResponse:
     """Masks the mesh's secrets and contacts in all further responses on this link."""
-    from agent.process.system.passwords import masker  # late: an idle agent doesn't need it
-
-    values = store.texts()
-    guard.mask(link, masker(values))
-    return {"lacking": len(store.secrets) + len(store.contacts) - len(values)}
+    guard.mask(link)
+    stored = [*store.secrets.values(), *store.contacts.values()]
+    return {"lacking": sum(not store.has(each) for each in stored)}

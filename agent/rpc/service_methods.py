@@ -27,7 +27,7 @@ from agent.host.services.host_services import HostServices
 from agent.host.services.journalctl import read_host_journal
 from agent.host.services.run_history import FAILED_RUNS, RunHistory, StoredRuns
 from agent.mesh.federation.fanout import checked_rows
-from agent.process.log_masking import mask_known_secrets
+from agent.process.masking import Source, mask
 from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.programs.assignments import Assignments
 from agent.programs.engine import Engine
@@ -128,8 +128,10 @@ class ServiceMethods:
             async with contextlib.aclosing(self._forwarder.stream(member, SERVICE_LOG, request)) as received:
                 async for message in received:
                     last += checked_rows(message.get("lines")) or [message]
+        # The other node may hold no secrets, or run a version that doesn't mask its logs.
         return cause_line(
-            (number(line.get("at_ms")), mask_known_secrets(str(line.get("line") or ""))) for line in last
+            (number(line.get("at_ms")), mask(Source.CONTAINER_LOG, str(line.get("line") or "")))
+            for line in last
         )
 
     async def _command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
@@ -141,7 +143,7 @@ class ServiceMethods:
                 f"{name[:40]}: {me.name} has no output for it; the output of failed commands is kept for a day",
             )
         for line in lines:
-            yield {"at_ms": None, "line": line}
+            yield {"at_ms": None, "line": mask(Source.FAILED_COMMAND, line)}
 
     def methods(self) -> dict[str, Handler]:
         return {

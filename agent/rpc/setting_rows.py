@@ -13,7 +13,7 @@ from agent.core.quantities import duration_ms, duration_text
 from agent.core.settings import option_parsers
 from agent.core.settings.options import AGENT_OPTIONS, Option
 from agent.process.host_text import host_text
-from agent.process.log_masking import HIDDEN, mask_known_secrets, mask_message
+from agent.process.masking import HIDDEN, Source, mask, mask_message
 from discovery.member import addr_text
 
 _NATS_LOGIN = re.compile(r"(?<=://).*@", re.DOTALL)
@@ -61,4 +61,4 @@ def _shown_item(option: Option, value: Any) -> object:
         return int(value)
     if isinstance(value, int | float):
         return value
-    return mask_known_secrets(host_text(str(value)))
+    return mask(Source.SETTING, host_text(str(value)))

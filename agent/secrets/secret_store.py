@@ -9,7 +9,7 @@ from pathlib import Path
 
 from agent.chain.admin.secrets import Contact, Secret
 from agent.core.ops.secret_args import CONTACTS_MAX, SECRETS_MAX
-from agent.process.log_masking import remember_secret
+from agent.process.masking import remember_secret
 from agent.process.system.small_files import write_file
 from agent.secrets.envelope import ENVELOPE_MAX_BYTES, digest_of, readdress, unseal
 from discovery.errors import Refused, RemoteError
@@ -46,7 +46,7 @@ class SecretStore:
 
     def follow(self, secrets: Mapping[str, Secret], contacts: Mapping[str, Contact]) -> bool:
         """Takes the names in force, and deletes the values without one. Returns True if the names changed."""
-        self._load()
+        self.load()
         changed = (secrets, contacts) != (self.secrets, self.contacts)
         if changed:
             self.secrets, self.contacts = secrets, contacts
@@ -68,7 +68,7 @@ class SecretStore:
         OSError the value is in memory alone, so that a host with a full disk can still send alerts."""
         if not self.holder:
             raise Refused("max_role", "this node doesn't receive secrets or contacts")
-        self._load()
+        self.load()
         remember_secret(unseal(envelope, self._identity))
         if (digest := digest_of(envelope)) not in self._named:
             if len(self._early_until) >= EARLY_MAX:
@@ -91,11 +91,6 @@ class SecretStore:
         """Returns the value of the secret of that name; None if `why_missing` has a reason."""
         return self.value(self.secrets[name]) if name in self.secrets else None
 
-    def texts(self) -> list[str]:
-        """Returns the values of all secrets and contacts that this node holds."""
-        values = map(self.value, (*self.secrets.values(), *self.contacts.values()))
-        return [value.decode("utf-8", "replace") for value in values if value is not None]
-
     def why_missing(self, name: str) -> str:
         """Returns why this node has no value for the secret of that name; empty if it has one."""
         if name not in self.secrets:
@@ -113,7 +108,7 @@ class SecretStore:
         envelope = self._envelopes.get(digest)
         return None if envelope is None else readdress(envelope, self._identity, node_pub)
 
-    def _load(self) -> None:
+    def load(self) -> None:
         """Reads the files once. Those that are damaged are deleted, and so fetched again."""
         if self._loaded:
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
-from functools import lru_cache, partial
+from functools import partial
 
 from agent.core.ops.endpoint import Endpoint, check_header_name, is_header_value, parse_check_url
 from agent.core.quantities import duration_ms, duration_text
@@ -78,16 +78,6 @@ def needs_0_6(check: CheckSpec) -> bool:
     """Returns True if version 0.5.0 can't read the check."""
     has_range = any(isinstance(status, str) for status in check.status or ())
     return has_range or bool(given_keys(check, KEYS_SINCE_0_6["check"]))
-
-
-@lru_cache(1024)
-def masked_url(url: str) -> str:
-    """Returns a check's URL without the keys and tokens in its path and query."""
-    if not re.search(r"(?i)[=@]|hook|hc-ping|telegram|[\w-]{20}|/(ping|push)/", url):
-        return url  # Most URLs end here, which saves the memory of the patterns.
-    from agent.process.system.passwords import hide, without_passwords
-
-    return re.sub(r"(?i)[?&;](?:[\w-]*(?:key|auth)|appid|code|jwt|pw)=([^&#]+)", hide, without_passwords(url))
 
 
 def period_ms(check: CheckSpec) -> int | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 
 from agent.core.ops.endpoint import means_own_host, parse_check_url
-from agent.spec.check_rules import masked_url
+from agent.process.masking import Source, mask
 from agent.spec.selector import Matched, read_selector
 from agent.spec.spec_file import CheckSpec
 
@@ -40,7 +40,7 @@ def _of_url(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
     if (means_own_host(host) or host in ("0.0.0.0", "::")) and not check.on.strip():
         line = f'on = "node={hosts[0] if hosts else "NAME"}"'
         yield f"{host} is a different machine on each probing host; select one host, as in {line}"
-    if check.url and masked_url(check.url) != check.url:
+    if check.url and mask(Source.CHECK_URL, check.url) != check.url:
         yield "its URL seems to contain a key, which every role can read in the spec; send it as a header with `secrets`"
     if check.body and check.method is None:
         yield 'its `body` is sent with GET; add method = "POST", or method = "GET" if you mean that'

@@ -44,7 +44,9 @@ def test_incident_file_has_what_happened_and_no_secret(fleet: Fleet, tmp_path: P
         lambda: "refuses hunter2" in fleet.qd("logs", "b/shop").stdout, "the log of the daemon", step_s=0.2
     )
     wait_until(lambda: "2500" in fleet.qd("logs", "b/busy").stdout, "the log of the busy daemon", step_s=0.2)
-    wait_until(lambda: "blue-Horse" in fleet.qd("logs", "b/till").stdout, "the printed secret", step_s=0.2)
+    wait_until(
+        lambda: "no login with •••" in fleet.qd("logs", "b/till").stdout, "the printed secret", step_s=0.2
+    )
     assert fleet.qd_json("cordon", "b")[0]["result"] == "done"
     file = str(tmp_path / "night.incident")
 

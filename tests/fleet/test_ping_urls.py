@@ -115,7 +115,7 @@ def test_start_and_log_change_no_state_and_any_host_takes_the_end(site: Site) ->
         == 200
     )
     row = site.wait("nas", "down", via="a")
-    assert row["reason"].endswith("the job reported a failure: no space for ***")
+    assert row["reason"].endswith("the job reported a failure: no space for •••")
     assert len(row["last_lines"]) == 20 and row["results"][0]["took_ms"] is not None
     assert site.request("a", f"/ping/{NAS}", method="HEAD") == (200, b"")
     site.wait("nas", "up")

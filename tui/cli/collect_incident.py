@@ -19,6 +19,7 @@ from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.processes import PROCESSES
 from agent.host.log_query import LogQuery
+from agent.process.masking import Source, mask
 from agent.process.system.log_levels import level_of
 from agent.spec.parser import read_spec
 from agent.views.overview import NAMES_MAX, name_list
@@ -231,7 +232,13 @@ class IncidentCollector:
                         at_ms, text = line.get("at_ms"), str(line.get("line"))
                         if len(text) > LINE_MAX_CHARS:  # half a secret would not be found
                             text = remove(text[: 2 * LINE_MAX_CHARS])[:LINE_MAX_CHARS] + "…"
-                        lines.append({"at_ms": at_ms, "line": text, "level": level_of(text)})
+                        lines.append(
+                            {
+                                "at_ms": at_ms,
+                                "line": mask(Source.INCIDENT_FILE, text),
+                                "level": level_of(text),
+                            }
+                        )
                         if isinstance(at_ms, int) and at_ms < self._from_ms:
                             lines.clear()
             except (QuarterdeckError, TimeoutError) as error:

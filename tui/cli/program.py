@@ -448,7 +448,7 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
     except Exception as error:
         if os.environ.get("QD_DEBUG"):
             raise
-        from agent.process.log_masking import mask_message  # late: only a bug needs it
+        from agent.process.masking import mask_message  # late: only a bug needs it
 
         logger.exception("%s failed", command or "qd")
         what = f"{command or 'qd'}: unexpected {type(error).__name__}: {mask_message(str(error))}"

@@ -22,6 +22,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from agent.process.masking import without_first_line
+
 TAIL_BYTES = 8192
 READ_BYTES = 65536
 DRAIN_READS = 32
@@ -131,7 +133,9 @@ class WatchedJob:
                 tail += more
             if tail.startswith(RELAY_ENDS):
                 os.waitpid(self._relay_pid, 0)
-        return tail[1:]
+        output = tail[1:]
+        is_truncated = len(output) == TAIL_BYTES
+        return without_first_line(output) if is_truncated else output
 
 
 def end_as(status: int) -> NoReturn:

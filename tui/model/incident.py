@@ -14,6 +14,7 @@ from agent.core.lists.changes import CHANGES, ListedChange
 from agent.core.lists.list_spec import Row
 from agent.core.safe_text import clean
 from agent.process.event import blank_event
+from agent.process.masking import Source, mask
 from agent.process.system.log_levels import level_of
 from agent.views.events import EventRow
 
@@ -114,7 +115,7 @@ def reported_logs(pages: Mapping[str, NodePage], known: Collection[tuple[str, st
             if (node_id, name) in known:
                 continue
             log = found.setdefault((node_id, name), ServiceLog(node_id, node, mesh, name, []))
-            text = clean(line.get("text"))
+            text = mask(Source.INCIDENT_FILE, clean(line.get("text")))
             level = "error" if name == "kernel" else level_of(text)
             log.lines.append({"at_ms": line.get("at_ms"), "line": text, "level": level})
     return list(found.values())

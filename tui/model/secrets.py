@@ -10,7 +10,8 @@ from typing import Any
 from urllib.parse import unquote
 
 from agent.core.formatting import mappings
-from agent.process.system.passwords import FORMS, LEAST_CHARS, WORDS, hide
+from agent.process.masking import SECRET_MIN_CHARS
+from agent.process.system.passwords import FORMS, WORDS, hide
 from agent.process.system.passwords import HIDDEN as HIDDEN
 
 RANDOM_CHARS = 12
@@ -35,7 +36,7 @@ def secrets_of(spec: Mapping[str, Any]) -> set[str]:
 
 
 def _long_enough(values: Iterable[str]) -> set[str]:
-    return {value for value in values if len(value) >= LEAST_CHARS and not _SWITCH.fullmatch(value)}
+    return {value for value in values if len(value) >= SECRET_MIN_CHARS and not _SWITCH.fullmatch(value)}
 
 
 def _written_secrets(value: object) -> Iterator[str]:
@@ -73,7 +74,7 @@ def remover(secrets: Iterable[str]) -> Callable[[Any], Any]:
     forms = (re.compile(f"({'|'.join(map(re.escape, known))})"), *FORMS) if known else FORMS
 
     def remove(value: Any) -> Any:
-        if isinstance(value, str) and len(value) >= LEAST_CHARS:
+        if isinstance(value, str) and len(value) >= SECRET_MIN_CHARS:
             for form in forms:
                 value = form.sub(hide, value)
         elif isinstance(value, Mapping):

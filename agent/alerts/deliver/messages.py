@@ -13,7 +13,7 @@ from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED
 from agent.core.lists.problem import CUT_OFF, DEAD, MESH_LOST, REPORT
 from agent.core.safe_text import clean, elide, shorten
-from agent.process.system.passwords import without_passwords
+from agent.process.masking import Masked, Source, mask
 from agent.process.system.textfiles import strip_colours
 from discovery.wording import counted, some_names, span_text
 
@@ -65,7 +65,13 @@ def _short_sentence(alert: Alert, kind: str) -> str:
     is_delayed = kind != RESOLVED and not alert.is_firing and not alert.is_event
     if is_delayed and not alert.removed:  # Its heading in the digest says when it resolved.
         sentence = f"Lasted {lasted_text(alert)}: {strip_colours(alert.text)}"
-    return shorten(without_passwords(sentence), LINE_CHARS)
+    return shorten(_mask_line(alert, sentence), LINE_CHARS)
+
+
+def _mask_line(alert: Alert, line: str) -> Masked:
+    """Masks a line again, because it may quote a host that holds no secrets or runs an older version."""
+    names = [alert.name, alert.subject, alert.node or ""]
+    return mask(Source.NOTIFICATION, line, public_names=names)
 
 
 def as_reminder(alert: Alert, text_now: str, now_ms: int) -> Alert:
@@ -103,7 +109,7 @@ def make_notification(
         lines.extend(map(strip_colours, alert.details))
         if alert.more:
             footer.insert(0, f"More: {alert.more}")
-    lines = _truncated(list(map(without_passwords, lines)), footer)
+    lines = _truncated([_mask_line(alert, line) for line in lines], footer)
     # In a batch, each alert keeps its single line.
     summary = lines[:1] if is_resolved or more else summary_lines(lines[0])
     phone_lines = _truncated([*summary, *lines[1:]], footer, keep=len(summary))

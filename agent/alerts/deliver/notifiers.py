@@ -32,6 +32,7 @@ from agent.alerts.records.send_attempt import (
     without_url,
 )
 from agent.alerts.route.receivers import Receiver, ReceiverProblem, Receivers
+from agent.process.masking import Source, mask
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end, status_of
 from agent.programs.supervisor.exec_errors import start_error
@@ -259,9 +260,8 @@ async def _run(program: tuple[str, ...], notification: Notification) -> None:
     line = msgspec.json.encode(notification.fields) + b"\n"
     status, output = await _process(program, line, PROGRAM_S)
     if status != 0:
-        raise ReceiverProblem(
-            f"{program[0]} exited with {status}" + (f": {output[:REASON_CHARS_MAX]}" if output else "")
-        )
+        error = mask(Source.ALERT_PROGRAM, output, max_chars=REASON_CHARS_MAX)
+        raise ReceiverProblem(f"{program[0]} exited with {status}" + (f": {error}" if error else ""))
 
 
 async def _by_apprise(request: SendRequest, timeout_s: float = RESPONSE_TIMEOUT_S) -> None:

@@ -14,7 +14,7 @@ from agent.core.lists.jobs import JOBS
 from agent.core.lists.listing import Listing
 from agent.core.lists.patches import PATCHES
 from agent.core.safe_text import clean, elide, shorten
-from agent.process.system.passwords import without_passwords
+from agent.process.masking import Source, mask
 from agent.spec.schedule import local_text
 from agent.views.fleet import Fleet
 from agent.views.status import MeshLists, fleet_problems, gap_notes, plain_sentence, verdict
@@ -55,7 +55,7 @@ def make_report(fleet: Fleet, found: MeshLists, tally: Tally, timezone: str) -> 
 
 def _lines(section: Section, shown: int) -> list[str]:
     """Returns the head and the first lines of a section, and counts the others."""
-    lines = [shorten(without_passwords(clean(line)), LINE_CHARS) for line in section.lines[:shown]]
+    lines = [shorten(mask(Source.NOTIFICATION, clean(line)), LINE_CHARS) for line in section.lines[:shown]]
     if shown < len(section.lines):
         lines.append(f"and {len(section.lines) - shown} more")
     return [section.head, *(f"- {line}" for line in lines)] if lines else []

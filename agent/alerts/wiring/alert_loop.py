@@ -13,7 +13,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from agent.alerts.collect.detail_lines import is_about_service
 from agent.alerts.collect.gossip_peers import GossipPeers
 from agent.alerts.collect.local_rows import LocalRows
 from agent.alerts.collect.poll_schedule import PollSchedule
@@ -40,7 +39,6 @@ from agent.core.api.lists import Row
 from agent.core.lists.problem import DEAD, MESH_LOST
 from agent.core.suggested_commands import command_in_mesh
 from agent.process.event_log import wall_ms
-from agent.process.log_masking import mask_known_secrets
 from agent.process.tasks import Tasks
 from agent.process.ticker import due, relaxed
 from discovery.errors import QuarterdeckError
@@ -280,10 +278,6 @@ class AlertLoop:
         is_reminder = kind == FIRING and alert.is_firing and name_of(receiver) in (alert.notified or ())
         if is_reminder:
             alert = as_reminder(alert, self.tracker.match_of(alert).text, wall_ms())
-        if is_about_service(alert):
-            # The reason may quote a log of a host that holds no secrets, or that runs an older version.
-            summary, colon, reason = alert.text.partition(": ")
-            alert = replace(alert, text=summary + colon + mask_known_secrets(reason))
         return alert
 
     def _format(self, message: Message) -> Notification:

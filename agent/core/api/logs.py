@@ -2,6 +2,7 @@
 
 from typing import NotRequired, TypedDict
 
+from agent.process.masking import Masked
 from discovery.rpc import Method, StreamMethod
 
 Position = int | str
@@ -13,7 +14,7 @@ class SentLine(TypedDict):
     """A line of any log, as it is sent."""
 
     at_ms: int | None
-    line: str
+    line: Masked
     number: NotRequired[Position]
     """The line's position, if the request has `from_line`."""
     kept_by: NotRequired[str]

@@ -25,7 +25,6 @@ from agent.host.services.container_state import (
 )
 from agent.host.services.service import CRASH_SHOWN_MS, UNREAD_CRASH
 from agent.process.event_log import wall_ms
-from agent.process.log_masking import mask_known_secrets
 from agent.process.system.cause_line import LINES_READ, cause_line
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused, Unreachable
@@ -115,8 +114,8 @@ class ExitCauses:
             async with asyncio.timeout(EVENTS_TIMEOUT_S):
                 raw_lines = container.engine.logs(container.id, LINES_READ, False, container.has_tty, None)
                 lines = [parse_log_line(raw) async for raw in raw_lines]
-            masked = ((each["at_ms"], mask_known_secrets(each["line"])) for each in lines)
-            line = cause_line(masked)[:CAUSE_CHARS] or None
+            cause = cause_line((each["at_ms"], each["line"]) for each in lines)
+            line = cause[:CAUSE_CHARS] or None
             self._log_lines[container.id] = ended_at, line
         return line
 

@@ -10,6 +10,7 @@ from agent.host.log_query import escaped
 from agent.host.services.container_inspection import Container
 from agent.host.services.container_state import mapping, parse_time_ms
 from agent.process.host_text import host_text
+from agent.process.masking import Source, mask
 from discovery.errors import Refused
 
 RESTART_CHECK_S = 2.0
@@ -54,4 +55,6 @@ def parse_log_line(raw: bytes) -> SentLine:
     """Splits a line of a container's log into its leading timestamp and its text."""
     stamp, space, text = host_text(raw).rstrip("\r").partition(" ")
     at_ms = parse_time_ms(stamp) if space or stamp else None
-    return {"at_ms": at_ms, "line": escaped(text if at_ms is not None else f"{stamp}{space}{text}")}
+    if at_ms is None:
+        text = f"{stamp}{space}{text}"
+    return {"at_ms": at_ms, "line": mask(Source.CONTAINER_LOG, escaped(text))}

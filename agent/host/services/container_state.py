@@ -12,7 +12,7 @@ from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
 from agent.core.lists.daemons import PAUSED_REASON
 from agent.host.services.service import HealthCheck, State, signal_text
 from agent.process.host_time import host_time_ms
-from agent.process.log_masking import mask_known_secrets
+from agent.process.masking import Source, mask, mask_last_line
 
 CLEAN_EXIT_STATUSES = frozenset({0, 143})
 """Exit statuses that are not failures: success, and termination by SIGTERM."""
@@ -66,11 +66,11 @@ def container_health(state: Mapping[str, object]) -> Condition | None:
         return None
     log = health.get("Log")
     output = str(mapping(log[-1]).get("Output") or "") if isinstance(log, list) and log else ""
-    lines = [line.strip() for line in mask_known_secrets(output).splitlines() if line.strip()]
+    detail: str = mask_last_line(Source.CONTAINER_STATE, output)
     status = mapping(log[-1]).get("ExitCode") if isinstance(log, list) and log else None
-    if not lines and status:
-        lines = [f"exit status {status}, no output"]
-    reason = ": ".join(["its health check fails", *lines[-1:]])
+    if not detail and status:
+        detail = f"exit status {status}, no output"
+    reason = ": ".join(filter(None, ["its health check fails", detail]))
     return DaemonHealth.UNHEALTHY, "".join(filter(str.isprintable, reason))[:REASON_CHARS]
 
 
@@ -111,7 +111,7 @@ def error_cause(error: str) -> str:
     """Shortens an engine's error message. Each layer adds a prefix, so the cause is near the end."""
     from agent.core.safe_text import elide  # late: an agent needs it only after a failure
 
-    line = " ".join(mask_known_secrets(error).split())
+    line = mask(Source.CONTAINER_STATE, " ".join(error.split()))
     return elide(re.sub(_ERROR_WRAPPING, "", line), REASON_CHARS)
 
 

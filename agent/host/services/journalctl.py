@@ -17,7 +17,7 @@ from agent.host.services.process_table import user_of
 from agent.host.services.service import KILLED_UNWARNED, START_FAILED
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
-from agent.process.log_masking import mask_known_secrets
+from agent.process.masking import Masked, Source, mask
 from agent.process.run_program import open_output
 from agent.process.system.cause_line import LINES_READ, cause_line, names_a_fault
 from agent.process.system.path_calls import call_on_path
@@ -43,7 +43,7 @@ class JournalLine(NamedTuple):
     """One line of a journal message. `by` is the program that logged the line, and `number` is its journal position."""
 
     at_ms: int | None
-    line: str
+    line: Masked
     by: str | None
     number: Position
 
@@ -82,7 +82,7 @@ async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine, None]:
     async with contextlib.aclosing(read_journal("*.service", query, own=False)) as lines:
         async for line in lines:
             text = f"{escaped(line.by)}: {line.line}" if line.by else line.line
-            sent: SentLine = {"at_ms": line.at_ms, "line": text}
+            sent: SentLine = {"at_ms": line.at_ms, "line": mask(Source.UNIT_LOG, text)}
             yield sent if query.from_line is None else {**sent, "number": line.number}
 
 
@@ -165,7 +165,7 @@ async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[J
             async for raw in entries:
                 if raw is None:
                     if not in_long_entry:
-                        yield [JournalLine(None, TOO_LONG, None, next_position(position))]
+                        yield [JournalLine(None, _log_text(TOO_LONG), None, next_position(position))]
                     any_line = in_long_entry = True
                 elif lines := parse_entry(raw):
                     any_line = True
@@ -203,9 +203,8 @@ async def read_entries(fields: Iterable[str], options: Iterable[str]) -> AsyncGe
             return
         message = host_text(await errors.read()).strip()
         if message:
-            raise Refused(
-                "not_permitted", no_permission() if "permission" in message else message.splitlines()[0][:200]
-            )
+            first_line = mask(Source.HOST_COMMAND, message.splitlines()[0], max_chars=200)
+            raise Refused("not_permitted", no_permission() if "permission" in message else first_line)
 
 
 async def may_read_journal(*, own: bool) -> bool:
@@ -250,7 +249,7 @@ def parse_entry(raw: bytes) -> list[JournalLine]:
     at_ms = host_time_ms(entry.get("__REALTIME_TIMESTAMP"), 10**6)
     cursor = entry.get("__CURSOR")
     return [
-        JournalLine(at_ms, _cut(escaped(line)), identifier, f"{cursor}#{at}")
+        JournalLine(at_ms, _log_text(line), identifier, f"{cursor}#{at}")
         for at, line in enumerate(message.splitlines() or [""])
     ]
 
@@ -261,8 +260,10 @@ def _field_text(value: object) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def _cut(line: str) -> str:
-    return line if len(line) <= LINE_MAX_CHARS else line[:LINE_MAX_CHARS] + "…"
+def _log_text(line: str) -> Masked:
+    """Returns a line of a message escaped, masked and truncated."""
+    text = escaped(line)
+    return mask(Source.UNIT_LOG, text[:LINE_MAX_CHARS], is_truncated=len(text) > LINE_MAX_CHARS)
 
 
 _OWN_FAILURE = re.compile(r"Failed to load environment files: .*")
@@ -273,9 +274,8 @@ def failure_line(lines: list[JournalLine]) -> str:
     """Returns the journal line that best explains why a unit's last run failed; empty if there is none."""
     from agent.core.safe_text import elide  # imported here because an agent needs it only after a failure
 
-    # Shortening first could leave half a secret.
-    masked = ((line.at_ms, mask_known_secrets(line.line)) for line in _last_run_output(lines))
-    return elide(cause_line(masked), MESSAGE_MAX_CELLS)
+    cause = cause_line((line.at_ms, line.line) for line in _last_run_output(lines))
+    return elide(cause, MESSAGE_MAX_CELLS)
 
 
 def _last_run_output(lines: list[JournalLine]) -> list[JournalLine]:
@@ -296,7 +296,7 @@ def _last_run_output(lines: list[JournalLine]) -> list[JournalLine]:
             early = []
             has_stopped = False
         elif found := _OWN_FAILURE.search(line.line):
-            messages.append(line._replace(line=found[0]))
+            messages.append(line._replace(line=_log_text(found[0])))
         elif "Failed with result" in line.line:
             early = []
         elif "Scheduled restart job" in line.line:

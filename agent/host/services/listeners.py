@@ -12,7 +12,7 @@ from agent.host.services.container_inspection import Container
 from agent.host.services.container_state import mapping
 from agent.host.services.host_services import HostServices, ProcessOwners
 from agent.host.services.listening_ports import PROXIES, Bound, ListeningPorts
-from agent.host.services.process_table import Process, ProcessScan, command_of, scan_processes
+from agent.host.services.process_table import Process, ProcessScan, command_matches, scan_processes
 from agent.process.system.addresses import is_numeric
 from discovery.wording import some_names
 
@@ -125,7 +125,7 @@ def _host_listeners(
         held = holders.by_socket.get(bound, [])
         if published & {(bound.address, bound.port), ("0.0.0.0", bound.port)}:
             continue  # already listed for its container
-        if any(each.pid == os.getpid() or _AGENT.search(command_of(each.pid)) for each in held):
+        if any(each.pid == os.getpid() or command_matches(each.pid, _AGENT) for each in held):
             continue  # a port of this or another agent
         service = holders.service_of(held)
         programs = frozenset(ports.program(each.pid) for each in held)

@@ -10,6 +10,7 @@ import asyncio
 import functools
 import os
 import pwd
+import re
 import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -18,6 +19,7 @@ from typing import NamedTuple
 from agent.host.services.service import parse_cgroup
 from agent.process.host_text import host_text
 from agent.process.machine import machine
+from agent.process.masking import Masked, Source, mask
 
 SAMPLE_INTERVAL_S = 0.25
 SAMPLE_AGE_S = (0.2, 15.0)
@@ -163,12 +165,21 @@ def process_tree(processes: Mapping[int, Process], leader: int) -> list[Process]
     return list(members.values())
 
 
-def command_of(pid: int) -> str:
-    """Command line of a process, or its bare name if it has none."""
+def command_of(pid: int) -> Masked:
+    """Returns the masked command line of a process, or its bare name if it has none."""
+    return mask(Source.COMMAND_LINE, _read_command(pid), max_chars=COMMAND_MAX_CHARS)
+
+
+def command_matches(pid: int, pattern: re.Pattern[str]) -> bool:
+    """Returns True if the start of a process's command line has this pattern, even if a secret is part of the match."""
+    return pattern.search(_read_command(pid)[:COMMAND_MAX_CHARS]) is not None
+
+
+def _read_command(pid: int) -> str:
     try:
-        cmdline = Path(f"/proc/{pid}/cmdline").read_bytes()[: COMMAND_MAX_CHARS * 4]
+        cmdline = Path(f"/proc/{pid}/cmdline").read_bytes()
         command = host_text(cmdline.rstrip(b"\0").replace(b"\0", b" ")).strip()
-        return command[:COMMAND_MAX_CHARS] or f"[{read_text(f'/proc/{pid}/comm').strip()}]"
+        return command or f"[{read_text(f'/proc/{pid}/comm').strip()}]"
     except OSError:
         return ""
 

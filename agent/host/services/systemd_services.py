@@ -32,6 +32,7 @@ from agent.host.services.unit_crashes import UnitCrashes
 from agent.host.services.unit_details import UnitOutput, find_output
 from agent.host.services.unit_rows import UnitDescriber, with_installed_services
 from agent.process.machine import machine
+from agent.process.masking import Source, mask
 from agent.spec.unit_names import OTHER_SUFFIXES, SUFFIX
 from discovery.errors import Refused, Unreachable
 
@@ -271,7 +272,7 @@ class SystemdServices:
                 async with open_systemd(bus) as manager:
                     output = await find_output(manager, own_name)
         if output.note and not query.selects:
-            yield {"at_ms": None, "line": output.note}
+            yield {"at_ms": None, "line": mask(Source.UNIT_LOG, output.note)}
         async with contextlib.aclosing(
             read_journal(own_name, query, own=bus is not None and bus.own, namespace=output.namespace)
         ) as lines:

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from agent.core.redaction import Redact, masked
+from agent.core.redaction import Redact, mask_fields
 from agent.core.rights import (
     ADMIN,
     MEMBER,
@@ -23,6 +23,7 @@ from agent.core.rights import (
     require_max_role,
     require_role,
 )
+from agent.process.masking import Source
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link, Tunnel, TunnelHandler
@@ -49,9 +50,9 @@ class Guard:
         self._record = record
         self._masks = WeakKeyDictionary[Link, Redact]()
 
-    def mask(self, link: Link, mask: Callable[[str], str]) -> None:
-        """Applies `mask` to the texts in all further answers on a link of the role `operate`."""
-        self._masks[link] = partial(masked, mask=mask)
+    def mask(self, link: Link) -> None:
+        """Masks the known secrets in all further answers on a link of the role `operate`."""
+        self._masks[link] = partial(mask_fields, Source.INCIDENT_FILE)
 
     def protect(
         self, methods: Mapping[str, Handler], rights: Mapping[str, Right] = RIGHTS

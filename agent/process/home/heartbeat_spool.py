@@ -63,10 +63,12 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def last_lines(output: bytes) -> tuple[str, ...]:
-    """Returns the last lines that have text. Of a line that a progress bar has overwritten, the last form counts."""
+    """Returns the last lines that have text. Of a line that a progress bar has overwritten, the last form counts.
+
+    The lines keep their length: only the agent knows the secrets, and it can't recognise half of one."""
     newest_first = islice(filter(None, map(bytes.rstrip, reversed(output.split(b"\n")))), LINES_MAX)
-    lines = [line.rpartition(b"\r")[2][: 8 * LINE_MAX_CHARS] for line in newest_first]
-    return tuple(host_text(line)[: 2 * LINE_MAX_CHARS] for line in reversed(lines))
+    lines = [line.rpartition(b"\r")[2] for line in newest_first]
+    return tuple(host_text(line) for line in reversed(lines))
 
 
 def heartbeat_folder(home: Home, node_folder: Path) -> Path:

@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Iterable
 
+from agent.process.masking import Masked, Source, mask
 from agent.process.system.log_levels import level_of
 from agent.process.system.textfiles import strip_colours
 
@@ -37,24 +38,22 @@ _NO_CAUSE = re.compile(r"^\s|^[^a-zA-Z]*$|^Traceback \(|^(?:The above exception|
 """Lines that continue another one, only point, or announce a trace."""
 
 
-def cause_line(lines: Iterable[tuple[float | None, str]]) -> str:
+def cause_line(lines: Iterable[tuple[float | None, Masked]]) -> Masked:
     """Returns the first of the lines that say most about a fault, or else the last line. Each comes with its time.
-    Passwords in it are masked."""
-    from agent.process.system.passwords import without_passwords  # late: an idle agent has no failure
-
+    Secrets and passwords in it are masked."""
     texts = [(at_ms, _message(line)) for at_ms, line in lines]
     told = [each for each in texts if not _NO_CAUSE.search(each[1])] or [
         each for each in texts if each[1].strip()
     ]
     if not told:
-        return ""
+        return mask(Source.QUOTED_LOG, "")
     end_ms = told[-1][0]
     last = [(at_ms, text) for at_ms, text in told if not (end_ms and at_ms) or end_ms - at_ms <= LAST_MS]
     best = (max((text for _, text in some), key=_weight) for some in (last, told))
     final = told[-1][1].strip()
     cause = next(filter(_weight, best), final).strip()
     # a program's last words may repeat an error, and say more
-    return without_passwords(final if cause in final else cause)
+    return mask(Source.QUOTED_LOG, final if cause in final else cause)
 
 
 def names_a_fault(line: str) -> bool:

@@ -1,15 +1,11 @@
-"""Takes secrets out of text: known values, and what looks like a password. Pure."""
+"""Patterns for text that looks like a password. The agent applies them only through `agent.process.masking`. Pure."""
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Callable, Iterable
-from urllib.parse import quote
+from functools import lru_cache
 
 HIDDEN = "•••"
-LEAST_CHARS = 4
-"""A shorter secret is not masked: it would match in other words, too."""
 WORDS = r"pass(?:word|wd|phrase)?|pwd|secret|token|api[-_]?key|access[-_]?key|private[-_]?key|credentials?"
 _VALUE = r"""("[^"]*"|'[^']*'|[^\s,;&]+)"""
 _REST = r"""([^\s"']+)"""
@@ -40,6 +36,7 @@ FORMS = tuple(
     )
 )
 """Ways to write a secret in a text. The only group of each is the secret."""
+_URL_KEY = re.compile(r"(?i)[?&;](?:[\w-]*(?:key|auth)|appid|code|jwt|pw)=([^&#]+)")
 _BEFORE_PROSE = re.compile(r"(?::|Bearer|Basic)\s+\Z")
 _PROSE = re.compile(r"[A-Za-z][a-z']*[.:]?|\d{1,3}")
 
@@ -65,11 +62,7 @@ def without_passwords(line: str) -> str:
     return line
 
 
-def masker(secrets: Iterable[str]) -> Callable[[str], str]:
-    """Returns a function that masks each line of these values in a text, also as a URL or JSON has it."""
-    lines = {line.strip() for secret in secrets for line in secret.splitlines()}
-    lines |= {line.partition(" ")[2] for line in lines if line.startswith(("Bearer ", "Basic "))}
-    lines = {line for line in lines if len(line) >= LEAST_CHARS}
-    forms = {form for line in lines for form in (line, quote(line, safe=""), json.dumps(line)[1:-1])}
-    pattern = re.compile("|".join(map(re.escape, sorted(forms, key=len, reverse=True))) or "(?!)")
-    return lambda text: pattern.sub(HIDDEN, text)
+@lru_cache(1024)
+def without_url_keys(url: str) -> str:
+    """Returns a URL without the keys and tokens in its path and query. Cached, because each list of checks needs it."""
+    return _URL_KEY.sub(hide, without_passwords(url))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.programs.copies.copy_files import PART_BYTES
 from agent.programs.copies.last_copies import LastCopies, Part
-from agent.programs.supervisor.log_line import LogLine
+from agent.programs.supervisor.log_line import LogLine, log_line
 from discovery.bounded_dict import BoundedDict
 from discovery.member import Member
 from discovery.token_bucket import TokenBucket
@@ -55,7 +55,7 @@ def decode_lines(data: bytes) -> Iterator[LogLine]:
     """Yields the lines of a copy."""
     for row in data.decode("utf-8", "replace").splitlines():
         at_ms, _, text = row.partition(" ")
-        yield LogLine(int(at_ms) or None if at_ms.isdecimal() else None, text)
+        yield log_line(int(at_ms) or None if at_ms.isdecimal() else None, text)
 
 
 class Shares:

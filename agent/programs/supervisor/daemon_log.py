@@ -10,7 +10,7 @@ import contextlib
 import os
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from itertools import islice
 from pathlib import Path
 
@@ -18,9 +18,8 @@ from agent.host.log_query import escaped
 from agent.process.host_text import host_text
 from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.process.system.small_files import write_file
-from agent.process.system.textfiles import strip_colours
 from agent.programs.supervisor import safe_files
-from agent.programs.supervisor.log_line import LogLine, masked
+from agent.programs.supervisor.log_line import LogLine, log_line
 from agent.programs.supervisor.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
 from agent.programs.supervisor.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
 
@@ -54,8 +53,6 @@ class DaemonLog:
         self._on_follow = on_follow
         self._wall_ms = wall_ms
         self._rotate_bytes = rotate_bytes
-        self.secrets: Collection[str] = ()
-        """Values of the daemon's secrets."""
         self._lines: deque[LogLine] = deque()
         self._lines_bytes = 0
         self.added = 0
@@ -153,7 +150,7 @@ class DaemonLog:
         if size < self._offset:
             self._reset(self.file)
             if self._fd is not None:
-                self._add(LogLine(self._wall_ms(), "… this log was emptied"))
+                self._add(log_line(self._wall_ms(), "… this log was emptied"))
         self._read(size)
         if size - self._data_begin >= self._rotate_bytes and not self._file_readers:
             self._start_rotation()
@@ -181,7 +178,7 @@ class DaemonLog:
         """Returns the last line if it has no end yet."""
         if not self._partial_line:
             return []
-        return [LogLine(self._wall_ms(), escaped(host_text(bytes(self._partial_line))))]
+        return [decode_line(self._wall_ms(), self._partial_line)]
 
     def tail(self, limit: int) -> list[LogLine]:
         """Returns the last `limit` lines, oldest first. A line without its end yet comes last."""
@@ -214,9 +211,7 @@ class DaemonLog:
 
     def cause(self, limit: int = 120) -> str:
         """Returns the line that says why the program has failed, without secrets, and cut to `limit` characters."""
-        text = cause_line(
-            (each.at_ms, masked(strip_colours(each.line), self.secrets)) for each in self.tail(LINES_READ)
-        ).strip()
+        text = cause_line((each.at_ms, each.line) for each in self.tail(LINES_READ)).strip()
         return text if len(text) <= limit else text[: limit - 1] + "…"
 
     async def flush(self) -> None:
@@ -269,7 +264,7 @@ class DaemonLog:
                 f"its log was {change}: new output is still shown, and the next start creates the file again"
             )
             self._add(
-                LogLine(self._wall_ms(), f"… the file of this log was {change}; new output is still shown")
+                log_line(self._wall_ms(), f"… the file of this log was {change}; new output is still shown")
             )
 
     def _reload(self) -> None:
@@ -303,7 +298,7 @@ class DaemonLog:
             self._offset += skipped
             self._is_cut = True
             self._partial_line, self._skip_line = b"", True
-            self._add(LogLine(at_ms, f"… {skipped:,} bytes not shown; they are in the file"))
+            self._add(log_line(at_ms, f"… {skipped:,} bytes not shown; they are in the file"))
         try:
             with os.fdopen(self._open_to_read(), "rb") as file:
                 file.seek(self._offset)
@@ -323,12 +318,12 @@ class DaemonLog:
             if self._skip_line:
                 self._skip_line = False
             else:
-                self._add(LogLine(at_ms, decode_line(line)))
+                self._add(decode_line(at_ms, line))
         if self._skip_line:
             return
         self._partial_line += rest
         if len(self._partial_line) > LINE_MAX_BYTES:
-            self._add(LogLine(at_ms, decode_line(self._partial_line)))
+            self._add(decode_line(at_ms, self._partial_line))
             self._partial_line, self._skip_line = b"", True
 
     def _add(self, line: LogLine) -> None:
@@ -407,7 +402,7 @@ class _Follower:
         self._lines.clear()
         self._dropped = 0
         if dropped:
-            lines.insert(0, LogLine(wall_ms(), f"… {dropped:,} lines not shown: this reader was too slow"))
+            lines.insert(0, log_line(wall_ms(), f"… {dropped:,} lines not shown: this reader was too slow"))
         return lines
 
 
@@ -415,7 +410,7 @@ def _file_id(info: os.stat_result) -> FileId:
     return info.st_dev, info.st_ino
 
 
-def decode_line(line: bytes) -> str:
-    """Returns a line of the file as text, escaped and cut to 16 KiB."""
+def decode_line(at_ms: int | None, line: bytes) -> LogLine:
+    """Returns a line of the file as text: escaped, masked and cut to 16 KiB."""
     text = host_text(line[:LINE_MAX_BYTES].removesuffix(b"\r"))
-    return escaped(text) + ("…" if len(line) > LINE_MAX_BYTES else "")
+    return log_line(at_ms, escaped(text), is_truncated=len(line) > LINE_MAX_BYTES)

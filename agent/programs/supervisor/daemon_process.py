@@ -85,7 +85,6 @@ class DaemonProcess:
         """True once the daemon has reported that it saves snapshots."""
         self.notify_socket: NotifySocket | None = None
         self.log = log
-        log.secrets = context.secrets_of(run.spec).values()
         self._context = context
         self._loop = asyncio.get_running_loop()
         self._leader_fd: int | None = None

@@ -3,12 +3,13 @@ nothing, and a loud one little. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
+from agent.process.masking import Masked, Source, mask
 from agent.process.system.log_levels import level_of
 from agent.process.system.textfiles import strip_colours
-from agent.programs.supervisor.log_line import LogLine, masked
+from agent.programs.supervisor.log_line import LogLine
 
 WINDOW_MS = 60_000
 SAMPLE_LINES = 200
@@ -21,13 +22,11 @@ TEXT_MAX = 160
 
 class ErrorRate(NamedTuple):
     per_min: int
-    last_error: str | None
+    last_error: Masked | None
     """The newest error if the program logs more errors than anything else; None for a program that works."""
 
 
-def error_rate(
-    lines: Sequence[LogLine], now_ms: int, began_ms: int = 0, secrets: Iterable[str] = ()
-) -> ErrorRate:
+def error_rate(lines: Sequence[LogLine], now_ms: int, began_ms: int = 0) -> ErrorRate:
     """Returns the errors a minute in the newest lines, which are sorted by time. Those from before `began_ms`, when the
     present run of the daemon began, don't count."""
     errors = others = 0
@@ -47,4 +46,4 @@ def error_rate(
             oldest_ms = lines[-SAMPLE_LINES].at_ms or oldest_ms
     per_min = round(errors * WINDOW_MS / max(SPAN_MIN_MS, now_ms - oldest_ms))
     fails = per_min >= FAILING_ERRORS_MIN and errors > others
-    return ErrorRate(per_min, masked(last, secrets)[:TEXT_MAX] if fails else None)
+    return ErrorRate(per_min, mask(Source.QUOTED_LOG, last, max_chars=TEXT_MAX) if fails else None)

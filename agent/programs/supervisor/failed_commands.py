@@ -14,6 +14,7 @@ from agent.core.ops.message import is_op_id
 from agent.core.rights import COMMAND_LOG_PREFIX
 from agent.host.log_query import escaped
 from agent.process.host_text import host_text
+from agent.process.masking import Source, mask
 from agent.process.system.small_files import write_file
 
 LOG_PREFIX = COMMAND_LOG_PREFIX
@@ -27,8 +28,9 @@ LINES_MAX, BYTES_MAX = 100, 16 * 2**10
 
 def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
     """Keeps the end of what a command has printed. An OSError is ignored: the command is on record all the same."""
-    cut = output[-BYTES_MAX:]
-    lines = [escaped(host_text(line)) for line in cut.splitlines()[-LINES_MAX:]]
+    masked = mask(Source.FAILED_COMMAND, host_text(output))
+    tail = masked.encode()[-BYTES_MAX:]
+    lines = [escaped(host_text(line)) for line in tail.splitlines()[-LINES_MAX:]]
     if not lines:
         return
     with contextlib.suppress(OSError):

@@ -11,12 +11,12 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from agent.host.log_query import escaped
+from agent.process.masking import Source, mask_last_line
 from agent.process.process_id import ProcessEnd
 from agent.process.program import Account, Program
 from agent.process.run_program import START_ERRORS, Child, run_to_end, start_program
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.supervisor.exec_errors import start_error
-from agent.programs.supervisor.log_line import masked
 from agent.spec.spec_file import DaemonSpec
 
 WITHHELD = re.compile(
@@ -140,6 +140,4 @@ async def run_command(
         return None, ""
     except START_ERRORS as error:
         raise DispatchError(await start_error(program, error)) from error
-    output = masked(output, (env.get(variable, "") for variable in spec.secrets))
-    lines = output.strip()[-LINE_MAX_CHARS:].splitlines()
-    return end, escaped(lines[-1].strip()) if lines else ""
+    return end, escaped(mask_last_line(Source.DAEMON_COMMAND, output, max_chars=LINE_MAX_CHARS))

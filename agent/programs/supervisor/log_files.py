@@ -199,5 +199,5 @@ def _line(numbered: tuple[int, Row | LogLine], query: LogQuery) -> LogLine:
         line = row
     else:
         file, line_end, text = row
-        line = LogLine(file.time_of(line_end), decode_line(text.removesuffix(b"\n")))
+        line = decode_line(file.time_of(line_end), text.removesuffix(b"\n"))
     return line if query.from_line is None else line._replace(number=number)

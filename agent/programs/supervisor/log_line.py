@@ -1,9 +1,9 @@
 """A line of a daemon's output. Separate from `daemon_log`, which an agent without daemons doesn't load."""
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from agent.core.api.logs import SentLine
+from agent.process.masking import Masked, Source, mask
 
 
 class LogLine(NamedTuple):
@@ -12,7 +12,7 @@ class LogLine(NamedTuple):
     That is up to a second after it was written. None for a line that was written while no agent ran."""
 
     at_ms: int | None
-    line: str
+    line: Masked
     number: int | None = None
     """Its place in the log, where that was asked for."""
 
@@ -22,8 +22,6 @@ class LogLine(NamedTuple):
         return data if self.number is None else {**data, "number": self.number}
 
 
-def masked(text: str, secrets: Iterable[str]) -> str:
-    """Returns a daemon's output without secrets and passwords, to be quoted in a reason. Reasons reach every role."""
-    from agent.process.system.passwords import masker, without_passwords  # late: most daemons never fail
-
-    return without_passwords(masker(secrets)(text))
+def log_line(at_ms: int | None, text: str, *, is_truncated: bool = False) -> LogLine:
+    """Returns a line of a daemon's log with its secrets masked."""
+    return LogLine(at_ms, mask(Source.DAEMON_LOG, text, is_truncated=is_truncated))

@@ -20,7 +20,7 @@ import msgspec
 from agent.core.daemon_health import DaemonHealth
 from agent.process.event_log import plain
 from agent.process.host_text import host_text
-from agent.process.log_masking import mask_known_secrets
+from agent.process.masking import Masked, Source, mask
 from agent.process.sd_notify import abstract_address
 
 DATAGRAM_MAX_BYTES = 4096
@@ -114,9 +114,9 @@ def parse(data: bytes) -> tuple[Notification, int]:
     return Notification(**fields), invalid  # type: ignore[arg-type]
 
 
-def _safe_text(text: str) -> str:
+def _safe_text(text: str) -> Masked:
     """Returns a daemon's text without secrets and control characters. The text reaches every role, and notifications."""
-    return plain(mask_known_secrets(text))
+    return mask(Source.DAEMON_STATUS, plain(text))
 
 
 def _number(text: str, maximum: int) -> int:

@@ -9,7 +9,7 @@ from agent.core.quantities import DEADLINE_MAX_MS
 from agent.jobs.gate_conditions import UnmetCondition
 from agent.jobs.host_turn import last_line, last_lines
 from agent.jobs.turn_state import TurnState, stored_turns
-from agent.process.log_masking import remember_secret
+from agent.process.masking import remember_secret
 from discovery.errors import Refused
 from discovery.lifecycle import State
 from tests.agent.jobs.fake_host import exited

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.metrics.ping_urls import Ping, masked, read_healthchecks, read_kuma
+from agent.metrics.ping_urls import Ping, read_healthchecks, read_kuma
 
 
 @pytest.mark.parametrize(
@@ -52,8 +52,3 @@ def test_other_ending_is_no_report(ending: str) -> None:
 )
 def test_query_of_kuma_names_event_and_output(query: str, event: str, output: str) -> None:
     assert read_kuma("", query) == Ping(event, output.encode())
-
-
-def test_output_loses_its_token_and_those_of_other_ping_urls() -> None:
-    output = b"own-token-1 to http://h/api/push/Abcdef12345?status=up and /ping/ok"
-    assert masked(output, "own-token-1") == b"*** to http://h/api/push/***?status=up and /ping/ok"

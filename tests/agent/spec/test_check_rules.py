@@ -7,7 +7,8 @@ import subprocess
 import pytest
 
 from agent.checks.probers import Host
-from agent.spec.check_rules import every_ms, grace_ms, http_statuses, masked_url, period_ms, timeout_ms
+from agent.process.masking import Source, mask
+from agent.spec.check_rules import every_ms, grace_ms, http_statuses, period_ms, timeout_ms
 from agent.spec.check_warnings import check_warnings
 from agent.spec.compat import key_since_0_6, unsupported_keys
 from agent.spec.compat_0_4 import newer_parts
@@ -213,4 +214,4 @@ def test_status_range_is_expanded_and_needs_0_6() -> None:
 )
 def test_key_in_url_is_masked(path: str) -> None:
     url = f"https://shop.example/{path}"
-    assert masked_url(url.format("s3cret12345")) == url.format("•••")
+    assert mask(Source.CHECK_URL, url.format("s3cret12345")) == url.format("•••")

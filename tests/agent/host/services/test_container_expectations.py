@@ -17,7 +17,7 @@ from agent.host.services.docker_api import DockerApi
 from agent.host.services.engine_sockets import EngineSockets
 from agent.host.services.expectations import Expectations
 from agent.host.services.failing import FailingServices
-from agent.process import log_masking
+from agent.process import masking
 from tests.agent.host.services.fake_engine import ID, FakeEngine, container_engine
 
 NEVER = "0001-01-01T00:00:00Z"
@@ -168,8 +168,8 @@ def test_paused_container_is_a_note(host):
     assert host.problems() == [("note", "paused on its host")]
 
 
-def test_quoted_output_is_masked_and_an_unhealthy_container_quotes_only_its_check(host, monkeypatch):
-    monkeypatch.setattr(log_masking, "_spellings", ("hunter22",))
+def test_quoted_output_is_masked_and_an_unhealthy_container_quotes_only_its_check(host):
+    masking.remember_secret(b"hunter22")
     host.engine.log = [(1, b"2026-01-02T03:04:05Z cannot use hunter22\n")]
     host.engine.state["FinishedAt"] = ago(4000)
     host.engine.state["Health"] = {"Status": "unhealthy", "Log": [{"Output": "hunter22 was refused"}]}

@@ -15,6 +15,7 @@ from agent.host.services.host_services import HostServices
 from agent.host.services.systemd_dbus import Bus
 from agent.host.services.user_connection import UserConnection, connect_to_user
 from agent.jobs.service_scan import scan_services
+from agent.process.masking import remember_secret
 from agent.process.process_id import boot_id
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd
@@ -106,8 +107,8 @@ def test_socket_of_another_user_is_refused(ann, socket_folder):
         ann.run(connect_to_user(socket_folder / "private", os.geteuid() + 1))
 
 
-def test_stored_secret_in_the_quoted_journal_line_is_masked(ann, monkeypatch):
-    monkeypatch.setattr("agent.process.log_masking._spellings", ("database",))
+def test_stored_secret_in_the_quoted_journal_line_is_masked(ann):
+    remember_secret(b"database")
     assert ann.failing() == [("ann+sync.service", "exit status 2: no •••")]
 
 

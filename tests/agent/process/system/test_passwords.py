@@ -10,14 +10,14 @@ from agent.checks.heartbeat_runs import with_report
 from agent.checks.reports import Runs
 from agent.process.home.heartbeat_spool import Report
 from agent.process.system.cause_line import cause_line
-from agent.process.system.passwords import masker, without_passwords
-from agent.programs.supervisor.log_line import masked
+from agent.process.system.passwords import without_passwords
 from agent.views.plain_text import without_signs
 
 LEAKS = (
     "Fatal: unable to open rest:https://backup:s3cr3t-Horse@nas:8000/: refused",
     "pg_dump: error: postgresql://shop:s3cr3t-Horse@db/shop",
     "curl: (22) http://nas:9100/ping/s3cr3t-Horse/fail",
+    "borgmatic: pinging http://nas/api/push/s3cr3t-Horse?status=up",
     "GET /v1?api_key=s3cr3t-Horse failed",
     "failed: mysqldump -u root -ps3cr3t-Horse shop",
     "Authorization: Bearer s3cr3t-Horse was refused",
@@ -29,7 +29,7 @@ def test_password_in_output_reaches_no_reason_and_no_message(line: str) -> None:
     alert = Alert(id="a", name="job failed", row="1", subject="backup", began_ms=0, text=line, details=[line])
     texts = [make_digest([(alert, "firing")] * count, "lab", 1).text for count in (1, 2)]
     runs = with_report(Runs(), Report(name="b", started_at_ms=0, ended_at_ms=1, status=1, lines=(line,)), 1)
-    for text in (*texts, runs.detail, *runs.lines, cause_line([(None, line)]), masked(line, ())):
+    for text in (*texts, runs.detail, *runs.lines, cause_line([(None, line)])):
         assert "s3cr3t" not in text and "•••" in text and line[:4] in text
 
 
@@ -49,9 +49,3 @@ def test_cause_of_a_failure_stays(line: str) -> None:
 
 def test_plain_text_shows_that_a_password_was_masked() -> None:
     assert without_signs(without_passwords("postgres://me:horse@db")) == "postgres://me:***@db"
-
-
-def test_known_value_is_masked_in_each_form_unless_it_is_too_short() -> None:
-    mask = masker(['a "b"/c', "Bearer horse", "line one\nline two", "no"])
-    assert mask(r'a "b"/c, a%20%22b%22%2Fc, a \"b\"/c, horse, line two, no') == "•••, " * 5 + "no"
-    assert masker([])("text") == "text"

@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.core.daemon_health import DaemonHealth
-from agent.process.log_masking import remember_secret
+from agent.process.masking import remember_secret
 from agent.programs.supervisor import notify_socket
 from agent.programs.supervisor.notify_socket import Notification, parse, socket_name
 from tests.agent.programs.supervisor.supervisor_fixture import (

@@ -1,0 +1,238 @@
+"""Masks secrets in text from outside the agent, before that text is stored or sent.
+
+Call `mask` where the text enters, and before anything splits or truncates a line: half a secret is not recognised. The
+known secrets are global, as `logging` is, because every log line of the process has to be masked. This module doesn't log,
+because the log handlers call it.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Collection
+from enum import Enum, Flag, auto, unique
+from typing import NamedTuple, NewType
+from urllib.parse import quote, unquote
+
+from agent.process.host_text import host_text
+
+Masked = NewType("Masked", str)
+"""Text that `mask` has returned. Fields that hold a program's output have this type, so mypy rejects raw text."""
+
+HIDDEN = "•••"
+SECRET_MIN_CHARS = 4
+"""A shorter secret is not masked, because it would match inside ordinary words."""
+SECRETS_MAX = 1024
+"""Number of secrets remembered. Replaced secrets stay masked, because a running daemon may still use the old value."""
+QUOTE_MAX_CHARS = 1000
+"""Length to which a text is truncated before the search for passwords, whose patterns backtrack."""
+ADDRESS_SCHEMES = frozenset({"http", "https", "tcp", "tls", "dns", "ping", "nats", "json", "jsons"})
+"""URL schemes whose host is an address. In other contact URLs, such as tgram://, the host is a token."""
+
+_URL = re.compile(r"\b([A-Za-z][A-Za-z0-9]{0,31})://(\S+)")
+_AUTHORITY_END = re.compile(r"[/?#]|\Z")
+_URL_TOKEN = re.compile(r"[\w%~+-]{12,}")
+_INVITATION = re.compile(r"qd1_[\w-]+")
+_AUTHORIZATION = re.compile(r"\b(Bearer|Basic) [\w.~+/=-]{8,}")
+_BASE64 = re.compile(r"[A-Za-z0-9+/]{32}")
+_MAY_HOLD_KEY = re.compile(r"(?i)[=@]|hook|hc-ping|telegram|[\w-]{20}|/(ping|push)/")
+
+
+class Hide(Flag):
+    """The kinds of text that are masked in a source."""
+
+    SECRETS = 0
+    """The secrets and contacts that this node holds. They are masked in every source."""
+    PASSWORDS = auto()
+    """Text that looks like a password. For text that reaches every role or a contact; a log would lose too much."""
+    URLS = auto()
+    """Invitations, authorization values, and all of a URL except its host."""
+    URL_KEYS = auto()
+    """Keys and tokens in a text that is a single URL."""
+
+
+_QUOTE = Hide.SECRETS | Hide.PASSWORDS
+
+
+@unique
+class Source(Enum):
+    """Every source of text that may hold a secret. `tests/fleet/test_masking.py` fails until it feeds each one."""
+
+    DAEMON_LOG = "a line of a daemon's log", Hide.SECRETS
+    UNIT_LOG = "a line of the systemd journal", Hide.SECRETS
+    CONTAINER_LOG = "a line of a container's log", Hide.SECRETS
+    KERNEL_LOG = "an error of the kernel", Hide.SECRETS
+    COMMAND_LINE = "the command line of a process", Hide.SECRETS
+    JOB_OUTPUT = "the last lines of a job's command", Hide.SECRETS
+    FAILED_COMMAND = "the output that is kept of a failed command", Hide.SECRETS
+    SETTING = "the value of a setting", Hide.SECRETS
+    INCIDENT_FILE = "any text in a response for an incident file", Hide.SECRETS
+    QUOTED_LOG = "a log line that is quoted in a reason", _QUOTE
+    DAEMON_STATUS = "the status or health that a daemon reports", _QUOTE
+    DAEMON_COMMAND = "the output of a daemon's health check or hook", _QUOTE
+    CONTAINER_STATE = "an error of a container engine, or the output of a health check", _QUOTE
+    COMMAND_CHECK = "the output of a command check", _QUOTE
+    HEARTBEAT = "the output of a heartbeat's job", _QUOTE
+    UNDO_COMMAND = "the output of a command that rolls back a change", _QUOTE
+    PACKAGE_MANAGER = "an error of apt or dnf", Hide.SECRETS
+    HOST_COMMAND = "the error of a reader or tool, or of a reboot or update command", _QUOTE
+    ALERT_PROGRAM = "the error of a program that receives alerts", _QUOTE
+    NOTIFICATION = "a line of a notification, which may quote a host that holds no secrets", _QUOTE
+    CHECK_URL = "the URL of a check", Hide.SECRETS | Hide.URL_KEYS
+    LOGGED_EVENT = "an event, as it is written to the agent's log", Hide.SECRETS | Hide.URLS
+    MESSAGE = "the message of a log record or an exception", _QUOTE | Hide.URLS
+
+    def __init__(self, description: str, hide: Hide) -> None:
+        # Evaluated once, because a test of a Flag takes longer than masking a log line.
+        self.hides_passwords = Hide.PASSWORDS in hide
+        self.hides_urls = Hide.URLS in hide
+        self.hides_url_keys = Hide.URL_KEYS in hide
+
+
+class _Spellings(NamedTuple):
+    """All spellings of all known secrets, longest first."""
+
+    every: tuple[str, ...] = ()
+    without_base64: tuple[str, ...] = ()
+    """Enough for a text without base64. This saves a search for each of the many lines of a private key."""
+
+
+_spellings_by_secret: dict[str, set[str]] = {}
+_spellings = _Spellings()
+"""Replaced as a whole, because other threads mask too."""
+
+
+def remember_secret(value: bytes) -> None:
+    """Masks a secret or a contact URL in all later text of this process."""
+    global _spellings
+    secret = host_text(value)
+    _spellings_by_secret.pop(secret, None)
+    _spellings_by_secret[secret] = _spellings_of(secret)
+    if len(_spellings_by_secret) > SECRETS_MAX:
+        oldest = next(iter(_spellings_by_secret))
+        del _spellings_by_secret[oldest]
+    every = sorted(set[str]().union(*_spellings_by_secret.values()), key=len, reverse=True)
+    without_base64 = [spelling for spelling in every if not _BASE64.search(spelling)]
+    _spellings = _Spellings(tuple(every), tuple(without_base64))
+
+
+def _spellings_of(secret: str) -> set[str]:
+    """Returns the lines and credentials of a secret, verbatim and escaped. No spelling has a line break, so a text may be
+    split into lines before it is masked."""
+    pieces = {line.strip() for line in secret.splitlines()}
+    if secret.startswith(("Bearer ", "Basic ")):
+        pieces.add(secret.splitlines()[0].partition(" ")[2].strip())
+    url = _URL.fullmatch(secret.strip())
+    if url is not None:
+        pieces |= _url_credentials(url[2])
+    spellings = set()
+    for piece in pieces:
+        if len(piece) < SECRET_MIN_CHARS:
+            continue
+        spellings |= {piece, quote(piece, safe=""), json.dumps(piece)[1:-1]}
+        spellings |= {repr(piece)[1:-1], repr(piece.encode())[2:-1]}
+        # Readers expand, drop or collapse whitespace to make a line printable.
+        spellings |= {piece.replace("\t", "    "), piece.replace("\t", ""), " ".join(piece.split())}
+    return {spelling for spelling in spellings if len(spelling) >= SECRET_MIN_CHARS}
+
+
+def _url_credentials(after_scheme: str) -> set[str]:
+    """Returns the parts of a URL that a server may echo: tokens, the password, and the Basic authorization value."""
+    authority, _, path = after_scheme.partition("/")
+    login, _, host = authority.rpartition("@")
+    credentials = set(_URL_TOKEN.findall(f"{login}/{path}"))
+    domain = host.partition("?")[0]
+    for token in _URL_TOKEN.findall(host):
+        # A word of a domain name, such as that of a company, is in many log lines.
+        is_domain_word = "." in domain and token in domain and token.replace("-", "").isalpha()
+        if not is_domain_word:
+            credentials.add(token)
+    if login:
+        credentials.add(login.partition(":")[2])
+        credentials.add(base64.b64encode(unquote(login).encode()).decode())
+    return credentials | {unquote(each) for each in credentials}
+
+
+def mask(
+    source: Source,
+    text: str,
+    *,
+    max_chars: int | None = None,
+    is_truncated: bool = False,
+    public_names: Collection[str] = (),
+) -> Masked:
+    """Returns a text without the secrets that `source` hides, and then truncated to `max_chars`.
+
+    `is_truncated` says that the reader had to cut off the end of the text, possibly inside a secret. A secret that is part
+    of one of the `public_names`, such as a unit's name, stays: masking it would hide the name and reveal the secret."""
+    text = _hide_secrets(text, public_names)
+    if is_truncated:
+        text = _without_end(text)
+    if source.hides_urls:
+        text = _URL.sub(_shorten_url, text)
+        text = _INVITATION.sub(f"qd1_{HIDDEN}", text)
+        text = _AUTHORIZATION.sub(rf"\1 {HIDDEN}", text)
+    # The patterns are imported late: an idle agent, and one with only ordinary URLs, saves their memory.
+    if source.hides_url_keys and _MAY_HOLD_KEY.search(text):
+        from agent.process.system.passwords import without_url_keys
+
+        text = without_url_keys(text)
+    if source.hides_passwords:
+        from agent.process.system.passwords import without_passwords
+
+        text = without_passwords(text[:QUOTE_MAX_CHARS])
+    return Masked(text[:max_chars])
+
+
+def mask_message(text: str) -> Masked:
+    """Returns the masked message of a log record or an exception."""
+    return mask(Source.MESSAGE, text)
+
+
+def mask_last_line(source: Source, output: str, *, max_chars: int | None = None) -> Masked:
+    """Returns the last line of a program's output that isn't blank, masked; empty if there is none."""
+    lines = output.rstrip().splitlines()
+    last_line = lines[-1].strip() if lines else ""
+    return mask(source, last_line, max_chars=max_chars)
+
+
+def without_first_line(tail: bytes) -> bytes:
+    """Returns the end of a truncated output without its first line, which may begin inside a secret."""
+    return b"".join(tail.splitlines(keepends=True)[1:])
+
+
+def _hide_secrets(text: str, public_names: Collection[str]) -> str:
+    spellings = _spellings.every
+    if len(_spellings.without_base64) < len(spellings) and not _BASE64.search(text):
+        spellings = _spellings.without_base64
+    for spelling in spellings:
+        if spelling in text and not any(spelling in name for name in public_names):
+            text = text.replace(spelling, HIDDEN)
+    return text
+
+
+def _without_end(text: str) -> str:
+    """Replaces as much of a truncated text's end as the longest secret has with an ellipsis.
+
+    Removing only an end that matches the start of a secret would let a writer guess the secret character by character."""
+    longest = len(_spellings.every[0]) if _spellings.every else 0
+    return text[: max(0, len(text) - longest)] + "…"
+
+
+def _shorten_url(url: re.Match[str]) -> str:
+    """Returns a URL without its login, path and query. A contact URL loses its host too."""
+    scheme = url[1]
+    if scheme in ("unix", "file"):
+        return url[0]
+    address = url[2].rstrip("'\".,:;)")
+    punctuation = url[2][len(address) :]
+    authority = _AUTHORITY_END.split(address, maxsplit=1)[0]
+    path = address[len(authority) :]
+    # With an @ in the path, the apparent host may be the start of a password that contains a slash.
+    if scheme.lower() not in ADDRESS_SCHEMES or "@" in path:
+        return f"{scheme}://{HIDDEN}{punctuation}"
+    if path not in ("", "/"):
+        path = f"/{HIDDEN}"
+    host = authority.rpartition("@")[2]
+    return f"{scheme}://{host}{path}{punctuation}"
