@@ -45,7 +45,7 @@ def alert_title(alert: Alert, kind: str = FIRING) -> str:
     suffix = ", removed" if kind == RESOLVED and alert.removed else ""
     if alert.cause == CUT_OFF and alert.title:
         return prefix + _fitted(clean(alert.title), TITLE_CHARS - len(prefix + suffix)) + suffix
-    return title_of(alert.name, alert.title or alert.subject, prefix, suffix)
+    return title_of(alert.name, _mask_line(alert, alert.title or alert.subject), prefix, suffix)
 
 
 def _sentence(alert: Alert, kind: str) -> str:
@@ -70,7 +70,10 @@ def _short_sentence(alert: Alert, kind: str) -> str:
 
 def _mask_line(alert: Alert, line: str) -> Masked:
     """Masks a line again, because it may quote a host that holds no secrets or runs an older version."""
-    names = [alert.name, alert.subject, alert.node or ""]
+    names = [alert.name, alert.node or ""]
+    is_subject_a_name = " " not in alert.subject  # otherwise it may be a command line
+    if is_subject_a_name:
+        names.append(alert.subject)
     return mask(Source.NOTIFICATION, line, public_names=names)
 
 
@@ -122,7 +125,7 @@ def make_notification(
         "name": alert.name,
         "mesh": mesh,
         "node": alert.node,
-        "subject": alert.subject,
+        "subject": _mask_line(alert, alert.subject),
         "title": title,
         "text": "\n".join([*lines, *footer[:-1]]),
         "state": state,

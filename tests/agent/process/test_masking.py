@@ -121,3 +121,10 @@ def test_notification_masks_the_text_of_another_host_but_keeps_the_subject() -> 
     alert = Alert(id="a", name="failed", row="1", subject="postgresql.service", began_ms=0, text=text)
     notification = make_digest([(alert, "firing")], "lab", 1)
     assert notification.fields["text"] == "postgresql.service failed: ••• was refused"
+
+
+def test_notification_masks_a_subject_that_is_a_command_line() -> None:
+    remember_secret(b"blue-horse")
+    command = "login --as blue-horse"
+    alert = Alert(id="a", name="undone", row="1", subject=command, began_ms=0, text=f"{command} was undone")
+    assert "horse" not in str(make_digest([(alert, "firing")], "lab", 1))
