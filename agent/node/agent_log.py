@@ -43,7 +43,7 @@ class AgentLog(logging.Handler):
     def install(self, level_name: str) -> None:
         """Makes this handler receive the process's log records and the uncaught exceptions of its threads."""
         # Masking needs this module, and an agent that has run out of file descriptors could not import it.
-        importlib.import_module("agent.process.system.passwords")
+        importlib.import_module("agent.process.passwords")
         if is_verbose():  # started as `qd -v agent`
             level_name = "debug"
         install_handler(self, logging.getLevelNamesMapping()[level_name.upper()])

@@ -35,7 +35,7 @@ _AUTHORITY_END = re.compile(r"[/?#]|\Z")
 _URL_TOKEN = re.compile(r"[\w%~+-]{12,}")
 _INVITATION = re.compile(r"qd1_[\w-]+")
 _AUTHORIZATION = re.compile(r"\b(Bearer|Basic) [\w.~+/=-]{8,}")
-_BASE64 = re.compile(r"[A-Za-z0-9+/]{32}")
+_BASE64 = re.compile(r"(?<![A-Za-z0-9+/])[A-Za-z0-9+/]{32}")
 _MAY_HOLD_KEY = re.compile(r"(?i)[=@]|hook|hc-ping|telegram|[\w-]{20}|/(ping|push)/")
 
 
@@ -175,11 +175,11 @@ def mask(
         text = _AUTHORIZATION.sub(rf"\1 {HIDDEN}", text)
     # The patterns are imported late: an idle agent, and one with only ordinary URLs, saves their memory.
     if source.hides_url_keys and _MAY_HOLD_KEY.search(text):
-        from agent.process.system.passwords import without_url_keys
+        from agent.process.passwords import without_url_keys
 
         text = without_url_keys(text)
     if source.hides_passwords:
-        from agent.process.system.passwords import without_passwords
+        from agent.process.passwords import without_passwords
 
         text = without_passwords(text[:QUOTE_MAX_CHARS])
     return Masked(text[:max_chars])

@@ -11,8 +11,8 @@ from urllib.parse import unquote
 
 from agent.core.formatting import mappings
 from agent.process.masking import SECRET_MIN_CHARS
-from agent.process.system.passwords import FORMS, WORDS, hide
-from agent.process.system.passwords import HIDDEN as HIDDEN
+from agent.process.passwords import FORMS, WORDS, hide
+from agent.process.passwords import HIDDEN as HIDDEN
 
 RANDOM_CHARS = 12
 """Length from which a value with letters and digits counts as a secret, whatever its name."""

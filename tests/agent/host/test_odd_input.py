@@ -158,7 +158,7 @@ def test_lines_of_logs_are_safe_to_send_and_show(text: bytes, at: bytes) -> None
     )
     assert all(line.at_ms is None or 0 <= line.at_ms <= LATEST_MS for line in journal)
     of_container = parse_log_line(at + b" " + text)
-    lines = [*(line.line for line in journal), of_container["line"], decode_line(text)]
+    lines = [*(line.line for line in journal), of_container["line"], decode_line(None, text).line]
     assert_sendable([journal, of_container, lines, parse_record(b"3,1,%b,-;%b" % (at, text), 0)])
     assert not any(re.search("[\x00-\x1f\x7f-\x9f]", line) for line in lines)
 
@@ -166,7 +166,7 @@ def test_lines_of_logs_are_safe_to_send_and_show(text: bytes, at: bytes) -> None
 def test_latin1_in_any_log_is_shown_as_its_byte() -> None:
     kernel = parse_record(b"3,1,0,-;caf\xe9", 0)
     assert kernel is not None
-    shown = [kernel.text, decode_line(b"caf\xe9"), parse_log_line(b"caf\xe9")["line"]]
+    shown = [kernel.text, decode_line(None, b"caf\xe9").line, parse_log_line(b"caf\xe9")["line"]]
     shown += [parse_entry(b'{"MESSAGE": [99, 97, 102, 233]}')[0].line]
     shown += [notify_socket.parse(b"STATUS=caf\xe9")[0].status]
     assert shown == ["caf\\xe9"] * 5

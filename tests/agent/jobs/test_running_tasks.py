@@ -81,6 +81,7 @@ def system(monkeypatch):
     fakes = {
         "scan_processes": lambda: made.processes,
         "command_of": made.commands.get,
+        "command_matches": lambda pid, pattern: bool(pattern.search(made.commands[pid])),
         "program_name": lambda pid: made.commands[pid].split()[0],
         "age_ms": lambda start: -start * 1000,
         "find_buses": made.buses,

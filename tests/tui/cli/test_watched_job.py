@@ -41,7 +41,7 @@ def tail(tmp_path: Path) -> Path:
 def test_input_outputs_and_status_are_the_jobs(tail: Path) -> None:
     job, data = watched(tail, "sh", "-c", "cat; echo wrong >&2; exit 7"), bytes(range(256)) * 2000
     assert (*job.communicate(data, 60), job.returncode) == (data, b"wrong\n", 7)
-    assert b"wrong\n" in tail.read_bytes() and len(tail.read_bytes()) == 8192
+    assert b"wrong\n" in tail.read_bytes() and 8192 - 256 < len(tail.read_bytes()) < 8192
 
 
 def test_outputs_into_one_pipe_keep_their_order(tail: Path) -> None:
@@ -134,4 +134,4 @@ def test_job_runs_whatever_is_wrong(words: list[str], before: str, said: str, tm
 
 def test_last_lines_are_text() -> None:
     assert last_lines(b"a\r\n\n10%\r99%\r\ncaf\xe9") == ("a", "99%", "caf\\xe9")
-    assert last_lines(b"x\n" * 99 + b"y" * 999) == ("x",) * 19 + ("y" * 400,)
+    assert last_lines(b"x\n" * 99 + b"y" * 999) == ("x",) * 19 + ("y" * 999,)

@@ -9,8 +9,8 @@ from agent.alerts.records.alert_record import Alert
 from agent.checks.heartbeat_runs import with_report
 from agent.checks.reports import Runs
 from agent.process.home.heartbeat_spool import Report
+from agent.process.passwords import without_passwords
 from agent.process.system.cause_line import cause_line
-from agent.process.system.passwords import without_passwords
 from agent.views.plain_text import without_signs
 
 LEAKS = (
