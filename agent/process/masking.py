@@ -35,7 +35,7 @@ _AUTHORITY_END = re.compile(r"[/?#]|\Z")
 _URL_TOKEN = re.compile(r"[\w%~+-]{12,}")
 _INVITATION = re.compile(r"qd1_[\w-]+")
 _AUTHORIZATION = re.compile(r"\b(Bearer|Basic) [\w.~+/=-]{8,}")
-_BASE64 = re.compile(r"(?<![A-Za-z0-9+/])[A-Za-z0-9+/]{32}")
+_BASE64 = re.compile(r"[A-Za-z0-9+/%]{32}")  # in a URL, + and / are escaped with %
 _MAY_HOLD_KEY = re.compile(r"(?i)[=@]|hook|hc-ping|telegram|[\w-]{20}|/(ping|push)/")
 
 
