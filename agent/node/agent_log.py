@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from agent.node.part_failures import REPEAT_S
 from agent.process.event_log import EventLog
-from agent.process.log_masking import mask_message
 from agent.process.log_setup import exception_of, install_handler, is_verbose, message_of
+from agent.process.masking import mask_message
 from agent.process.stack_trace import location_of, printable, stack_trace
 from agent.process.tasks import PEER_ERRORS
 from discovery.error_log import log_error
@@ -43,7 +43,7 @@ class AgentLog(logging.Handler):
     def install(self, level_name: str) -> None:
         """Makes this handler receive the process's log records and the uncaught exceptions of its threads."""
         # Masking needs this module, and an agent that has run out of file descriptors could not import it.
-        importlib.import_module("agent.process.system.passwords")
+        importlib.import_module("agent.process.passwords")
         if is_verbose():  # started as `qd -v agent`
             level_name = "debug"
         install_handler(self, logging.getLevelNamesMapping()[level_name.upper()])
