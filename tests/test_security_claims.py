@@ -15,6 +15,7 @@ from tests.manual import DOCS, ROOT, TEXTS
 PAGE = TEXTS[DOCS / "reference/security.md"]
 
 KEYS = "fleet/test_key_limits.py::"
+OPERATOR_KEYS = "fleet/test_operator_keys.py::"
 CONSOLE = "fleet/test_console_node.py::"
 LIAR = "sim/test_liar.py::"
 RELAY = "agent/mesh/network/test_relay.py::"
@@ -37,6 +38,9 @@ PING_TOKEN = KEYS + "test_ping_token_reports_only_its_heartbeat_and_reads_nothin
 CONSOLE_REFUSES = CONSOLE + "test_command_that_reaches_into_the_machine_is_refused"
 LOGS_NOT_SEARCHED = "agent/rpc/test_search_methods.py::test_node_that_shows_no_logs_does_not_search_them"
 MAX_ROLE_BLOCKS = KEYS + "test_max_role_blocks_a_node_that_calls_the_host_directly"
+STOLEN_HOST = "fleet/test_stolen_host.py::test_online_host_and_nodes_from_its_copy_get_no_login_key_or_secret"
+STOLEN_KEY = "fleet/test_stolen_key.py::test_stolen_signer_is_replaced_while_the_thief_runs_nodes"
+FIRST_KEY_LIMITS = OPERATOR_KEYS + "test_first_key_has_the_listed_role_on_every_host"
 
 CANNOT: dict[str, dict[str, list[str]]] = {
     "No key": {
@@ -86,7 +90,10 @@ CANNOT: dict[str, dict[str, list[str]]] = {
             RELAY_ONLY_TO_AGENTS,
         ],
     },
-    "A mesh's identity key": {"Sign commands": [ONLY_OPERATORS_SIGN]},
+    "A mesh's identity key": {
+        "Sign commands": [ONLY_OPERATORS_SIGN],
+        "log in to that mesh's own hosts": [STOLEN_HOST],
+    },
     "Control of a relay node": {
         "Read or modify the traffic": [
             RELAYED_TRAFFIC,
@@ -96,6 +103,9 @@ CANNOT: dict[str, dict[str, list[str]]] = {
     },
     "An unused invitation": {
         "Use it twice": ["fleet/test_admission.py::test_two_joins_with_one_token_admit_only_one"],
+        "use it after its author was revoked or its mesh key retired": [
+            OPERATOR_KEYS + "test_invitation_ends_with_its_authors_role_and_with_the_mesh_key"
+        ],
         "grant access to an operator": [
             "fleet/test_admission.py::test_invited_host_joins_and_its_node_finds_the_mesh",
             METHODS_BY_LOGIN,
@@ -116,15 +126,34 @@ CANNOT: dict[str, dict[str, list[str]]] = {
         "read or change anything else": [PING_TOKEN],
     },
     "An operator's key": {
-        "Exceed that role": [OPS_BY_SIGNER, METHODS_BY_LOGIN],
+        "Exceed that role": [OPS_BY_SIGNER, METHODS_BY_LOGIN, FIRST_KEY_LIMITS],
+        "command a mesh that doesn't list the key": [
+            OPERATOR_KEYS + "test_joining_a_colleagues_mesh_gives_the_colleague_nothing_in_a_later_mesh"
+        ],
         "use the key after its `expiry-time`": [
             OPS_BY_SIGNER,
             "fleet/test_ops.py::test_expired_operator_is_refused",
+            FIRST_KEY_LIMITS,
         ],
         "from an address outside `from=`": [OPS_BY_SIGNER],
     },
     "Root on a host": {
-        "Send commands to other hosts, unless an operator's key is stored on the host": [ONLY_OPERATORS_SIGN],
+        "Send commands to other hosts, unless an operator's key is stored on the host": [
+            ONLY_OPERATORS_SIGN,
+            "stored/test_copied_keys.py::test_upgrade_disables_the_copied_keys_and_keeps_all_others",
+            "stored/test_copied_keys.py::test_invitations_work_across_versions_and_copy_no_key",
+        ],
+        "make itself an operator of a host that it [invites](access.md#invitations)": [
+            OPERATOR_KEYS + "test_join_refuses_an_inviter_whose_genesis_has_an_extra_key"
+        ],
+    },
+    "A copy of a folder": {
+        "Join the mesh": [STOLEN_HOST, STOLEN_KEY],
+        "log in to a host in any role": [
+            STOLEN_HOST,
+            "fleet/test_stolen_commands.py::test_copy_of_the_folder_can_use_every_command_before_and_none_afterwards",
+        ],
+        "obtain a new secret or mesh key": [STOLEN_HOST, STOLEN_KEY],
     },
     "The `operate` role": {
         "Add or remove a tag so that a daemon, command check, check with `secrets` or patch window newly selects the host": [

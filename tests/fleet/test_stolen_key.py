@@ -107,43 +107,22 @@ def test_last_unexpired_admin_is_replaced_with_a_key_beside_the_machines_own(sit
     assert any(f"--operator-key {report['new_key']}" in step for step in report["next_steps"])
 
 
-def test_host_in_the_operators_own_folder_is_locked_out_until_it_has_a_new_key(site: Site) -> None:
+def test_hosts_in_the_operators_own_folder_stay_until_their_node_keys_are_reported_stolen(site: Site) -> None:
     desk = site.desk
     (web_1,) = site.deploy("web-1")
     own_host = desk.start_node("desk", *PATIENT, peers=[web_1.own])
     wait_for_members(web_1.own, own_host)
     copy = site.copy(desk)
+    assert accepted_logins(copy, web_1.own) == {"op", "member"}
 
     report = lock_out(desk, *REVOKE, "desk")
 
-    assert report["hosts"] == ["web-1"]
-    assert_locked_out([copy], [web_1.own])
+    assert report["hosts"] == ["desk", "web-1"]
+    desk.ok("run", "desk", "web-1", "--yes", "--", "true")
     assert accepted_logins(copy, own_host) == set()
-    own_host.stop()
-    desk.ok(*suggested_command(report["next_steps"], "qd rekey"))
-    own_host.start()
-    assert_locked_out([copy], [web_1.own, own_host])
-    assert lock_out(desk, *REVOKE, "desk")["hosts"] == ["desk", "web-1"]
-
-
-def test_mesh_in_the_operators_own_folder_needs_new_node_keys_and_a_repeat(site: Site) -> None:
-    desk = site.desk
-    agents = desk.boot("a", "b", flags=PATIENT)
-    copy = site.copy(desk)
-    assert accepted_logins(copy, agents[0]) == {"op", "home", "member"}
-
-    report = lock_out(desk, *REVOKE, "desk", status=1)
-
-    assert accepted_logins(copy, agents[0]) == {"member"}
-    for agent, problem in zip(agents, report["problems"], strict=True):
-        agent.stop()
-        desk.ok(*suggested_command([problem], "qd rekey"))
-        agent.start()
-    wait_for_members(*agents)
-    report = lock_out(desk, *REVOKE, "desk")
-    assert (report["hosts"], report["left_out"]) == (["a", "b"], [])
-    desk.ok("run", "a", "b", "--yes", "--", "true")
-    assert_locked_out([copy], agents)
+    assert accepted_logins(copy, web_1.own) == {"member"}, "the copy includes the state folder"
+    desk.ok(*suggested_command(report["next_steps"], "qd forget"), "--yes")
+    assert_locked_out([copy], [web_1.own])
 
 
 def test_open_console_of_the_operator_is_locked_out_with_its_copy_and_can_return(site: Site) -> None:

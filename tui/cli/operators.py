@@ -157,7 +157,12 @@ async def _find_key(client: Client, who: str) -> tuple[ListedOperator, list[List
     keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
     if not FINGERPRINT.fullmatch(who) and all(key.comment != who or key.revoked for key in keys):
         keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))).typed_rows()
-    return find_key(keys, who, REVOKE), keys
+    key = find_key(keys, who, REVOKE)
+    if key.revoked and who != key.fingerprint:
+        raise Fail(
+            USAGE, f"{REVOKE}: {who}: no such key in the mesh; {key.fingerprint} had that name and is revoked"
+        )
+    return key, keys
 
 
 async def _print_consequences(

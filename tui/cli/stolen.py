@@ -22,6 +22,7 @@ from agent.mesh.admission.rekey import local_nodes, replace_node_key
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from agent.process.home.own_keys import back_up, key_fingerprint
+from agent.views.node_kinds import is_host
 from discovery import levels
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.common import document, out
@@ -36,8 +37,7 @@ from tui.model.did_you_mean import suggest
 from tui.ops.lock_out import LockOutSession, new_key_file
 from tui.ops.revocation import find_key, key_label, roles_in_other_meshes
 from tui.ops.scope import Scope, for_operator, say
-from tui.ops.stolen_folder import is_folder_stolen, stolen_nodes
-from tui.ops.theft_plan import MeshView, Theft, TheftPlan, keys_stored_on, own_nodes_to_lock_out, plan_theft
+from tui.ops.theft_plan import MeshView, Theft, TheftPlan, keys_stored_on, plan_theft
 
 logger = logging.getLogger(__name__)
 
@@ -169,16 +169,13 @@ async def _lock_out(
 ) -> int:
     scope = session.scope
     mesh = str(scope.mesh)
-    theft = replace(theft, own_nodes=stolen_nodes(scope.home, mesh, theft.keys))
-    plan = plan_theft(theft, view, await session.signer_keys(), local_nodes(scope.home, mesh), wall_ms())
+    own_nodes = local_nodes(scope.home, mesh)
+    plan = plan_theft(theft, view, await session.signer_keys(), own_nodes, wall_ms())
     _check_plan(plan, command)
     if plan.older:
         problems.append(
             f"{levels.too_old(*_names(plan.older), to='lock out a machine')}, and repeat this command"
         )
-    for host in plan.at_risk:
-        rekey = _rekey_step(theft.own_nodes[host["id"]], mesh)
-        problems.append(f"the thief may still log in as {host['name']}: {rekey}, and repeat this command")
     report = LockOutReport(
         mesh=mesh,
         dry_run=bool(scope.more["dry_run"]),
@@ -239,9 +236,6 @@ def _plan_lines(plan: TheftPlan, theft: Theft, mesh: str) -> list[str]:
         lines.append(f"  revoke {key_label(key)}{origin}")
     if theft.hosts:
         lines.append(f"  lock out {', '.join(sorted(set(theft.hosts.values())))} permanently")
-    own_names = sorted(set(own_nodes_to_lock_out(theft, plan).values()))
-    if own_names:
-        lines.append(f"  lock out the stolen keys of these nodes on this machine: {', '.join(own_names)}")
     if plan.coordinators:
         lines.append(f"  give a new mesh key only to: {', '.join(_names(plan.hosts))}")
     reasons = (
@@ -260,9 +254,10 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
     """Replaces the keys of this machine, revokes the stolen keys, and replaces the mesh key, in that order."""
     scope = session.scope
     home = scope.home
+    is_folder_stolen = _held_stolen_key(home, theft)
     if plan.needs_new_key:
         report["new_key"] = await _replace_signer(session, theft)
-    if is_folder_stolen(home, theft.keys) and replace_client_key(home):
+    if is_folder_stolen and replace_client_key(home):
         await session.aclose()  # a login with the old client key is about to be closed
 
     report["revoked"] = []
@@ -275,10 +270,9 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
     if not plan.coordinators:
         report["hosts"] = []
         return
-    own_nodes = own_nodes_to_lock_out(theft, plan)
-    await session.wait_until_revoked_on(own_nodes, theft.keys)
+    own_consoles = _own_consoles(home, report["mesh"], await session.view()) if is_folder_stolen else {}
     remaining = await session.replace_mesh_key(
-        [host["id"] for host in plan.hosts], {*theft.hosts, *own_nodes}
+        [host["id"] for host in plan.hosts], {*theft.hosts, *own_consoles}
     )
     failed = [host for host in plan.hosts if host["id"] not in remaining]
     plan.offline.extend(failed)
@@ -289,23 +283,19 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
     _progress(scope, f"gave a new mesh key to {', '.join(report['hosts'])}")
     for host_id in theft.hosts:
         forget_host(home, host_id)
-    _replace_node_keys(home, own_nodes, report)
-
-
-def _replace_node_keys(home: Home, node_ids: Collection[str], report: LockOutReport) -> None:
-    """Gives these nodes of this machine new keys. Adds a next step for each one that is running."""
-    mesh = report["mesh"]
-    for node_id, name in local_nodes(home, mesh).items():
-        if node_id not in node_ids:
-            continue
+    for name in own_consoles.values():
         try:
-            replace_node_key(home, mesh, name)
+            replace_node_key(home, report["mesh"], name)
         except Refused:
-            report["next_steps"].append(f"{name} is locked out: {_rekey_step(name, mesh)}")
+            rekey = f"qd rekey {name} --mesh {report['mesh']}"
+            report["next_steps"].append(f"stop the node {name} on this machine, and run `{rekey}`")
 
 
-def _rekey_step(name: str, mesh: str) -> str:
-    return f"stop that node on this machine, run `qd rekey {name} --mesh {mesh}`, then start the node again"
+def _held_stolen_key(home: Home, theft: Theft) -> bool:
+    """Returns True if the thief has a copy of this configuration folder, as when it was restored from the stolen
+    machine's backup."""
+    own_keys = {key_fingerprint(home.operator_key_file), *former_operator_keys(home)}
+    return not theft.keys.isdisjoint(own_keys)
 
 
 async def _replace_signer(session: LockOutSession, theft: Theft) -> str:
@@ -324,6 +314,12 @@ async def _replace_signer(session: LockOutSession, theft: Theft) -> str:
         path = home.operator_key_file
     _progress(session.scope, f"your new admin key is {path}")
     return str(path)
+
+
+def _own_consoles(home: Home, mesh: str, view: MeshView) -> dict[str, str]:
+    """Returns the folder names of this machine's nodes that aren't hosts, by node id. The thief has their node keys."""
+    hosts = {node["id"] for node in view.nodes if is_host(node)}
+    return {node_id: name for node_id, name in local_nodes(home, mesh).items() if node_id not in hosts}
 
 
 async def _add_next_steps(
@@ -345,6 +341,13 @@ async def _add_next_steps(
             f"{name} stores a stolen key: run `qd forget {name} --stolen` if that is the stolen machine; otherwise "
             f"run `qd rekey {name}` on it, then `qd deploy {name}`"
         )
+    if _held_stolen_key(home, theft):
+        own_nodes = local_nodes(home, report["mesh"])
+        for name in _names(host for host in plan.hosts if host["id"] in own_nodes):
+            steps.append(
+                f"{name} runs on this machine and keeps its node key; if the thief also has {home.state}, run "
+                f"`qd forget {name} --stolen`"
+            )
     if plan.visitors:
         steps.append(f"let these machines join again, with `qd invite`: {', '.join(_names(plan.visitors))}")
     if report["secrets"]:

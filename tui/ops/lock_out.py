@@ -28,7 +28,6 @@ from discovery.sshkey import blob_of
 from tui.client.all_nodes import all_nodes
 from tui.client.any_host import attach_any
 from tui.client.client import Client
-from tui.client.connect import attach_entry
 from tui.client.mesh_dialer import MeshDialer
 from tui.client.nearby_agents import hosts_of
 from tui.exit_codes import TIMED_OUT, Fail
@@ -240,23 +239,6 @@ class LockOutSession:
     async def _save(self, key: ListedOperator, keys: Sequence[ListedOperator], op_id: str | None) -> None:
         save_for_rebuild(self.scope.home, str(self.scope.mesh), key, keys, await self.signer(), op_id)
 
-    async def wait_until_revoked_on(self, node_ids: Collection[str], keys: Collection[str]) -> None:
-        """Waits until those of these nodes that run on this machine know that the keys are revoked.
-
-        A node that is locked out learns nothing more, but reads the new mesh key from this machine's folder. It would
-        give that key to anyone with a stolen operator key.
-        """
-        home = self.scope.home
-        deadline = time.monotonic() + self.scope.timeout_s
-        for entry in home.running():
-            if entry.id not in node_ids:
-                continue
-            async with await attach_entry(home, entry, self.scope.operator_key) as client:
-                while not await _has_revoked(client, keys):
-                    if time.monotonic() >= deadline:
-                        raise Fail(TIMED_OUT, f"{entry.name}: still accepts a stolen key, so stop that node")
-                    await asyncio.sleep(POLL_EVERY_S)
-
     async def replace_mesh_key(self, hosts: Collection[str], stolen: Collection[str]) -> set[str]:
         """Locks out all nodes except `hosts`, and gives those hosts a new mesh key. Returns the ids of the hosts that
         remain: a host that fails meanwhile is left out."""
@@ -302,11 +284,6 @@ class LockOutSession:
                 waiting = ", ".join(keys["waiting_for"]) or "all hosts"
                 raise Fail(TIMED_OUT, f"the new mesh key hasn't reached {waiting} yet")
             await asyncio.sleep(POLL_EVERY_S)
-
-
-async def _has_revoked(client: Client, keys: Collection[str]) -> bool:
-    listed = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
-    return {key.fingerprint for key in listed if key.revoked}.issuperset(keys)
 
 
 def _require_done(result: OpResult, step: str) -> None:

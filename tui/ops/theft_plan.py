@@ -24,8 +24,6 @@ class Theft:
     """Names of the stolen hosts, by node id."""
     keep: frozenset[str] = frozenset()
     """Fingerprints of keys that stay valid, although a stolen key granted them."""
-    own_nodes: Mapping[str, str] = field(default_factory=dict)
-    """Folder names of this machine's nodes whose keys the thief may have, by node id."""
 
 
 @dataclass(frozen=True)
@@ -57,8 +55,6 @@ class TheftPlan:
     """Hosts that store a stolen key. The thief may have their other keys too, so they don't get the new mesh key."""
     visitors: list[NodeInfo]
     """Consoles and workstations, which have to join again."""
-    at_risk: list[NodeInfo] = field(default_factory=list)
-    """The `hosts` whose node keys the thief may have. They stay only if the mesh has no other running host."""
 
     @property
     def older(self) -> list[NodeInfo]:
@@ -77,22 +73,18 @@ def plan_theft(
     """Returns the steps of a lock-out.
 
     `signer` has the fingerprint of the signing key, and for a certificate also that of its authority. `local_nodes` has
-    the ids of the nodes that use this machine's configuration folder.
+    the ids of the nodes that use this machine's configuration folder, whose keys the command replaces.
     """
     revoke = keys_to_revoke(theft, view.keys, signer)
     revoked = {key.fingerprint for key in revoke}
     remaining = roster_lines(key for key in view.keys if key.fingerprint not in revoked)
     needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(remaining, now_ms)
     plan = TheftPlan(needs_new_key, revoke, [], [], [], [])
-    own_hosts = []
     for node in sorted(view.nodes, key=lambda node: str(node["name"])):
         if node["id"] in theft.hosts or node["id"] in view.locked_out:
             continue
         is_local = node["id"] in local_nodes
-        if node["id"] in theft.own_nodes:
-            if is_local and is_host(node) and is_up(node):
-                own_hosts.append(node)
-        elif not is_host(node):
+        if not is_host(node):
             if not is_local:
                 plan.visitors.append(node)
         elif view.own_keys.get(node["id"]) in theft.keys and not is_local:
@@ -101,17 +93,7 @@ def plan_theft(
             plan.hosts.append(node)
         else:
             plan.offline.append(node)
-    if not plan.hosts:
-        # A node's key can't be replaced while it runs, and some host has to keep the mesh running.
-        plan.hosts.extend(own_hosts)
-        plan.at_risk.extend(own_hosts)
     return plan
-
-
-def own_nodes_to_lock_out(theft: Theft, plan: TheftPlan) -> dict[str, str]:
-    """Returns the folder names of this machine's nodes that are locked out like stolen hosts, by node id."""
-    staying = {host["id"] for host in plan.hosts}
-    return {node_id: name for node_id, name in theft.own_nodes.items() if node_id not in staying}
 
 
 def keys_to_revoke(

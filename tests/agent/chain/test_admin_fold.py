@@ -622,7 +622,7 @@ def test_same_records_come_to_the_same_state_as_ever() -> None:
     states = [scratch(seed, fork)[0] for seed in range(25) for fork in (None, (B.id, 4))]
     reported = [(now.nodes, now.roster, now.cuts, now.spec) for now in states]
     packed = msgspec.msgpack.encode([FOLD_VERSION, reported], order="deterministic")
-    assert hashlib.sha256(packed).hexdigest()[:16] == "6cdefec1ef2b3ae0"
+    assert hashlib.sha256(packed).hexdigest()[:16] == "f4269a6a68cdc8ba"
 
 
 def test_histories_of_the_property_hold_revocations_that_reach_back_and_every_kind_of_void() -> None:

@@ -401,7 +401,7 @@ class Answering:
 
 @pytest.fixture
 def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
-    from tui.cli import audit
+    from tui.cli import audit, operators
     from tui.cli.program import run_command
     from tui.ops.scope import Scope
 
@@ -422,7 +422,7 @@ def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFi
     monkeypatch.setattr("tui.keys.signers.find_signer", find_signer)
 
     def run(*words: str) -> tuple[int, str, str]:
-        program = click.Group("qd", commands={"audit": audit.audit, "operators": audit.operators})
+        program = click.Group("qd", commands={"audit": audit.audit, "operators": operators.operators})
         status = run_command(program, [*words], "qd", words[0])
         printed = capsys.readouterr()
         return status, printed.out, printed.err

@@ -51,6 +51,7 @@ OPS = {
     "rotate-key": "rotate_key",
     "operators grant": "grant_operator",
     "operators revoke": "revoke_operator",
+    "forget --stolen": "lock_out",
 }
 """Commands whose op has another name."""
 

@@ -400,7 +400,9 @@ class World:
             return  # its target alone has it on record
         content = SPEC if verb == "apply" else None
         body = admin_record.op_body(decode_op(message), message, armored, "x", content)
-        if (why := self.fold.refusal(event(A, 2, Stamp(NOW_MS, 0), body), NOW_MS)) is not None:
+        why = self.fold.refusal(event(A, 2, Stamp(NOW_MS, 0), body), NOW_MS)
+        # The fold checks the signer before it finds that no lock-out has begun.
+        if why is not None and (verb, why.code) != ("finish_lock_out", "superseded"):
             raise why
 
 

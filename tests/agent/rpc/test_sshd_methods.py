@@ -76,7 +76,9 @@ def test_exec_over_mesh_login_needs_role_operate(tmp_path: Path) -> None:
     methods = ExecSessions(context, forwarder, desk, life, Witnesses(life, life, 1))
 
     async def refusal(method: str, kind: str, role: str | None) -> str:
-        link: Any = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role), addr=("127.0.0.1", 1))
+        link: Any = SimpleNamespace(
+            login=SimpleNamespace(kind=kind, role=role, node=None), addr=("127.0.0.1", 1)
+        )
         asked = {"target": id_text(1), "message": b"", "signature": ""}
         with pytest.raises(Refused) as refused:
             await anext(Guard(1, "web-1").protect(methods.methods())[method](link, asked))  # type: ignore[operator,arg-type]

@@ -84,7 +84,9 @@ def test_reach_and_lists_tell_busy_from_old_and_silent() -> None:
         for at, name in enumerate(("away", "busy", "old"), 1)
     ]
     fanout = FanoutOver(members, lambda member, method, request: call(member, method, request, 1))
-    me: Any = SimpleNamespace(name="me", mesh="lab", id=9, settings=SimpleNamespace(kind="console"))
+    me: Any = SimpleNamespace(
+        name="me", mesh="lab", id=9, settings=SimpleNamespace(kind="console", restriction="")
+    )
     link: Any = SimpleNamespace(login=SimpleNamespace(kind="home"))
 
     async def run() -> None:
@@ -124,7 +126,9 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
 
     async def run() -> list[Any]:
         swim, reach = SimpleNamespace(members=members, local=LOCAL), SimpleNamespace(call=call)
-        me: Any = SimpleNamespace(mesh="lab", name="me", id=9, settings=SimpleNamespace(kind="compute"))
+        me: Any = SimpleNamespace(
+            mesh="lab", name="me", id=9, settings=SimpleNamespace(kind="compute", restriction="")
+        )
         fanout = Fanout(cast(Any, swim), cast(Any, meshes), cast(Any, reach))
         lists = Lists(me, fanout)
         everybody = FleetMethods(

@@ -58,7 +58,13 @@ class Bench:
         )
         none = cast(Any, None)
         own = NodeHandlers(
-            cast(Any, me), self.life, cast(Any, engine), invitations=none, keys=none, tags=none
+            cast(Any, me),
+            self.life,
+            cast(Any, engine),
+            invitations=none,
+            lock_outs=none,
+            keys=none,
+            tags=cast(Any, SimpleNamespace(check=None)),
         )
         self.handlers = (
             own.handlers() | ServiceHandlers(none, none, none).handlers() | JobHandlers(none, none).handlers()
