@@ -1,6 +1,7 @@
 """Stores a mesh's keys on a host, as `qd join` does for an invitation.
 
-`qd deploy` runs `python -m tui.deploy.join_host HOME MESH` on the host, with the keys on stdin.
+`qd deploy` runs `python -m tui.deploy.join_host HOME MESH` on the host, with the keys on stdin. A third
+argument, `repair`, stands for a host that has joined before.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from discovery.errors import QuarterdeckError
 if __name__ == "__main__":
     try:
         home = Home.open(sys.argv[1])
-        join_mesh(home, sys.argv[2], msgspec.json.decode(sys.stdin.buffer.read(), type=JoinBundle), [])
+        bundle = msgspec.json.decode(sys.stdin.buffer.read(), type=JoinBundle)
+        is_repair = sys.argv[3:] == ["repair"]
+        # A person may have removed the host's own operator key, and a repair must not put one back.
+        join_mesh(home, sys.argv[2], bundle, [], with_operator=not is_repair)
         fix_permissions(home)
     except (QuarterdeckError, msgspec.MsgspecError) as error:
         sys.exit(str(error))

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from agent.mesh.admission.genesis_file import first_operators
 from agent.process.home import Home, read_identity, read_secret
 from discovery.errors import LocalError
 
@@ -27,13 +28,15 @@ def key_files(home: Home, meshes: Iterable[str]) -> list[tuple[str, Path, Callab
 
 
 def damaged_keys(home: Home, mesh: str) -> list[str]:
-    """Returns the paths of the keys that are missing or can't be used."""
+    """Returns the paths of the keys and of the genesis that are missing or can't be used."""
     found = []
     for label, path, read in key_files(home, [mesh]):
         try:
             read(path, label)
         except LocalError:
             found.append(str(path))
+    if not first_operators(home, mesh):
+        found.append(str(home.mesh_genesis_file(mesh)))
     return found
 
 

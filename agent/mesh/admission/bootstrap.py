@@ -48,11 +48,14 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
     """True if this home already had the key of the mesh."""
     made: tuple[Path, ...]
     operator_fingerprint: str
-    """Fingerprint of the home's operator key: `SHA256:…`."""
+    """Fingerprint of the home's operator key: `SHA256:…`; empty without `with_operator`."""
 
 
-def create_mesh(home: Home, mesh: str, operator_name: str = "") -> BootstrapPlan:
+def create_mesh(
+    home: Home, mesh: str, operator_name: str = "", *, with_operator: bool = True
+) -> BootstrapPlan:
     """Creates the missing parts of a mesh in this home: keys, client key, operator key and its admin line.
+    `with_operator=False` leaves out the last two, for a home that has the mesh already.
 
     Raises LocalError if the name is invalid or an existing key can't be used; files created before stay.
     """
@@ -82,6 +85,8 @@ def create_mesh(home: Home, mesh: str, operator_name: str = "") -> BootstrapPlan
         secret(home.mesh_key_file(mesh))
     identity(home.mesh_identity_file(mesh), f"mesh {mesh}")
     identity(home.client_key_file, CLIENT_KEY_COMMENT)
+    if not with_operator:
+        return BootstrapPlan(mesh, existed, tuple(made), "")
     operator_name = operator_name or key_comment()
     operator = identity(home.operator_key_file, operator_name)
     # A person may have removed the line of an existing key, and joining a mesh again must not restore it.
@@ -184,8 +189,11 @@ def has_same_mesh(home: Home, glance: MeshPreview) -> bool:
     return mine == glance.ring and glance.backbone in (None, backbone)
 
 
-def join_mesh(home: Home, mesh: str, bundle: JoinBundle, met: Sequence[Addr]) -> JoinPlan:
-    """Stores the data of an invitation, and creates what else a home needs: client key and operator key.
+def join_mesh(
+    home: Home, mesh: str, bundle: JoinBundle, met: Sequence[Addr], *, with_operator: bool = True
+) -> JoinPlan:
+    """Stores the data of an invitation, and creates what else a home needs: client key and, `with_operator`,
+    operator key.
 
     `met` are the addresses at which the inviter answered, best first. The key of the mesh is written last, so
     no node starts with incomplete data. The operators of the mesh come from its genesis and its admin chain, so
@@ -225,7 +233,7 @@ def join_mesh(home: Home, mesh: str, bundle: JoinBundle, met: Sequence[Addr]) ->
     KeyFile(key_file, mesh).advance(kept, wall_ms())
     if key_file.read_bytes() != before:
         (made if created else changed).append(key_file)
-    founding = create_mesh(home, mesh)
+    founding = create_mesh(home, mesh, with_operator=with_operator)
     made += [path for path in founding.made if path not in (*made, *changed)]
     return JoinPlan(
         mesh,

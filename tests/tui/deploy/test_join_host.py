@@ -19,8 +19,8 @@ from tui.ops.mesh_keys import bundle_of_home
 def test_complete_keys_are_stored_where_others_cannot_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def join(data: bytes) -> None:
-        monkeypatch.setattr("sys.argv", ["", str(tmp_path / "host"), "lab"])
+    def join(data: bytes, *more: str) -> None:
+        monkeypatch.setattr("sys.argv", ["", str(tmp_path / "host"), "lab", *more])
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
         runpy.run_path(join_host.__file__, run_name="__main__")
 
@@ -35,3 +35,10 @@ def test_complete_keys_are_stored_where_others_cannot_write(
     join(keys)
     assert damaged_keys(host, "lab") == []
     assert host.config.stat().st_mode & 0o022 == 0
+
+    removed = [host.operator_key_file, host.operators_file]
+    for path in (*removed, host.client_key_file):
+        path.unlink()
+    join(keys, "repair")
+    assert damaged_keys(host, "lab") == []
+    assert not any(path.exists() for path in removed)

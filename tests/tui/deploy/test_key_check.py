@@ -19,6 +19,7 @@ def test_every_damaged_key_is_named(tmp_path: Path) -> None:
         home.client_key_file,
         home.mesh_key_file("lab"),
         home.mesh_identity_file("lab"),
+        home.mesh_genesis_file("lab"),
     ):
         path.write_text("junk")
         damaged.append(str(path))
