@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -137,9 +138,10 @@ def _typed_metrics(text: str | None) -> str | None:
 async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], python: str | None) -> int:
     from tui.cli.contacts import say_alert_gap
     from tui.cli.workstation_offer import offer_to_end
+    from tui.deploy.access_warnings import check_access, warn_of_former_keys
     from tui.deploy.console_keys import ConsoleKeys
     from tui.deploy.membership import MeshMembership
-    from tui.deploy.procedure import install, preview, target_mesh
+    from tui.deploy.procedure import install, preview, target_mesh, without_stolen
     from tui.deploy.python_choice import Planner
 
     tasks = host_tasks(hosts)
@@ -155,9 +157,12 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
         membership = MeshMembership(scope, target_mesh(scope, there))
         stack.push_async_callback(membership.close)
         await membership.add_running_hosts(there)
-        named = await choose_settings(there, membership, given)
+        survey = await membership.survey(there)
+        named = await choose_settings(without_stolen(there, survey), membership, given)
         planner = Planner(python, wheels, scope.home, say)
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in named)
+        plans = [replace(plan, key_source=survey.key_source(plan.host)) for plan in plans]
+        await check_access(scope, membership.mesh, plans, survey)
         if scope.more["dry_run"]:
             for plan in plans:
                 preview(plan)
@@ -177,6 +182,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
         for each in running:
             for note in each.plan.notes():
                 each.task.report(note)
+            warn_of_former_keys(scope, each.plan, each.row["id"], survey)
         if behind := await membership.behind_nat():
             say(f"behind NAT, and reached through the other hosts: {some_names(behind)}")
         status = print_results(scope, tasks)

@@ -91,6 +91,9 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
             )
         stay = {name: await mesh.others_stay(leaving) for name, mesh in of_mesh.items()}
         await _take_all_out(scope, there, of_mesh, leaving)
+        for name, membership in of_mesh.items():
+            if stay[name]:
+                await _warn_of_own_keys(scope, there, membership, leaving)
         for mesh in sorted({host.mesh or "" for host in there if host.task.row["result"] == "done"} - {""}):
             if stay[mesh] or any(host.task.status for host in there if host.mesh == mesh):
                 say(
@@ -102,6 +105,20 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
             if mesh in scope.home.meshes():
                 say(f"mesh {mesh} has no hosts left; its keys stay in {scope.home.mesh_dir(mesh)}")
     return print_results(scope, tasks)
+
+
+async def _warn_of_own_keys(
+    scope: Scope, there: Sequence[InspectedHost], membership: MeshMembership, leaving: Collection[str]
+) -> None:
+    """Names the own keys of the mesh's removed hosts that still have a role."""
+    from tui.deploy.access_warnings import warn_of_leftover_key
+    from tui.deploy.lost_access import own_key
+
+    keys = await membership.operator_rows(with_hosts=True)
+    for host in there:
+        if host.mesh == membership.mesh and host.task.row["result"] == "done":
+            fingerprint = own_key(host.installed["operators"])
+            warn_of_leftover_key(scope, membership.mesh, host.name, fingerprint, keys, leaving)
 
 
 async def _end_watches(membership: MeshMembership) -> None:

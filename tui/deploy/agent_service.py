@@ -82,7 +82,7 @@ class Systemd:
 
     def installed(self) -> str:
         """Returns the text of the unit; empty if there is none."""
-        return _text(self.unit)
+        return read_text(self.unit)
 
     def restrict_to_host(self, names: Iterable[str]) -> None:
         """Restricts the agent's unit to a host with one of the given hostnames or machine ids.
@@ -91,7 +91,7 @@ class Systemd:
         """
         file = self.unit.parent / HOST_DROP_IN
         text = "[Unit]\n" + "".join(f"ConditionHost=|{name}\n" for name in names if name)
-        if _text(file) != text:
+        if read_text(file) != text:
             file.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(file, text)
             self._control("daemon-reload")
@@ -172,7 +172,7 @@ class Loop:
 
     def installed(self) -> str:
         """Converts the installed loop script back to systemd unit settings. Returns an empty string without a script."""
-        found = LOOP.search(_text(self.unit).replace("%", "%%"))
+        found = LOOP.search(read_text(self.unit).replace("%", "%%"))
         if found is None:
             return ""
         program, *arguments = shlex.split(found[2])
@@ -241,7 +241,8 @@ def unit_setting(text: str, key: str) -> list[str]:
     return [first, *(word.replace("$$", "$") if key == "ExecStart" else word for word in rest)]
 
 
-def _text(path: Path) -> str:
+def read_text(path: Path) -> str:
+    """Returns a file's text; an empty string if the file is missing or unreadable."""
     try:
         return host_text(path.read_bytes())
     except OSError:

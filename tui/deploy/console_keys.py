@@ -13,6 +13,7 @@ import click
 
 from tui.deploy.login_key import LoginKey, shown
 from tui.deploy.membership import MeshMembership
+from tui.deploy.operator_commands import operators_command
 from tui.deploy.ssh_login import Ssh
 from tui.ops.scope import Scope, say
 
@@ -90,10 +91,4 @@ class ConsoleKeys:
             name = shown(key.file)
         else:
             name = shlex.quote(key.commented)
-        home = self._scope.home
-        argv = ["qd operators grant", name, "--role", ROLE]
-        if home.root:
-            argv += ["--home", shlex.quote(str(home.root))]
-        if len(home.meshes()) > 1:
-            argv += ["--mesh", self._membership.mesh]
-        return " ".join(argv)
+        return operators_command(self._scope.home, self._membership.mesh, "grant", name, "--role", ROLE)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import json
 import pwd
+import re
 import zlib
 from pathlib import Path
 from typing import TypedDict, cast
@@ -96,6 +97,16 @@ class OtherAgent(TypedDict):
     deployed: bool
 
 
+class OperatorFiles(TypedDict):
+    """The text of the files that decide who can command a host. A missing file is empty."""
+
+    authorized: str
+    """authorized_operators"""
+    own_key: str
+    """The public half of the host's own operator key."""
+    genesis: str
+
+
 class Installed(TypedDict):
     """The state of an agent's installation, as the installer on the host reports it."""
 
@@ -120,11 +131,19 @@ class Installed(TypedDict):
     libraries: str
     """Hash of the installed third-party libraries; empty if 0.4.0 or older installed them."""
     others: list[OtherAgent]
+    operators: OperatorFiles
+    key_generation: int | None
+    """Generation of the mesh key; None if the file is missing."""
 
 
 def version_number(version: str) -> str:
     """Returns the release number in a version folder's name: `0.5.0` for `0.5.0-1a2b3c4d`."""
     return version.rpartition("-")[0]
+
+
+def release_of(version: str) -> tuple[int, ...]:
+    """Returns the release number in a version folder's name for comparisons: `(0, 5, 0)` for `0.5.0-1a2b3c4d`."""
+    return tuple(int(part) for part in re.findall(r"\d+", version_number(version)))
 
 
 def valid_record(found: object) -> Record | None:

@@ -34,6 +34,8 @@ class Order(Record, total=False):
     bind: str | None
     metrics: str | None
     damaged: list[str]
+    outdated: bool
+    """True if the host's mesh key has to be replaced, whatever its generation."""
     attempt: str
     """Idempotency key for starting a version: a request with the same key only returns the stored result."""
 

@@ -80,6 +80,11 @@ class InspectedHost(ConnectedHost):
             self.installed["version"] is None or self.installed["blank"] or not (self.record or {}).get("row")
         )
 
+    @property
+    def lacks_genesis(self) -> bool:
+        """Returns True if the host's list of the mesh's first operators is missing or empty."""
+        return not self.installed["operators"]["genesis"].strip()
+
     def platform(self, python: tuple[int, int]) -> Platform:
         """Returns the host's platform for selecting wheels, given a Python version."""
         name, (major, minor) = self.facts["libc"]
@@ -223,4 +228,6 @@ def _installed_from_facts(host: ConnectedHost) -> Installed:
         "damaged": "",
         "libraries": "",
         "others": [],
+        "operators": {"authorized": "", "own_key": "", "genesis": ""},
+        "key_generation": None,
     }

@@ -10,6 +10,7 @@ import fcntl
 import itertools
 import json
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypedDict, cast
@@ -19,6 +20,7 @@ from tui.deploy.agent_service import (
     Systemd,
     processes,
     read_json,
+    read_text,
     run_command,
     unit_setting,
     write_atomically,
@@ -30,6 +32,7 @@ from tui.deploy.host_facts import (
     RECORD,
     Libraries,
     NodeRow,
+    OperatorFiles,
     Owner,
     PythonRecord,
     Record,
@@ -141,6 +144,25 @@ class Installation:
 
     def meshes(self) -> list[str]:
         return sorted(path.parent.name for path in self.home.glob("config/meshes/*/mesh.key"))
+
+    def operator_files(self, mesh: str) -> OperatorFiles:
+        config = self.home / "config"
+        return {
+            "authorized": read_text(config / "authorized_operators"),
+            "own_key": read_text(config / "operator_ed25519.pub"),
+            "genesis": read_text(config / "meshes" / mesh / "genesis_operators"),
+        }
+
+    def mesh_key_file(self, mesh: str) -> Path:
+        return self.home / "config" / "meshes" / mesh / "mesh.key"
+
+    def key_generation(self, mesh: str) -> int | None:
+        """Returns the generation of the mesh key, without the key itself. Returns None if there is no key."""
+        text = read_text(self.mesh_key_file(mesh))
+        if not text:
+            return None
+        found = re.search(r"^generation (\d+)$", text, re.MULTILINE)
+        return int(found[1]) if found else 0
 
     def copy_marks(self) -> list[Path]:
         """Returns the marker files that keep an agent from rejoining after the mesh refused it for a duplicate key."""

@@ -18,9 +18,10 @@ from agent.core.api.nodes import NodeInfo
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.listing import Query
-from agent.core.lists.operators import OPERATORS
+from agent.core.lists.operators import OPERATORS, ListedOperator
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.bootstrap import create_mesh, read_seeds
+from agent.mesh.admission.genesis_file import check_first_keys, trusted_first_keys
 from agent.process.home import write_private
 from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused, Unreachable
@@ -35,6 +36,7 @@ from tui.client.nearby_agents import attach_nearby, forget_host, hosts_of
 from tui.client.openssh import with_absolute_path
 from tui.deploy.host_facts import NodeRow
 from tui.deploy.inspected_host import InspectedHost
+from tui.deploy.mesh_survey import MeshSurvey, survey_mesh
 from tui.deploy.replica_handover import chains_lost, replica_targets, replicas_moved
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_up
@@ -62,6 +64,9 @@ class MeshMembership:
         self._connect_lock = asyncio.Lock()
         self._running: dict[str, KnownHost] = {}
         """The hosts being deployed or removed whose agent is running, by node name."""
+        self._avoided: set[str] = set()
+        """Ids of the nodes that must not supply keys or state, until they are repaired."""
+        self._survey = MeshSurvey()
         self._is_unreachable = False
         """True if no agent responded and none was started since, so further connection attempts are skipped."""
         self._bundle: asyncio.Task[bytes] | None = None
@@ -102,7 +107,9 @@ class MeshMembership:
         self.failure = None
         own: Client | None = None
         host: Client | None
-        for entry in (entry for entry in home.running() if entry.mesh == self.mesh):
+        for entry in home.running():
+            if entry.mesh != self.mesh or entry.id in self._avoided:
+                continue
             with contextlib.suppress(QuarterdeckError):
                 own = await attach_entry(home, entry, key)
                 if await reaches_a_host(own):
@@ -113,6 +120,9 @@ class MeshMembership:
             if hosts:
                 # The responding host may not know the nodes that this command has just started.
                 host = await attach_any(home, hosts, key, {self.mesh}, has_partial_view=bool(self._running))
+            elif self._avoided:
+                logger.debug("mesh %s: all known hosts are outdated or damaged", self.mesh)
+                host = None
             else:
                 host = await attach_nearby(home, self.mesh, key, say)
         except (NoHostAnswers, Refused) as error:
@@ -123,10 +133,31 @@ class MeshMembership:
         return host or own
 
     def _hosts(self) -> list[KnownHost]:
-        """Returns the locally stored hosts and the hosts being deployed. The latter win if an id or name is in both."""
+        """Returns the locally stored hosts and the hosts being deployed. The latter win if an id or name is in both.
+        Adds the hosts with the current key that only the survey found, and leaves out avoided hosts."""
         hosts = [*hosts_of(self._scope.home, self.mesh), *self._running.values()]
         by_id = {host.id: host for host in hosts}
-        return list({host.name: host for host in by_id.values()}.values())
+        for host in self._survey.current_hosts:
+            by_id.setdefault(host.id, host)
+        by_name = {host.name: host for host in by_id.values() if host.id not in self._avoided}
+        return list(by_name.values())
+
+    async def survey(self, hosts: Sequence[InspectedHost]) -> MeshSurvey:
+        """Finds the nodes with the current mesh key, and avoids all outdated nodes from now on. `hosts` are being
+        deployed."""
+        for host in hosts:
+            if host.node is not None and host.lacks_genesis:
+                logger.debug("%s: avoided, because it can't admit hosts without a genesis", host.name)
+                self._avoided.add(host.node)
+        client = await self.find()
+        if client is None:
+            return self._survey
+        self._survey = await survey_mesh(client, self._hosts(), self._attach)
+        self._avoided |= self._survey.outdated
+        if client.id in self._avoided:
+            logger.debug("mesh %s: %s is outdated, so another host has to respond", self.mesh, client.name)
+            await client.close()
+        return self._survey
 
     async def client(self) -> Client:
         """Returns a client for an agent of the mesh. Raises the connection error if no agent responds."""
@@ -167,7 +198,9 @@ class MeshMembership:
 
     async def _make_bundle(self) -> bytes:
         home = self._scope.home
-        if await self.find() is None and self.mesh in home.meshes():
+        # This machine's own key may be outdated, so it is the last resort for a mesh that never responded.
+        is_silent = await self.find() is None and self._survey.current is None
+        if is_silent and self.mesh in home.meshes():
             if self.failure is not None:
                 self.is_apart = True
                 say(
@@ -176,7 +209,11 @@ class MeshMembership:
             logger.debug("mesh %s: no agent responds, so new hosts get the locally stored keys", self.mesh)
             bundle = bundle_of_home(home, self.mesh)
         else:
-            bundle = await bundle_of_agent(self._scope, await self.client())
+            client = await self.client()
+            bundle = await bundle_of_agent(self._scope, client)
+            signer = await self._scope.signer()
+            trusted = trusted_first_keys(home, self.mesh, signer.fingerprint)
+            check_first_keys(bundle.genesis, trusted, self.mesh, client.name)
             # Optional: a console without current keys connects as a client instead of joining.
             with contextlib.suppress(QuarterdeckError):
                 update_own_keys(home, self.mesh, bundle)
@@ -211,11 +248,15 @@ class MeshMembership:
 
     async def operators(self) -> set[str]:
         """Returns the key fingerprints of the mesh's operators, including revoked keys. Empty if no agent responds."""
+        return {operator.fingerprint for operator in await self.operator_rows(with_hosts=False)}
+
+    async def operator_rows(self, *, with_hosts: bool) -> list[ListedOperator]:
+        """Returns the rows of `qd operators`, or with `with_hosts` of `qd operators --all`. Empty if no agent responds."""
         with contextlib.suppress(QuarterdeckError):
             client = await self.find()
             if client is not None:
-                return {operator.fingerprint for operator in (await client.fetch(OPERATORS)).typed_rows()}
-        return set()
+                return (await client.fetch(OPERATORS, Query(all=with_hosts))).typed_rows()
+        return []
 
     async def grant(self, key: str, role: str) -> str:
         """Gives a public key a role in the mesh, as `qd operators grant` does. Returns why that failed, or an empty
@@ -236,6 +277,7 @@ class MeshMembership:
 
         Meanwhile asks the mesh to contact the node, and later the node to contact the mesh: either may be behind NAT.
         """
+        self._avoided.discard(node.id)
         loop = asyncio.get_running_loop()
         started = loop.time()
         greeted = False

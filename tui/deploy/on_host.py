@@ -18,6 +18,7 @@ import signal
 import sys
 import tarfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, TypedDict
 
@@ -37,7 +38,7 @@ from tui.deploy.host_order import NOEXEC, InstallError, Order, last_message, res
 from tui.deploy.installation import Installation
 from tui.deploy.needrestart import exempt_agent, remove_exemption
 from tui.deploy.version_files import add_version, make_room
-from tui.deploy.version_trial import VersionTrial
+from tui.deploy.version_trial import UPGRADE_TIMEOUT_S, VersionTrial
 
 LOCK_TIMEOUT_S = 120.0
 """Maximum wait for a concurrent deployment to the same host to finish."""
@@ -99,6 +100,7 @@ class Orders:
         install = self.install
         with DeployLock(install):
             record = install.record()
+            mesh = record["mesh"] if record else ""
             return {
                 "there": install.code.is_dir() or record is not None,
                 "record": record,
@@ -115,6 +117,8 @@ class Orders:
                 "damaged": install.damaged(),
                 "libraries": install.libraries()[0],
                 "others": other_agents(install.code),
+                "operators": install.operator_files(mesh),
+                "key_generation": install.key_generation(mesh),
             }
 
     def put(self, payload: IO[bytes]) -> None:
@@ -145,34 +149,55 @@ class Orders:
         return [] if result.returncode else list(json.loads(result.stdout))
 
     def join(self, payload: IO[bytes]) -> None:
-        """Stores the keys of a mesh, or replaces damaged keys. The keys arrive on stdin, to stay out of process lists."""
+        """Stores the keys of a mesh, or replaces damaged or outdated keys. The keys arrive on stdin, to stay out of
+        process lists."""
         install = self.install
         bundle = payload.readline()
         with DeployLock(install, recover=True):
-            damaged = [Path(path) for path in self.order.get("damaged", ())]
-            if self.order["mesh"] in install.meshes() and not damaged:
+            replaced = {Path(path) for path in self.order.get("damaged", ())}
+            is_outdated = self.order.get("outdated", False)
+            if is_outdated:
+                replaced.add(install.mesh_key_file(self.order["mesh"]))
+            if self.order["mesh"] in install.meshes() and not replaced:
                 return
-            install.home.mkdir(mode=0o700, parents=True, exist_ok=True)
-            key = install.home / "config" / "meshes" / self.order["mesh"] / "mesh.key"
-            # Existing keys are moved aside, and restored below unless the join writes new ones.
-            backups = {path: path.rename(f"{path}.former") for path in {key, *damaged} if path.exists()}
-            operators = install.home / "config" / "authorized_operators"
-            previous_operators = operators.read_bytes() if damaged and operators.exists() else b""
-            result = install.python(
-                self.order["version"],
-                "tui.deploy.join_host",
-                str(install.home),
-                self.order["mesh"],
-                input=bundle,
-                timeout=60,
-            )
-            if previous_operators and previous_operators != operators.read_bytes():
-                operators.write_bytes(previous_operators)  # Repairing keys must not grant anybody access.
-            _restore_unless_replaced(backups)
-            if result.returncode:
-                raise InstallError(
-                    last_message(result.stderr) or f"storing the keys: exit {result.returncode}"
-                )
+            # An outdated agent may have a thief as a member, and would pass the new key on. The genesis is read only
+            # at the start.
+            needs_restart = is_outdated or any(path.name == "genesis_operators" for path in replaced)
+            if needs_restart and install.run_file():
+                with self._agent_stopped():
+                    self._store_keys(bundle, replaced)
+            else:
+                self._store_keys(bundle, replaced)
+
+    @contextlib.contextmanager
+    def _agent_stopped(self) -> Iterator[None]:
+        """Stops the agent, and starts it again afterwards. Raises InstallError if the agent doesn't stop or start."""
+        install = self.install
+        respond(step="restarting the agent with the new keys")
+        install.service.stop()
+        try:
+            if install.run_file():
+                raise InstallError("the agent didn't stop, so its keys weren't replaced")
+            yield
+        finally:
+            self.trial.restart()
+        if self.trial.wait_until_up(UPGRADE_TIMEOUT_S, install.record() or {}) is None:
+            raise InstallError(f"the agent didn't start with the new keys{install.last_logged_error()}")
+
+    def _store_keys(self, bundle: bytes, replaced: set[Path]) -> None:
+        install = self.install
+        install.home.mkdir(mode=0o700, parents=True, exist_ok=True)
+        arguments = [str(install.home), self.order["mesh"]]
+        if replaced:
+            arguments.append("repair")
+        # These files are moved aside, and restored below unless the join writes new ones.
+        backups = {path: path.rename(f"{path}.former") for path in replaced if path.exists()}
+        result = install.python(
+            self.order["version"], "tui.deploy.join_host", *arguments, input=bundle, timeout=60
+        )
+        _restore_unless_replaced(backups)
+        if result.returncode:
+            raise InstallError(last_message(result.stderr) or f"storing the keys: exit {result.returncode}")
 
     def run(self, _: Any) -> NodeRow:
         """Starts the requested version as the service. Rolls back if the node isn't alive in time or fails its

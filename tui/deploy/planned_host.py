@@ -32,6 +32,8 @@ class PlannedHost(NamedHost):
 
     python: HostPython
     bundle: Bundle
+    key_source: str = ""
+    """Name of the node whose mesh key replaces the host's outdated key; empty if the key isn't outdated."""
 
     # --- the plan
 
@@ -39,7 +41,7 @@ class PlannedHost(NamedHost):
         """Returns the node's status if the host already runs the planned version and settings, undamaged; else None."""
         installed = self.host.installed
         row = installed["row"]
-        if self._missing() or installed["trial"]:
+        if self._missing() or installed["trial"] or self.key_source:
             return None
         if row is None or row["state"] not in ("alive", "degraded", "draining"):
             return None
@@ -59,7 +61,11 @@ class PlannedHost(NamedHost):
 
     def plan_text(self) -> str:
         """Describes the planned change and uploads for the operator."""
-        return "; ".join(filter(None, (self._change_text(), self.copy_text())))
+        return "; ".join(filter(None, (self._change_text(), self._key_text(), self.copy_text())))
+
+    def _key_text(self) -> str:
+        """Describes the replacement of an outdated mesh key. Returns an empty string if there is none."""
+        return f"missed a key rotation, and gets the mesh key of {self.key_source}" if self.key_source else ""
 
     def _change_text(self) -> str:
         host = self.host
@@ -67,7 +73,7 @@ class PlannedHost(NamedHost):
         if host.is_new:
             return self._new_node_text(system)
         is_same_version = host.installed["version"] == self.bundle.version
-        is_broken = bool(self._missing()) or not host.installed["row"]
+        is_broken = bool(self._missing()) or not host.installed["row"] or bool(self.key_source)
         verb = "repaired" if is_same_version and is_broken else "upgraded"
         return f"{system}: node {self.settings.name} has version {host.number} and will be {verb}"
 
@@ -147,8 +153,12 @@ class PlannedHost(NamedHost):
         return list(await self._order("damaged_keys", mesh=self.settings.mesh))
 
     async def join(self, admission: bytes, damaged: Sequence[str] = ()) -> None:
-        """Stores the mesh keys in `admission` on the host. `damaged` lists existing key files to replace."""
-        await self._order("join", admission + b"\n", mesh=self.settings.mesh, damaged=damaged)
+        """Stores the mesh keys in `admission` on the host. `damaged` lists existing key files to replace. An outdated
+        mesh key is replaced too."""
+        outdated = bool(self.key_source)
+        await self._order(
+            "join", admission + b"\n", mesh=self.settings.mesh, damaged=damaged, outdated=outdated
+        )
 
     async def run(self) -> NodeRow:
         """Starts the planned version and returns the node's status.

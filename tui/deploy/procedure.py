@@ -22,6 +22,7 @@ from tui.deploy.host_facts import NodeRow
 from tui.deploy.host_task import HostTask, gather_successful
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.membership import UP, MeshMembership, running_daemons
+from tui.deploy.mesh_survey import MeshSurvey
 from tui.deploy.node_settings import forget_former, obstacle
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.ssh_login import HostError
@@ -64,6 +65,15 @@ def target_mesh(scope: Scope, inspected: Sequence[InspectedHost]) -> str:
     raise Fail(USAGE, "deploy: no mesh given; specify one with --mesh, and it is created if it doesn't exist")
 
 
+def without_stolen(inspected: Sequence[InspectedHost], survey: MeshSurvey) -> list[InspectedHost]:
+    """Returns the hosts that may get the mesh's keys, and marks the stolen hosts as failed."""
+    for host in filter(survey.is_stolen, inspected):
+        host.task.fail(
+            f"was locked out as stolen, and gets no keys; reinstall it, or first run `qd undeploy {host.task.to}`"
+        )
+    return [host for host in inspected if not host.task.status]
+
+
 def preview(plan: PlannedHost) -> None:
     """Prints a host's plan and stores it in the result row, for `--dry-run`."""
     text = plan.plan_text()
@@ -86,8 +96,8 @@ async def install(
     if client is not None:
         # Upgrade the node that this command is connected to last.
         existing.sort(key=lambda plan: plan.host.node == client.id)
-    if new:
-        # Fetch the keys before an upgrade restarts that node. An error is raised again when each new host joins.
+    if new or any(plan.key_source for plan in plans):
+        # Fetch the keys before an upgrade restarts that node. An error is raised again when each host joins.
         with suppress(QuarterdeckError):
             await membership.admission()
     preparations = {
@@ -143,13 +153,19 @@ async def _prepare(plan: PlannedHost, membership: MeshMembership) -> Prepared:
 
 async def _repair_keys(plan: PlannedHost, membership: MeshMembership) -> bool:
     """Replaces a host's missing or damaged mesh keys by joining again. Returns True if any key was replaced."""
+    damaged = await plan.damaged_keys()
+    if damaged:
+        await _join_again(plan, membership, f"{', '.join(damaged)}: missing or damaged", damaged)
+    return bool(damaged)
+
+
+async def _join_again(
+    plan: PlannedHost, membership: MeshMembership, problem: str, damaged: Sequence[str] = ()
+) -> None:
+    """Gives the mesh's keys to a host that has joined before. Raises HostError if the mesh doesn't know the host."""
     task = plan.host.task
     mesh = membership.mesh
-    damaged = await plan.damaged_keys()
-    if not damaged:
-        return False
     task.step = "join"
-    problem = f"{', '.join(damaged)}: missing or damaged"
     if not await membership.has_host(plan.settings.name):  # this may be another mesh of the same name
         raise HostError(
             f"{problem}, and no reachable node of {mesh} knows this host; run `qd undeploy {task.to}`, which deletes "
@@ -157,7 +173,6 @@ async def _repair_keys(plan: PlannedHost, membership: MeshMembership) -> bool:
         )
     task.report(f"{problem}; joining {mesh} again")
     await plan.join(await membership.admission(), damaged)
-    return True
 
 
 async def _start(prepared: Awaitable[Prepared | None], membership: MeshMembership) -> RunningHost | None:
@@ -205,6 +220,10 @@ async def _run(plan: PlannedHost, membership: MeshMembership) -> RunningHost:
     await _refuse_clone(plan, membership)
     row = await plan.run()
     task.row |= {"version": number, "build": row["build"]}
+    if plan.key_source:
+        # The upgrade comes first: an older agent, as after a rollback, would give the new key to anybody who
+        # still has one of its invitations.
+        await _join_again(plan, membership, "its mesh key is outdated")
     is_limited = row.get("max_role") not in (None, "admin")
     # A node with a restricted max_role runs no daemons, so none are expected back.
     daemons = 0 if is_limited or before is None else running_daemons(before)

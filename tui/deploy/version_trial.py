@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import json
 import logging
-import re
 import shutil
 import time
 from pathlib import Path
 from typing import TypedDict, cast
 
 from tui.deploy.agent_service import read_json, write_atomically
-from tui.deploy.host_facts import NodeRow, Record, version_number
+from tui.deploy.host_facts import NodeRow, Record, release_of, version_number
 from tui.deploy.host_order import InstallError, last_message, respond
 from tui.deploy.installation import UP, Installation
 from tui.deploy.version_files import remove_unused_pythons
@@ -32,6 +31,12 @@ SMALL_CODE = ("-OO", "-Xno_debug_ranges")
 """Python's flags for code without docstrings, `assert` and the columns of tracebacks."""
 SELF_TEST_TRIES = 3
 """Number of attempts at the self-test, since an agent that has just started may be too busy to respond."""
+KEY_ERRORS = (2, 4)
+"""Exit statuses of `qd update` for a key that can't be read, and for one that is missing, unlisted, limited or revoked."""
+
+
+class NoOwnKey(Exception):
+    """The host has no operator key that its agent accepts for an update."""
 
 
 class Trial(TypedDict):
@@ -118,8 +123,12 @@ class VersionTrial:
             self.kill_and_restart()
         else:
             self.compile(record)
-            reason = self._update_in_place(previous)
-            old_pid = 0  # the new version keeps the process
+            try:
+                reason = self._update_in_place(previous)
+                old_pid = 0  # the new version keeps the process
+            except NoOwnKey:
+                respond(step="restarting the agent, because the host's own operator key can't update it")
+                self.kill_and_restart()
         self._agent_replaced = not reason
 
         row = None if reason else self.wait_until_up(UPGRADE_TIMEOUT_S, record, had_peers, old_pid)
@@ -165,10 +174,15 @@ class VersionTrial:
         return max_role != "observe" and self.order.get("max_role") in (None, max_role)
 
     def _update_in_place(self, previous: Trial) -> str:
-        """Has the agent replace its code while its daemons keep running. Returns the error, or an empty string."""
+        """Has the agent replace its code while its daemons keep running. Returns the error, or an empty string.
+
+        Raises NoOwnKey if the host can't sign the command.
+        """
         name = previous["record"]["name"]
         result = self.install.qd(previous["version"], "update", name, "--yes", "--timeout", "25s")
         logger.debug("update in place: exit %d", result.returncode)
+        if result.returncode in KEY_ERRORS:
+            raise NoOwnKey
         if result.returncode:
             return last_message(result.stderr) or "the agent refused the upgrade"
         return ""
@@ -218,10 +232,9 @@ class VersionTrial:
         time. Compilation runs under the symlink `current`, like the agent, because the resulting module archive is
         valid for one path only. Since 0.5.0 only that archive is kept, without .pyc files.
         """
-        release = [int(part) for part in re.findall(r"\d+", version_number(record["version"]))]
         compiled = self.install.code / "versions" / ".compiled"
         flags = []
-        if release >= [0, 5]:
+        if release_of(record["version"]) >= (0, 5):
             flags = [*SMALL_CODE, f"-Xpycache_prefix={compiled}"]
         self.install.qd(
             None, "agent", "--mesh", record["mesh"], "--self-check", flags=flags, timeout=COMPILE_TIMEOUT_S
@@ -232,6 +245,10 @@ class VersionTrial:
         """Precompiles a new version, installs its unit, and restarts the service."""
         self.compile(record)
         self.install.service.install(record["unit"])
+        self.restart()
+
+    def restart(self) -> None:
+        """Restarts the service, without waiting for the agent."""
         warning = self.install.service.restart()
         if warning:
             respond(step=warning)

@@ -194,7 +194,7 @@ def updated(hosts: Iterable[KnownHost], answering: KnownHost, rows: Sequence[Nod
         now = replace(old, id=answering.id, pub=answering.pub, through_ssh=answering.through_ssh)
         found = {answering.name: now} | {name: host for name, host in before.items() if name != now.name}
     for name, row in by_name.items():
-        found[name] = _as_in_row(found.get(name) or KnownHost(mesh=mesh, name=name, id=""), row)
+        found[name] = as_in_row(found.get(name) or KnownHost(mesh=mesh, name=name, id=""), row)
     if by_name.keys() - {answering.name}:
         found = {
             name: host if name in by_name else replace(host, listed=False)
@@ -206,7 +206,8 @@ def updated(hosts: Iterable[KnownHost], answering: KnownHost, rows: Sequence[Nod
     return sorted([*kept, *(host for host in hosts if host.mesh != mesh)], key=lambda host: host.mesh)
 
 
-def _as_in_row(host: KnownHost, row: NodeInfo) -> KnownHost:
+def as_in_row(host: KnownHost, row: NodeInfo) -> KnownHost:
+    """Returns a host with the id, address and settings in the row of its node."""
     node, addr = str(row.get("id")), host.addr
     if host.id not in ("", node) and not is_up(row):
         return host  # the row is of the node that had this name before

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import json
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
+from agent.chain.admin.admin_state import parse_grant
+from agent.core.api.admission import KEYS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing
-from agent.process.home import Home
+from agent.core.lists.operators import OPERATORS
+from agent.mesh.admission.bootstrap import make_join_bundle
+from agent.mesh.admission.genesis_file import first_operators
+from agent.mesh.admission.keyring import KeptKeys, Ring, format_key_file, pack_ring, parse_key_file
+from agent.process.home import Home, read_identity
+from discovery.errors import Refused
 from discovery.levels import MESH_WATCH
 from discovery.rpc import Declaration
 from tests.agent.programs.copies.replica_simulation import VirtualLoop
@@ -27,7 +36,6 @@ from tui.deploy.packages import Bundle
 from tui.deploy.python_archive import PythonArchive
 from tui.deploy.sudo import Sudo
 from tui.keys.known_hosts import KnownHost
-from tui.ops.mesh_keys import bundle_of_home
 from tui.ops.scope import Scope
 
 PYTHON = "3.13.1-cccc"
@@ -40,6 +48,16 @@ class InlineLoop(VirtualLoop):
         future = self.create_future()
         future.set_result(function(*arguments))
         return future
+
+
+@dataclass
+class AdminChain:
+    """What one agent knows of the mesh's signed commands."""
+
+    grants: list[str] = field(default_factory=list)
+    revoked: list[str] = field(default_factory=list)
+    stolen: list[str] = field(default_factory=list)
+    audit: list[dict[str, Any]] = field(default_factory=list)
 
 
 class FakeSsh:
@@ -123,6 +141,7 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
         self.host = host
         self.id = host.id
         self.name = host.name
+        self.mesh = "lab"
         self.hello = fleet.row(host)
         self._agent = host.agent
 
@@ -141,15 +160,39 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
         fleet = self.fleet
         if self.name in fleet.isolated:
             return [fleet.row(self.host)]
-        return [
-            fleet.row(host) for host in fleet.hosts.values() if host.agent and host.name not in fleet.isolated
+        return [fleet.row(host) for host in self._running(same_key=True)]
+
+    def _running(self, same_key: bool) -> list[FakeHost]:
+        hosts = [
+            host for host in self.fleet.hosts.values() if host.agent and host.name not in self.fleet.isolated
         ]
+        return [host for host in hosts if (host.loaded_key == self.host.loaded_key) == same_key]
 
     async def parts(self, method: Declaration[Any, Any], params: dict[str, Any]) -> list[dict[str, Any]]:
-        return [{"rows": await self.nodes(params["mesh"]) + self.fleet.away_rows}]
+        stolen = self.fleet.admin_chains[self.name].stolen
+        cut_off = [host for host in self._running(same_key=False) if host.id not in stolen]
+        away = [self.fleet.row(host) | {"away": True, "state": "dead"} for host in cut_off]
+        return [{"rows": await self.nodes(params["mesh"]) + away + self.fleet.away_rows}]
 
     async def fetch(self, spec: ListSpec, *_: object) -> Listing:
-        return Listing(self.fleet.chains, row_type=spec.row)
+        if spec is not OPERATORS:
+            return Listing(self.fleet.chains, row_type=spec.row)
+        chain = self.fleet.admin_chains[self.name]
+        first = first_operators(Home.open(self.host.home), "lab").values()
+        grants = {
+            grant.fingerprint: grant for grant in (*first, *(parse_grant(line)[0] for line in chain.grants))
+        }
+        rows: list[dict[str, Any]] = [
+            {"fingerprint": key, "role": grant.role, "comment": grant.comment, "line": grant.line}
+            for key, grant in grants.items()
+        ]
+        rows += [{"fingerprint": key, "revoked": {"by": "ops"}} for key in chain.revoked]
+        return Listing(
+            rows, more={"stolen": chain.stolen, "own_keys": self.fleet.own_keys}, row_type=spec.row
+        )
+
+    async def audit(self, mesh: str) -> dict[str, Any]:
+        return {"rows": self.fleet.admin_chains[self.name].audit}
 
     async def node(self, node: str) -> dict[str, Any]:
         return self.fleet.node_page
@@ -159,6 +202,8 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
         await self.fleet.record(f"{self.name} {method.name} {' '.join(addresses)}")
 
     async def ask(self, method: Declaration[Any, Any], params: dict[str, Any]) -> dict[str, Any]:
+        if method is KEYS:
+            return {"generation": parse_key_file(self.host.loaded_key, "lab").ring.generation}
         return {"name": params["name"].removeprefix("id-"), "incarnation": 7}
 
     async def act(self, verb: str, target: str, fields: dict[str, Any]) -> dict[str, Any]:
@@ -192,6 +237,10 @@ class FakeFleet:
         self.isolated: set[str] = set()
         self.away_rows: list[dict[str, Any]] = []
         self.chains: list[dict[str, Any]] = []
+        self.admin_chains = {name: AdminChain() for name in self.hosts}
+        self.own_keys: dict[str, str] = {}
+        self.refusing: set[str] = set()
+        """Hosts whose agent refuses the operator's key."""
         self.node_page: dict[str, Any] = {}
         self.has_proxy = False
         self.attach_error: Exception | None = None
@@ -208,7 +257,7 @@ class FakeFleet:
         patch.setattr(membership, "attach_nearby", do_nothing)
         patch.setattr(membership, "bundle_of_agent", self._invite)
         patch.setattr(membership, "POLL_INTERVAL_S", 1.0)
-        patch.setattr(Scope, "signer", do_nothing)
+        patch.setattr("tui.keys.signers.agent_keys", no_keys)
         patch.setattr("tui.ops.sender.OpSender", lambda client, signer: client)
         patch.setattr("tui.cli.contacts.say_alert_gap", do_nothing)
         patch.setattr("tui.cli.deploy.run", self.run)
@@ -232,14 +281,39 @@ class FakeFleet:
         """Connects to the last of the known hosts that runs."""
         if self.attach_error is not None:
             raise self.attach_error
-        for host in reversed(self.hosts.values()):
-            if host.agent and host.id in {each.id for each in known}:
+        ids = {each.id for each in known}
+        running = [host for host in reversed(self.hosts.values()) if host.agent and host.id in ids]
+        for host in running:
+            if host.name not in self.refusing:
                 return FakeClient(self, host)
+        if running:
+            raise Refused("login", "unknown key")
         raise NoHostAnswers("no host answers")
 
     async def _invite(self, scope: Scope, client: FakeClient) -> Any:
+        """Returns the bundle of the responding agent: its host's files, and the key that it runs with."""
         await self.record(f"{client.name} invite")
-        return bundle_of_home(self.home, "lab")
+        home = Home.open(client.host.home)
+        identity = read_identity(home.mesh_identity_file("lab"), "identity")
+        ring = pack_ring(parse_key_file(client.host.loaded_key, "lab"), identity.sign, 0)
+        return make_join_bundle(home, "lab", ring, [])
+
+    def rotate_key(self, names: str, generation: int, signer: str | None = "SHA256:ops") -> str:
+        """Gives only these hosts a new key, and returns the key file's text. Without `signer`, no admin has signed."""
+        ring = Ring(mesh="lab", generation=generation, primary=hashlib.sha256(names.encode()).digest())
+        text = format_key_file(KeptKeys(ring, {}))
+        record = {
+            "op": "rotate_key",
+            "op_id": f"{names} {generation}",
+            "result": "done",
+            "fingerprint": signer,
+        }
+        for name in names.split():
+            self.hosts[name].key_file.write_text(text)
+            self.hosts[name].loaded_key = text
+            if signer is not None:
+                self.admin_chains[name].audit.append(record)
+        return text
 
     async def record(self, event: str) -> None:
         """Records a request, lets the other hosts proceed, and raises an injected error."""
@@ -295,6 +369,10 @@ class FakeFleet:
 
 async def do_nothing(*_: object) -> None:
     return None
+
+
+async def no_keys() -> list[Any]:
+    return []
 
 
 def results(rows: list[dict[str, Any]]) -> list[str]:

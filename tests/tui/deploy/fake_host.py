@@ -25,14 +25,19 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
+from agent.core.api.admission import JoinBundle
+from agent.mesh.admission import bootstrap
+from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
 from tui.deploy import (
     agent_service,
     host_command,
     host_facts,
     installation,
+    key_check,
     needrestart,
     on_host,
     version_files,
@@ -108,6 +113,7 @@ class FakeHost:
         self.units = self.folder / ".config/systemd/user" if self.is_user else root / "etc/systemd/system"
         self.unit = self.units / "quarterdeck.service"
         self.config = self.home / "config/config.toml"
+        self.key_file = self.home / "config/meshes/lab/mesh.key"
         self.python = write(root / "usr/bin/python3")
 
         self.commands: list[str] = []
@@ -118,6 +124,8 @@ class FakeHost:
         """The calls with which the last order has set up its own process."""
         self.failures: dict[str, str | BaseException] = {}
         """Commands that contain a key fail with this stderr or exception. A key like `mkdir NAME` is a file operation."""
+        self.exit_status = 1
+        """The exit status of a command that fails."""
         self.crashing: set[str] = set()
         """Versions whose agent exits at its start."""
         self.failing_self_test: set[str] = set()
@@ -131,6 +139,8 @@ class FakeHost:
         self.mount_flags = 0
         self.now_s = 0.0
         self.agent: Any = None
+        self.loaded_key = ""
+        """The mesh key that the agent has read at its start."""
         self._loaded_unit = ""
         self._pids = itertools.count(100)
 
@@ -251,6 +261,7 @@ class FakeHost:
         pid = self.add_process("python3", *arguments, pid=pid)
         config = tomllib.loads(self.config.read_text()) if self.config.exists() else {}
         self.agent = Agent(pid, self.current, arguments, config)
+        self.loaded_key = agent_service.read_text(self.key_file)
         self.tags |= dict(tag.split("=") for flag, tag in itertools.pairwise(arguments) if flag == "--tag")
         pub = base64.b64encode(b"ssh-ed25519" + self.name.encode().ljust(32)).decode()
         write(self.home / "run/agent.json", json.dumps({"pid": pid, "pub": pub, "addr": "127.0.0.1:7420"}))
@@ -292,14 +303,13 @@ class FakeHost:
             self.commands.append(line)
         for text, failure in self.failures.items():
             if text in line and isinstance(failure, str):
-                return subprocess.CompletedProcess(argv, 1, b"", failure.encode())
+                return subprocess.CompletedProcess(argv, self.exit_status, b"", failure.encode())
             if text in line:
                 raise failure
         return subprocess.CompletedProcess(argv, 0, self._simulate(argv, input).encode(), b"")
 
     def _simulate(self, argv: list[str], stdin: bytes) -> str:
         """Applies the effect of a command, and returns its output."""
-        key = self.home / "config/meshes/lab/mesh.key"
         if "nodes" in argv:
             peer = {"id": "peer", "name": "peer", "state": "alive" if self.has_peers(self.agent) else "dead"}
             namesake = {"id": "former", "name": self.name, "source": "gossip", "state": "dead"}
@@ -310,14 +320,13 @@ class FakeHost:
         if "journalctl" in argv:
             return "OSError: earlier\nqd: bad start\nStopped.\n" if self.crashing else ""
         if "tui.deploy.key_check" in argv:
-            return json.dumps([] if key.exists() and key.read_text() else [str(key)])
+            return json.dumps(self._damaged_keys())
         if "tui.deploy.bind_check" in argv:
             return "no address there" if argv[-1] == "missing0" else ""
         if "-V" in argv:
             return "Python 3.13.1\n"
         if "tui.deploy.join_host" in argv:
-            write(key, stdin.decode())
-            write(self.home / "config/authorized_operators", stdin.decode())
+            self._store_keys(stdin, is_repair="repair" in argv)
         elif "daemon-reload" in argv:
             self._loaded_unit = self.unit.read_text() if self.unit.exists() else ""
         elif "restart" in argv:
@@ -329,6 +338,26 @@ class FakeHost:
         elif argv[0] in ("groupadd", "addgroup"):
             self.groups.add(argv[-1])
         return ""
+
+    def _store_keys(self, keys: bytes, is_repair: bool) -> None:
+        """Joins with a real bundle. Tests of the installer alone send a placeholder, which becomes the key file."""
+        if not keys.startswith(b"{"):
+            write(self.key_file, keys.decode())
+            return
+        bundle = msgspec.json.decode(keys, type=JoinBundle)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(bootstrap, "key_comment", lambda: f"root@{self.name}")
+            patch.setattr(os, "getuid", os.geteuid)
+            bootstrap.join_mesh(Home.open(self.home), "lab", bundle, [], with_operator=not is_repair)
+
+    def _damaged_keys(self) -> list[str]:
+        home = Home.open(self.home)
+        has_placeholder = not home.client_key_file.exists()
+        if has_placeholder:
+            return [] if agent_service.read_text(self.key_file) else [str(self.key_file)]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(os, "getuid", os.geteuid)
+            return key_check.damaged_keys(home, "lab")
 
     # --- isolation
 
@@ -371,7 +400,8 @@ class FakeHost:
             patch.setattr(os, name, partial(self._inside_root, getattr(os, name)))
 
     def _inside_root(self, function: Callable[..., Any], path: Any, *arguments: Any, **options: Any) -> Any:
-        if options.get("dir_fd") is None and not str(path).startswith(str(self.root)):
+        is_in_open_folder = any(options.get(name) is not None for name in ("dir_fd", "src_dir_fd"))
+        if not is_in_open_folder and not str(path).startswith(str(self.root)):
             pytest.fail(f"{function.__name__} outside the fake host: {path}")
         failure = self.failures.get(f"{function.__name__} {str(path).rpartition('/')[2]}")
         if isinstance(failure, BaseException):

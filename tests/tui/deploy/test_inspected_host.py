@@ -104,5 +104,5 @@ def test_installation_is_inferred_without_python(
 ) -> None:
     facts = {"python": None, "deployed": {"user": record}, "pythons": {"user": pythons}}
     host = asyncio.run(InspectedHost.inspect(inspected("db", facts)))
-    assert {key for key, value in host.installed.items() if value} == true_keys
+    assert {key for key, value in host.installed.items() if value} == {*true_keys, "operators"}
     assert (host.task.row["node"], host.task.row["version"]) == (("web", "1") if record else (None, None))

@@ -63,6 +63,7 @@ class Agent:
 
     def __init__(self) -> None:
         self.id = "1"
+        self.name = "web-1"
         self.closed = False
         self.hello: dict[str, Any] = {}
         self.rows = [row(1), row(2)]
@@ -112,7 +113,7 @@ class Lab:
         self.known = KnownHosts(self.home)
         self.known.add(host(1))
         scope: Any = SimpleNamespace(
-            home=self.home, operator_key="key", signer=do_nothing, more={"ssh_option": ["IdentityFile=id"]}
+            home=self.home, operator_key="key", signer=AsyncMock(), more={"ssh_option": ["IdentityFile=id"]}
         )
         self.mesh = membership.MeshMembership(scope, "lab")
 
@@ -152,7 +153,7 @@ def test_local_agent_is_preferred_if_it_sees_a_host(
     lab: Lab, sees_hosts: bool, error: Any, uses_local: bool
 ) -> None:
     local = Agent()
-    lab.entries = [SimpleNamespace(mesh=mesh) for mesh in ("other", "lab", "lab", "lab")]
+    lab.entries = [SimpleNamespace(mesh=mesh, id="own") for mesh in ("other", "lab", "lab", "lab")]
     attach = lab.mock("attach_entry", None)
     attach.side_effect = [SILENT, local]
     lab.mock("reaches_a_host", sees_hosts)
@@ -231,7 +232,7 @@ def test_hanging_local_agent_of_the_mesh_is_reported(lab: Lab) -> None:
     lab.attach.side_effect = SILENT
     lab.mock("attach_entry", None).side_effect = SILENT
     lab.entries = [
-        SimpleNamespace(mesh=mesh, hangs=hangs)
+        SimpleNamespace(mesh=mesh, id="own", hangs=hangs)
         for mesh, hangs in [("other", True), ("lab", False), ("lab", True)]
     ]
     lab.patch.setattr(hanging, "hangs", lambda entry: entry.hangs)
@@ -400,7 +401,7 @@ def test_mesh_ends_only_with_its_last_host(lab: Lab, rows: list[Any], stays: boo
 
 def test_watch_is_ended_by_a_live_host_that_supports_it(lab: Lab) -> None:
     lab.entries = [
-        SimpleNamespace(mesh="other", kind="compute"),
+        SimpleNamespace(mesh="other", id="own", kind="compute"),
         SimpleNamespace(mesh="viewed", kind="console"),
     ]
     lab.mock("attach_entry", lab.agent)

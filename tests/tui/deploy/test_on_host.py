@@ -11,7 +11,18 @@ from pathlib import Path
 import pytest
 
 from agent.context.node_folder import REFUSED_COPY
-from tests.tui.deploy.fake_host import NEW, OLD, RELOAD, STOP, FakeHost, OrderFailed, archive, write
+from tests.tui.deploy.fake_host import (
+    ENABLE,
+    NEW,
+    OLD,
+    RELOAD,
+    RESTART,
+    STOP,
+    FakeHost,
+    OrderFailed,
+    archive,
+    write,
+)
 
 SITE = "lib/python3.13/site-packages"
 KEY = "config/meshes/lab/mesh.key"
@@ -33,7 +44,11 @@ def host(tmp_path: Path) -> FakeHost:
 
 def test_inspection_of_an_empty_host_changes_nothing(tmp_path: Path) -> None:
     host = FakeHost(tmp_path)
-    assert {key for key, value in host.order("stand").items() if value} == {"blank", "configured"}
+    assert {key for key, value in host.order("stand").items() if value} == {
+        "blank",
+        "configured",
+        "operators",
+    }
     assert host.order("remove") == {"there": False}
     assert host.commands == [] and host.files() == ["usr/bin/python3"]
 
@@ -50,6 +65,7 @@ def test_inspection_reports_the_installation(tmp_path: Path) -> None:
         "metrics": "9420",
         "configured": True,
         "libraries": "libs",
+        "operators": {"authorized": "", "own_key": "", "genesis": ""},
     }
     assert not host.order("stand", ssh_port=2222)["configured"]
 
@@ -171,11 +187,27 @@ def test_keys_are_stored_once_and_appear_in_no_command(tmp_path: Path) -> None:
     assert host.home.stat().st_mode & 0o777 == 0o700
 
 
-def test_key_repair_authorizes_no_new_operator(host: FakeHost) -> None:
+def test_damaged_key_is_replaced_without_a_restart(host: FakeHost) -> None:
     key = write(host.home / KEY)
     host.join(b"other\n", damaged=host.order("damaged_keys", version=OLD, mesh="lab"))
     assert key.read_text() == "other\n" and list(key.parent.iterdir()) == [key]
-    assert (host.home / "config/authorized_operators").read_text() == "secret\n"
+    assert STOP not in host.commands
+
+
+def test_outdated_key_is_replaced_only_while_the_agent_is_stopped(host: FakeHost) -> None:
+    host.join(b"other\n", outdated=True)
+    assert host.commands == [STOP, f"{OLD}: tui.deploy.join_host {host.home} lab repair", ENABLE, RESTART]
+    assert host.loaded_key == "other\n"
+
+
+@pytest.mark.parametrize(("command", "reason"), [(STOP, "didn't stop"), ("join_host", "no way")])
+def test_failed_replacement_leaves_the_agent_running_with_its_key(
+    host: FakeHost, command: str, reason: str
+) -> None:
+    host.failures[command] = "no way"
+    with pytest.raises(OrderFailed, match=reason):
+        host.join(b"other\n", outdated=True)
+    assert host.agent and host.loaded_key == "secret\n"
 
 
 @pytest.mark.parametrize(

@@ -111,6 +111,18 @@ def test_forget_is_retried_only_where_that_can_help(
     assert ("run `qd forget web-1` later" in fleet.stderr) == warns
 
 
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_own_key_of_a_removed_host_is_named_if_the_mesh_lists_it(fleet: FakeFleet, is_granted: bool) -> None:
+    fleet.start(ALL)
+    if is_granted:
+        own_key = (fleet.hosts["web-1"].home / "config/operator_ed25519.pub").read_text().strip()
+        for chain in fleet.admin_chains.values():
+            chain.grants.append(own_key)
+    fleet.undeploy("web-1")
+    warning = "the key that was stored on web-1, still has the role observe in lab; to revoke it: qd operators revoke SHA"
+    assert (warning in fleet.stderr) == is_granted
+
+
 def test_refused_forget_ends_with_a_warning(fleet: FakeFleet) -> None:
     fleet.start("web-1 web-2")
     fleet.op_results["forget"] = {"result": "refused", "reason": "not allowed"}

@@ -24,6 +24,7 @@ from tests.tui.deploy.fake_host import (
     PowerLoss,
     write,
 )
+from tui.exit_codes import NOT_AUTHORISED, USAGE
 
 UPDATE = f"{OLD}: qd update web-1 --yes --timeout 25s"
 ROLLBACK = [KILL, ENABLE, RESTART]
@@ -173,6 +174,20 @@ def test_agent_without_its_python_is_killed_so_that_its_daemons_stay(host: FakeH
     (host.code / "current/bin/python3").unlink()
     host.run(NEW)
     assert host.commands == [self_check(NEW), KILL, ENABLE, RESTART, self_test(NEW)]
+
+
+@pytest.mark.parametrize("status", [USAGE, NOT_AUTHORISED])
+def test_host_without_a_usable_own_key_is_upgraded_and_rolled_back(host: FakeHost, status: int) -> None:
+    host.failures[UPDATE] = "no key"
+    host.exit_status = status
+    host.failing_self_test = {NEW}
+    assert ROLLED_BACK in failure_of(host, NEW)
+    assert_settled_on(host, OLD)
+
+    host.failing_self_test.clear()
+    host.clear()
+    host.run(NEW)
+    assert host.commands == [self_check(NEW), UPDATE, KILL, ENABLE, RESTART, self_test(NEW)]
 
 
 def test_only_a_stopped_agent_loses_its_compiled_files(host: FakeHost) -> None:

@@ -1,0 +1,100 @@
+"""Predicts which keys lose access when hosts are upgraded from a version up to 0.6.0, with the agent's own rules. Pure."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from agent.chain.admin.genesis import first_state
+from agent.core.lists.operators import roster_lines
+from agent.core.ops.message import ROLES
+from agent.core.ops.operators_file import Line, parse_operators
+from agent.mesh.access.copied_lines import KnownCopies, find_copied
+from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys, has_admin
+from discovery.errors import LocalError
+from tui.deploy.host_facts import OperatorFiles
+from tui.deploy.partitions import Partition
+
+logger = logging.getLogger(__name__)
+
+
+class AccessChange(NamedTuple):
+    """The keys that one host accepts before and after its upgrade."""
+
+    before: AcceptedKeys
+    after: AcceptedKeys
+    at_worst: AcceptedKeys
+    """Like `after`, if all undecided lines turn out to be copies."""
+    now_ms: int
+
+    def lost(self) -> list[Line]:
+        """Returns the lines whose keys get a lower role, or none."""
+        return [line for line in self.before.local if self._loses_role(line, self.after)]
+
+    def undecided(self) -> list[Line]:
+        """Returns the lines whose keys keep their role for now, but may lose it later."""
+        lost = self.lost()
+        return [
+            line for line in self.before.local if self._loses_role(line, self.at_worst) and line not in lost
+        ]
+
+    def may_demote(self, fingerprints: Collection[str]) -> bool:
+        """Returns True if the best of these keys may have a lower role after the upgrade."""
+        return self._rank(fingerprints, self.at_worst) < self._rank(fingerprints, self.before)
+
+    def _loses_role(self, line: Line, accepted: AcceptedKeys) -> bool:
+        if line.has_expired(self.now_ms):
+            return False
+        return self._rank([line.key.fingerprint], accepted) < ROLES.index(line.role)
+
+    def _rank(self, fingerprints: Iterable[str], accepted: AcceptedKeys) -> int:
+        """Returns the position in ROLES of the highest role among these keys; -1 for no role."""
+        roles = [accepted.highest_role(fingerprint, self.now_ms) for fingerprint in fingerprints]
+        return max((ROLES.index(role) for role in roles if role), default=-1)
+
+
+def own_key(files: OperatorFiles) -> str | None:
+    """Returns the fingerprint of a host's own operator key, or None if the host has none."""
+    lines = parse_operators(files["own_key"])[0]
+    return lines[0].key.fingerprint if lines else None
+
+
+def predict_access(
+    files: OperatorFiles, mesh: Partition | None, host_keys: Collection[str], now_ms: int
+) -> AccessChange:
+    """Returns the effect of an upgrade on one host. `mesh` is None if no agent responds. `host_keys` are the
+    fingerprints of the hosts' own keys."""
+    first_lines = _first_lines(files["genesis"])
+    roster: Sequence[Line]
+    if mesh is None:
+        roster = parse_operators("\n".join(first_lines))[0]
+        revoked: set[str] = set()
+    else:
+        roster = roster_lines(mesh.keys)
+        revoked = mesh.revoked
+    text = files["authorized"]
+    lines = parse_operators(text)[0]
+    own = own_key(files)
+    found = find_copied(text, own, KnownCopies(first_lines, {*revoked, *host_keys}))
+    if has_admin(roster, now_ms):
+        kept = [line for line in lines if line not in found.copied]
+        certain = [line for line in kept if line not in found.undecided]
+    else:
+        logger.debug("the mesh has no unexpired admin, so copied lines stay in effect")
+        kept = certain = lines
+    return AccessChange(
+        # Earlier versions treated the line of the host's own key like any other line.
+        before=accepted_keys(roster, lines, revoked, None),
+        after=accepted_keys(roster, kept, revoked, own),
+        at_worst=accepted_keys(roster, certain, revoked, own),
+        now_ms=now_ms,
+    )
+
+
+def _first_lines(genesis: str) -> list[str]:
+    try:
+        return [grant.line for grant in first_state(genesis).roster.values()]
+    except LocalError as error:
+        logger.debug("the host's genesis is invalid: %s", error)
+        return []

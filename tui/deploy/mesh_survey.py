@@ -1,0 +1,157 @@
+"""Asks every partition of a mesh for its keys, before `qd deploy` changes a host."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+
+from agent.core.api.admission import KEYS
+from agent.core.api.nodes import NodeInfo
+from agent.core.lists.listing import Query
+from agent.core.lists.operators import OPERATORS
+from agent.views.node_kinds import is_host
+from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import LOCK_OUTS, supports
+from discovery.rpc import Empty
+from tui.client.all_nodes import all_nodes
+from tui.client.client import Client
+from tui.deploy.inspected_host import InspectedHost
+from tui.deploy.partitions import Partition, current_partition
+from tui.keys.known_hosts import KnownHost, as_in_row, is_up
+from tui.ops.op_result import TAKEN
+
+logger = logging.getLogger(__name__)
+
+ROTATING_VERBS = ("rotate_key", "finish_lock_out")
+Attach = Callable[[Sequence[KnownHost]], Awaitable[Client]]
+
+
+@dataclass(frozen=True)
+class MeshSurvey:
+    """The state of a mesh's keys. The default stands for a mesh of which no agent responds."""
+
+    current: Partition | None = None
+    """The nodes with the current mesh key."""
+    outdated: frozenset[str] = frozenset()
+    """Ids of the nodes in partitions with an outdated key, and of the stolen nodes."""
+    hosts: Sequence[KnownHost] = ()
+    """The hosts that this machine or a responding node knows."""
+    was_refused: bool = False
+    """True if a host outside the partitions refused the operator's key."""
+
+    @property
+    def current_hosts(self) -> list[KnownHost]:
+        """Returns the running hosts with the current mesh key."""
+        members = self.current.members if self.current else ()
+        return [host for host in self.hosts if host.id in members]
+
+    def is_stolen(self, host: InspectedHost) -> bool:
+        """Returns True if a host runs a node that was locked out, or did so at its last deployment."""
+        if self.current is None:
+            return False
+        running_row = host.installed["row"]
+        recorded_row = (host.record or {}).get("row")
+        if running_row and running_row["id"] in self.current.stolen:
+            return True
+        if running_row and running_row["id"] in self.current.members:
+            return False  # The record of a clone still has the id of the original node.
+        return recorded_row is not None and recorded_row["id"] in self.current.stolen
+
+    def key_source(self, host: InspectedHost) -> str:
+        """Returns the name of a node with the current mesh key if the host's key is outdated; else an empty string."""
+        current = self.current
+        if current is None or host.is_new or host.node is None or host.node in current.members:
+            return ""
+        if host.node in self.outdated:
+            logger.debug("%s: its partition has an outdated key", host.name)
+            return current.name
+        generation = host.installed["key_generation"]
+        if generation is not None and generation < current.generation:
+            logger.debug("%s: has key generation %d of %d", host.name, generation, current.generation)
+            return current.name
+        # A host that missed a lock-out also missed the grant of the key that replaced the stolen one.
+        has_refused = self.was_refused and host.installed["row"] is not None
+        if has_refused and current.generation > 0:
+            logger.debug("%s: refuses a key that the mesh accepts", host.name)
+            return current.name
+        logger.debug("%s: not seen by the mesh, but nothing shows that its key is outdated", host.name)
+        return ""
+
+
+async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach) -> MeshSurvey:
+    """Asks `first`, and then the hosts that no responding node sees, until none of those responds.
+
+    Raises Refused `other_key` if the current key can't be determined.
+    """
+    hosts = {host.id: host for host in known}
+    partitions: list[Partition] = []
+    clients: list[Client] = []
+    was_refused = False
+    async with AsyncExitStack() as stack:
+        client = first
+        while True:
+            rows = (await all_nodes(client, client.mesh))["rows"]
+            for row in filter(is_host, rows):
+                listed = KnownHost(mesh=client.mesh, name=str(row["name"]), id="")
+                hosts.setdefault(row["id"], as_in_row(listed, row))
+            upgraded = [hosts[row["id"]] for row in rows if _reports_lock_outs(row)]
+            if upgraded and not supports(client.hello, LOCK_OUTS):
+                client = await _attach_or_keep(client, upgraded, attach, stack)
+            partitions.append(await _read_partition(client, rows))
+            clients.append(client)
+            seen = {node for partition in partitions for node in partition.members}
+            unseen = [host for host in hosts.values() if host.id not in seen]
+            if not unseen:
+                break
+            try:
+                client = await stack.enter_async_context(await attach(unseen))
+            except QuarterdeckError as error:
+                logger.debug("no further partition responds: %s", error)
+                was_refused = isinstance(error, Refused)
+                break
+        if len(partitions) > 1:  # The audit log can be long, and is needed only to compare partitions.
+            partitions = [
+                replace(partition, rotations=await _read_rotations(client))
+                for partition, client in zip(partitions, clients, strict=True)
+            ]
+    current = current_partition(partitions)
+    behind = {node for partition in partitions if partition.is_behind(current) for node in partition.members}
+    outdated = behind.difference(current.members).union(current.stolen)
+    return MeshSurvey(current, frozenset(outdated), list(hosts.values()), was_refused)
+
+
+def _reports_lock_outs(row: NodeInfo) -> bool:
+    return is_host(row) and is_up(row) and supports(row, LOCK_OUTS)
+
+
+async def _attach_or_keep(
+    client: Client, hosts: Sequence[KnownHost], attach: Attach, stack: AsyncExitStack
+) -> Client:
+    """Returns a connection to one of `hosts`, or `client` if none of them responds."""
+    try:
+        return await stack.enter_async_context(await attach(hosts))
+    except QuarterdeckError as error:
+        logger.debug("%s can't report lock-outs, and no upgraded host responds: %s", client.name, error)
+        return client
+
+
+async def _read_partition(client: Client, rows: Sequence[NodeInfo]) -> Partition:
+    listing = await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
+    keys = await client.ask(KEYS, Empty())
+    return Partition(
+        name=client.name,
+        id=client.id,
+        members={client.id, *(row["id"] for row in rows if is_up(row))},
+        generation=keys["generation"],
+        keys=listing.typed_rows(),
+        own_keys=listing.more.get("own_keys", {}),
+        stolen=listing.more.get("stolen", ()),
+    )
+
+
+async def _read_rotations(client: Client) -> dict[str, str | None]:
+    rows = (await client.audit(client.mesh))["rows"]
+    rotations = [row for row in rows if row["op"] in ROTATING_VERBS and row["result"] in TAKEN]
+    return {str(row["op_id"]): row.get("fingerprint") for row in rotations}
