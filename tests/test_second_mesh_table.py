@@ -20,7 +20,7 @@ def test_each_view_is_opened() -> None:
 
 
 def test_each_verb_has_a_command() -> None:
-    covered = {action.verb for action in ACTIONS if action.command}
+    covered = {verb for action in ACTIONS if action.command for verb in (action.verb, *action.also_sends)}
     assert set(VERBS) - covered == TESTED_BY_POWER_CUT
 
 

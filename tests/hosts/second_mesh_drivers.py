@@ -156,7 +156,8 @@ def _play_action(driver: Cli | Console, action: Action) -> None:
     driver.act(action)
 
     def is_in_audit() -> bool:
-        return any(row["result"] not in ("refused", "failed") for row in shop_audit.entries(op=action.verb))
+        taken = {row["op"] for row in shop_audit.entries() if row["result"] not in ("refused", "failed")}
+        return taken.issuperset((action.verb, *action.also_sends))
 
     if action.is_audited:
         wait_until(

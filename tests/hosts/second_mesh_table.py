@@ -54,6 +54,8 @@ class Action:
     clean_up: Step | None = None
     is_audited: bool = True
     variant: str = ""
+    also_sends: tuple[str, ...] = ()
+    """Further verbs that the command sends."""
 
     @property
     def name(self) -> str:
@@ -149,6 +151,9 @@ TILL_PID = host_output("pgrep -fx 'sleep 3600'")
 TILL_IS_STOPPED = on_host("! pgrep -fx 'sleep 3600'")
 NGINX_RUNS = on_host("systemctl is-active nginx")
 CHANGE_UNCONFIRMED = as_operator("qd run shop-2 --confirm 10m --undo true -- touch /srv/risky")
+MESH_KEY = host_output(f"cksum /{CONFIG}/meshes/shop/*")
+NEW_GUEST = "rm -f guest && ssh-keygen -q -t ed25519 -N '' -C guest -f guest"
+GRANT_GUEST = "qd operators grant guest.pub --role observe --mesh shop"
 NGINX = "daemons node=shop-2 name:nginx"
 OPEN_JOB = "jobs state:running,paused"
 
@@ -269,16 +274,18 @@ ACTIONS = (
     Action("add_contact", "qd contacts add pager {url} --mesh shop", listed("contacts", name="pager")),
     Action("remove_contact", "qd contacts remove pager --mesh shop", not_listed("contacts", name="pager")),
     Action(
-        "grant_operator", "qd operators grant guest.pub --role observe --mesh shop",
-        listed("operators", comment="guest", revoked=None),
-        prepare=as_operator("rm -f guest && ssh-keygen -q -t ed25519 -N '' -C guest -f guest"),
+        "grant_operator", GRANT_GUEST, listed("operators", comment="guest", revoked=None), prepare=as_operator(NEW_GUEST),
     ),
     Action(
         "revoke_operator", "qd operators revoke {guest} --mesh shop",
         not_listed("operators", comment="guest", revoked=None),
     ),
     Action("invite", "qd invite --mesh shop"),
-    Action("rotate_key", "qd rotate-key --retire 1s --mesh shop", changes=host_output(f"cksum /{CONFIG}/meshes/shop/*")),
+    Action("rotate_key", "qd rotate-key --retire 1s --mesh shop", changes=MESH_KEY),
+    Action(
+        "lock_out", "qd operators revoke {guest} --stolen --mesh shop", changes=MESH_KEY,
+        prepare=as_operator(f"{NEW_GUEST} && {GRANT_GUEST}"), also_sends=("finish_lock_out",),
+    ),
     Action("maintenance_enter", "qd maintenance enter shop-2", TILL_IS_STOPPED, "op_maintenance_enter"),
     Action("maintenance_exit", "qd maintenance exit shop-2", TILL_RUNS, "op_maintenance_exit"),
     Action("update", "qd update shop-2", TILL_RUNS, "op_update", changes=field_of("nodes", "incarnation", name="shop-2")),

@@ -412,6 +412,31 @@ def test_user_whose_sudo_asks_for_a_password_deploys(
     assert "web-1  unchanged" in user.types("qd deploy ann@web-1 --sudo-password-file FILE", FILE="password")
 
 
+def test_each_host_accepts_its_own_key_and_no_other_hosts(user: User, operator: Operator) -> None:
+    assert "root@web-2" in user.types("qd operators --all")
+    host_keys = {(row["node"], row["comment"]) for row in operator.ask("operators", "--all") if row["node"]}
+    assert host_keys == {(name, f"root@{name}") for name in HOSTS}
+
+
+def test_stolen_host_is_locked_out_and_an_offline_host_is_readmitted(
+    user: User, operator: Operator, hosts: list[NspawnHost]
+) -> None:
+    stolen, offline = hosts[1:]
+    offline.output("systemctl stop quarterdeck")
+    wait_until(lambda: not operator.sees("db-1"), "db-1 is missed", 60)
+    assert "run `qd deploy db-1`" in user.types("qd forget web-2 --stolen")
+    offline.output("systemctl start quarterdeck")
+
+    assert "locked out as stolen" in operator.deploy("root@web-2")[0]["reason"]
+    operator.output("qd deploy root@db-1")
+    assert operator.sees("web-1", "db-1")
+    mesh_key = "head -n 1 /var/lib/quarterdeck/config/meshes/lab/mesh.key"
+    assert hosts[0].output(mesh_key) == offline.output(mesh_key) != stolen.output(mesh_key)
+
+    operator.output("qd undeploy root@web-2 && qd deploy root@web-2")
+    wait_until(lambda: operator.sees(*HOSTS), "all are in service", 60)
+
+
 def test_doctor_shows_passed_self_tests_and_no_failed_service(user: User) -> None:
     findings = user.types("qd doctor").splitlines()
     passed = [line for line in findings if "self-test: started a program" in line]

@@ -30,16 +30,16 @@ def is_since(version: str, first: str) -> bool:
     return [int(part) for part in version.split(".")] >= [int(part) for part in first.split(".")]
 
 
-def code_of(version: str, folder: Path) -> Path:
-    """Writes the code of a released version into `folder`. Skips the test if the clone lacks the history, or if that
-    code doesn't work on this Python."""
+def code_of(version: str, folder: Path, *more: str) -> Path:
+    """Writes the code of a released version, and the files `more`, into `folder`. Skips the test if the clone lacks the
+    history, or if that code doesn't work on this Python."""
     need("git")
     if not hasattr(os, "pidfd_open"):
         pytest.skip(
             "on a Python built for old C libraries, 0.1.0 and 0.2.0 don't start, and 0.3.0 runs no command"
         )
     words = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT), "archive", COMMITS[version]]
-    done = subprocess.run([*words, "agent", "tui", "discovery", "demo_fleet.py"], capture_output=True)
+    done = subprocess.run([*words, "agent", "tui", "discovery", "demo_fleet.py", *more], capture_output=True)
     if done.returncode != 0:
         pytest.skip(f"needs the history of the repository, for the code of {version}")
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
