@@ -272,6 +272,10 @@ class Swim:
         """Refuses the records of nodes for which `admits` returns False. Current members stay until they are expelled."""
         self.view.admits = admits
 
+    def admits(self, node: int) -> bool:
+        """Returns False for a node whose records are refused."""
+        return self.view.admits(node)
+
     def expel(self, node: int, now: float) -> None:
         """Removes a member from this node's view."""
         self._set_time(now)

@@ -39,8 +39,8 @@ def undeploy(scope: Scope, hosts: tuple[str, ...]) -> int:
 
     HOST: as for ssh, or the name of a node that this machine has deployed.
 
-    Anyone with root on a host could have copied the mesh's key. If you don't trust the host, run `qd rotate-key
-    --retire 1s` afterwards.
+    Anyone with root on a host could have copied the mesh's key. If you don't trust the host, run `qd forget HOST
+    --stolen` instead.
 
     \b
     Example:

@@ -67,7 +67,7 @@ def copy_mesh_keys(source: Home, target: Home, mesh: str) -> None:
     """Copies the files that a host of `mesh` gets. The operator's private key and the client key stay behind."""
     shutil.copytree(source.mesh_dir(mesh), target.mesh_dir(mesh))
     shutil.copy(source.backbone_key_file, target.backbone_key_file)
-    shutil.copy(source.operators_file, target.operators_file)
+    target.operators_file.touch(mode=0o600)
 
 
 def add_known_hosts(home: Home, fleet: Fleet) -> None:

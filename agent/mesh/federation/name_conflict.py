@@ -117,6 +117,8 @@ class NameConflicts:
             return
         if sender == self._context.id or (member is not None and member.present):
             return
+        if not self._swim.admits(sender):
+            return  # a node that is locked out must not be offered a way back
         if notice.asks and now - self._answered_at.get(addr, -ANSWER_EVERY_S) >= ANSWER_EVERY_S:
             if len(self._answered_at) >= CONFLICTS_MAX:
                 self._answered_at = {}
@@ -142,8 +144,8 @@ class NameConflicts:
         if notice.mesh_pub == self._mesh_pub:
             return (
                 f"{sender_text} belongs to this mesh, but has a different mesh key: one of the two was "
-                f"away while the key changed; run `qd invite` on the host with the new key, then "
-                f"`qd join TOKEN` on the other"
+                f"away while the key changed; if the machine with the old key is yours and wasn't stolen, run "
+                f"`qd deploy` for it, or let it join again with `qd invite`"
             )
         return (
             f"{sender_text} belongs to another mesh that is also called {mesh}, so the two can't "

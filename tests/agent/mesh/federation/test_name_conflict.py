@@ -43,7 +43,8 @@ class Site:
         )
         ring: Any = SimpleNamespace(ring=SimpleNamespace(primary=key), secrets=lambda: [key])
         seeds: Any = SimpleNamespace(unanswered_addrs=lambda: self.greeted)
-        swim: Any = SimpleNamespace(members={})
+        self.admits_others = True
+        swim: Any = SimpleNamespace(members={}, admits=lambda node: self.admits_others)
         self.namesakes = NameConflicts(me, self.port, swim, ring, seeds)
         self._running = asyncio.create_task(self.namesakes.run())
 
