@@ -1,0 +1,146 @@
+"""Runs a real node in this process, without the parts that watch or change its machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agent.context.host_settings import HostSettings
+from agent.context.node_context import NodeContext
+from agent.context.node_folder import NodeFolder
+from agent.context.node_topics import NodeTopics
+from agent.core.settings import config
+from agent.mesh.admission.keyring import KeyFile
+from agent.node import launch
+from agent.node.base import Base, RunFiles, StartTimes
+from agent.node.member_events import MemberEvents
+from agent.node.node import say_goodbye
+from agent.node.part_failures import PartFailures
+from agent.node.part_stack import PartStack
+from agent.node.parts import make_parts
+from agent.node.subscriptions import subscribe
+from agent.process.event_log import EventLog, LineWriter, wall_ms
+from agent.process.home import Home
+from agent.process.shutdown import Shutdown, ShutdownRequest
+from agent.process.tasks import Tasks
+from agent.programs.handlers.order_pickup import OrderPickup
+from discovery.member import Addr, addr_text
+from tests.sim.access.network import Network, Port
+
+
+class RunningNode:
+    """The parts of one node, as `make_parts` connects them. `start` follows `agent.node.launch`."""
+
+    def __init__(
+        self,
+        network: Network,
+        home: Home,
+        mesh: str,
+        name: str,
+        addr: Addr,
+        *,
+        join: Sequence[Addr],
+        console: bool,
+    ) -> None:
+        flags = {
+            "mesh": mesh,
+            "name": name,
+            "bind": addr[0],
+            "no_mdns": True,
+            "join": tuple(map(addr_text, join)),
+        }
+        if console:  # the flags with which `qd console` starts its node
+            flags |= {"kind": "console", "stdin_goodbye": True}
+        self.addr = addr
+        self._settings = config.load(flags, home.config, {})
+        self._home = home
+        self._network = network
+        self._stack = PartStack()
+
+    async def start(self) -> None:
+        base = self._open_base()
+        parts = self.parts = make_parts(base, self._stack)
+        context, gossip, network, workload, api = (
+            base.context,
+            parts.gossip,
+            parts.network,
+            parts.workload,
+            parts.api,
+        )
+        member_events = MemberEvents(
+            context,
+            gossip.pool,
+            base.life,
+            network.connections,
+            network.seeds.peer_cache,
+            api.rows,
+            api.code,
+            gossip.names.name_of,
+        )
+        orders = OrderPickup(
+            context,
+            gossip.swim,
+            workload.engine,
+            chains=workload.chains,
+            assignments=workload.assignments,
+            handlers=workload.ops.applier,
+        )
+        subscribe(parts, member_events, orders)
+        launch._listen(parts, self._stack)
+        base.udp.listener = api.listener
+        self._stack.add(orders)
+        await launch._begin_work(parts, self._stack)
+        self._stack.add(base.tasks)
+        gossip.pool.start()
+        network.federation.start()
+        network.seeds.start()
+        for work in (
+            network.keys.run,
+            workload.access.copied_lines.run,
+            workload.chains.replicas.run,
+            workload.chains.follow_admin_chain,
+            workload.secrets.run,
+        ):
+            base.tasks.keep_running(work)
+
+    async def stop(self) -> None:
+        self.parts.base.life.request_stop("signal", "SIGTERM")
+        await say_goodbye(self.parts, ShutdownRequest("signal", "SIGTERM", None))
+        await self._stack.aclose()
+
+    def _open_base(self) -> Base:
+        settings, home = self._settings, self._home
+        key_file = KeyFile(home.mesh_key_file(settings.mesh), settings.mesh)
+        folder = NodeFolder(settings, home)
+        self._stack.add(folder._lock)  # a real agent holds the lock until its process ends
+        self._stack.add(folder.journal)
+        events = EventLog(folder.name, folder.identity.id, settings.mesh)
+        life = Shutdown()
+        port = Port(self._network, self.addr, folder.identity)
+        context = NodeContext(
+            settings=settings,
+            host_settings=HostSettings(settings),
+            home=home,
+            place=folder,
+            events=events,
+            build="simulated",
+            start_ms=folder.journal.next_start_ms(wall_ms()),
+            local_addr=self.addr,
+            topics=NodeTopics(),
+            system_name="Debian",
+            spare_folder=None,
+            awaited_name=None,
+            bind_scope=None,
+        )
+        return Base(
+            context,
+            life,
+            Tasks("agent"),
+            PartFailures(events, lambda: life.stopping),
+            StartTimes(),
+            key_file,
+            key_file.read(wall_ms()),
+            udp=port,
+            tcp=port,
+            log=LineWriter(),
+            run_files=RunFiles(settings, home, life),
+        )

@@ -1,0 +1,188 @@
+"""The real side of a history: configuration folders, keys, running nodes and the `qd` command."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import getpass
+import hashlib
+import io
+import json
+import os
+import shutil
+import socket
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from agent.process import machine as agent_machine
+from agent.process.home import Home, make_identity, read_identity
+from agent.process.system import addresses, disk_reserve
+from discovery.identity import Identity
+from discovery.member import Addr, addr_text
+from tests.sim.access.clock import START_S, SimulatedLoop, seed_randomness, simulate_time
+from tests.sim.access.model import Grant, Machine, Mesh, Node, Operator
+from tests.sim.access.network import OFFICE, Network
+from tests.sim.access.node import RunningNode
+from tui.cli.program import main
+
+TIMEOUT_S = 180.0
+POLL_INTERVAL_S = 0.25
+
+
+class IsolatedMachine(agent_machine.Machine):
+    is_isolated = True
+    is_simulated = True
+
+
+class CommandResult(NamedTuple):
+    status: int
+    stdout: str
+    stderr: str
+
+    def json(self) -> Any:
+        assert self.status == 0, f"qd exited with {self.status}: {self.stderr}"
+        return json.loads(self.stdout)
+
+
+class World:
+    """Has the real counterpart of each machine, key and node of the model."""
+
+    def __init__(self, folder: Path, loop: SimulatedLoop) -> None:
+        self.folder = folder
+        self.loop = loop
+        self.network = Network(loop)
+        self.hostname = "unset"
+        """The name of the machine on which code is running now."""
+        self.operator_keys: dict[str, Identity] = {}
+        self.client_keys: dict[str, Identity] = {}
+        self.mesh_identities: dict[Mesh, Identity] = {}
+        self.node_keys: dict[Node, Identity] = {}
+        self.running: dict[Node, RunningNode] = {}
+        self._addrs: dict[Node, Addr] = {}
+
+    # --- folders and keys
+
+    def home(self, machine: Machine) -> Home:
+        """Returns a machine's folder, and makes that machine the current one."""
+        self.hostname = machine.name
+        return Home.open(self.folder / machine.name)
+
+    def copy_home(self, original: Machine, copy: Machine) -> None:
+        shutil.copytree(self.home(original).root, self.home(copy).root)
+
+    def key_file(self, key: str) -> Path:
+        return self.folder / "keys" / key
+
+    def create_personal_key(self, key: str) -> None:
+        self.operator_keys[key] = make_identity(self.key_file(key), key)
+
+    def add_operator_key(self, key: str, path: Path) -> None:
+        """Keeps a copy of a key, so that it can still be tried after its machine has replaced it."""
+        shutil.copy(path, self.key_file(key))
+        self.operator_keys[key] = read_identity(path, key)
+
+    def read_keys_of(self, machine: Machine) -> None:
+        """Gives the model's names to the keys that a machine has now."""
+        home = self.home(machine)
+        if machine.own_key not in self.operator_keys:
+            self.add_operator_key(machine.own_key, home.operator_key_file)
+        self.client_keys.setdefault(machine.client_key, read_identity(home.client_key_file, "client key"))
+        for mesh in machine.folders:
+            self.mesh_identities.setdefault(
+                mesh, read_identity(home.mesh_identity_file(mesh.name), "identity")
+            )
+
+    def key_line(self, key: str, grant: Grant) -> str:
+        options = [f'environment="QD_ROLE={grant.role}"']
+        if grant.expires_h is not None:
+            expiry = time.strftime("%Y%m%d%H%M%SZ", time.gmtime(START_S + grant.expires_h * 3600))
+            options.append(f'expiry-time="{expiry}"')
+        if grant.office_only:
+            options.append(f'from="{OFFICE[0]}"')
+        return f"{','.join(options)} {self.operator_keys[key].pub_openssh(key)}"
+
+    # --- nodes
+
+    def start(self, node: Node) -> None:
+        addr = self._addrs.setdefault(node, (f"192.0.2.{len(self._addrs) + 1}", 7420))
+        peers = [running.addr for other, running in self.running.items() if other.mesh is node.mesh]
+        home = self.home(node.machine)
+        running = RunningNode(
+            self.network, home, node.mesh.name, node.machine.name, addr, join=peers, console=node.is_console
+        )
+        self.loop.run_until_complete(running.start())
+        self.running[node] = running
+        self.node_keys[node] = running.parts.base.context.identity
+
+    def stop(self, node: Node) -> None:
+        self.loop.run_until_complete(self.running.pop(node).stop())
+
+    def address(self, node: Node) -> str:
+        return addr_text(self._addrs[node])
+
+    # --- time
+
+    def run_for(self, seconds: float) -> None:
+        self.loop.run_until_complete(asyncio.sleep(seconds))
+
+    def run_until(self, find_obstacle: Callable[[], str | None]) -> None:
+        deadline_s = self.loop.time() + TIMEOUT_S
+        while (obstacle := find_obstacle()) is not None:
+            assert self.loop.time() < deadline_s, f"after {TIMEOUT_S:.0f} s, {obstacle}"
+            self.run_for(POLL_INTERVAL_S)
+
+    # --- commands
+
+    def qd(self, machine: Machine, *arguments: str) -> CommandResult:
+        """Runs `qd … --json` on a machine."""
+        stdout, stderr = io.StringIO(), io.StringIO()
+        with contextlib.redirect_stdout(stdout), contextlib.redirect_stderr(stderr):
+            status = main([*arguments, "--json", "--home", str(self.home(machine).root)])
+        return CommandResult(status, stdout.getvalue(), stderr.getvalue())
+
+    def qd_as(self, operator: Operator, via: Node, *arguments: str) -> CommandResult:
+        """Runs `qd` with an operator's key, against one node."""
+        options = ["--via", self.address(via), "--mesh", via.mesh.name]
+        if operator.key != operator.machine.own_key:
+            options += ["--operator-key", str(self.key_file(operator.key))]
+        return self.qd(operator.machine, *arguments, *options)
+
+
+@contextlib.contextmanager
+def open_world(folder: Path, seed: int) -> Iterator[World]:
+    """Replaces this process's clocks, network and machine until the block ends."""
+    (folder / "keys").mkdir(parents=True, mode=0o700)
+    loop = SimulatedLoop()
+    world = World(folder, loop)
+    with pytest.MonkeyPatch.context() as patch:
+        simulate_time(patch, loop)
+        seed_randomness(patch, seed)
+        world.network.install(patch)
+        patch.setenv("QD_DEBUG", "1")
+        patch.setattr(agent_machine, "_current", IsolatedMachine())
+        patch.setattr(getpass, "getuser", lambda: "root")
+        patch.setattr(socket, "gethostname", lambda: world.hostname)
+        patch.setattr(
+            addresses, "host_fingerprint", lambda: hashlib.sha256(world.hostname.encode()).digest()[:8]
+        )
+        # Durability isn't tested here, and takes most of the time.
+        patch.setattr(os, "fsync", lambda file: None)
+        patch.setattr(disk_reserve, "PIECES", 0)
+        try:
+            yield world
+        finally:
+            for node in list(world.running):
+                world.stop(node)
+            loop.run_until_complete(_cancel_other_tasks())
+            loop.close()
+
+
+async def _cancel_other_tasks() -> None:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,30 @@
+"""Follows meshes through seeded histories. After every step, each node accepts exactly the keys that a model expects.
+
+The nodes and the `qd` commands are real; time, the network and the machines are simulated (`tests/sim/access`).
+"""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from tests.sim.access.history import BEGINNINGS, WEIGHTS, play
+
+DEFAULT_SEEDS = range(10)
+SOAK_HISTORIES = 20
+"""Number for each case of the soak test."""
+
+
+def test_default_histories_match_the_model_and_use_every_step(tmp_path: Path) -> None:
+    used: set[str] = set()
+    for seed in DEFAULT_SEEDS:
+        used |= play(seed, tmp_path / str(seed))
+    assert used == {step.__name__ for step in (*BEGINNINGS, *WEIGHTS)}
+
+
+@pytest.mark.soak
+def test_new_histories_match_the_model(rng: random.Random, tmp_path: Path) -> None:
+    for seed in rng.sample(range(2**32), SOAK_HISTORIES):
+        play(seed, tmp_path / str(seed))
