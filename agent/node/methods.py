@@ -478,6 +478,7 @@ class NodeMethods:
             me.settings.max_role,
             self._record_refusal,
             self._workload.access.lock_outs.is_expelled,
+            me.settings.restriction,
         )
         masking = MASK_SECRETS.serve(partial(mask_secrets, guard, me.place.secrets))
         return guard.protect({**self._for_nodes(), **self._for_people(), **masking})

@@ -21,6 +21,7 @@ from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
+from agent.core.restrictions import RESTRICTIONS
 from discovery.errors import LocalError, Refused
 
 A = TypeVar("A")
@@ -62,6 +63,7 @@ NOT_AUTHORISED_CODES = frozenset(
         "not_verified",
         "not_touched",
         "here_alone",
+        *RESTRICTIONS,
     }
 )
 """Refusal codes for a missing authorisation (exit status 4)."""
@@ -409,6 +411,8 @@ class Op(msgspec.Struct, frozen=True):
     message: OpMessage
     verb: str
     args: Args
+    signer_role: str | None = None
+    """Role of the key that signed the op; None until the target has authorised the op."""
 
     @property
     def op_id(self) -> str:

@@ -11,7 +11,7 @@ from typing import cast
 from agent.chain.journal.journal import Handover
 from agent.context.node_context import NodeContext
 from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
-from agent.core.ops.message import VERBS, Forget, Invite, Op, Retire, Tags
+from agent.core.ops.message import VERBS, Forget, Invite, Op, Retire
 from agent.core.ops.order_args import OrderArgs
 from agent.core.ops.order_op import check_order
 from agent.mesh.access.lock_out import LockOutGuard
@@ -89,7 +89,7 @@ class NodeHandlers:
             "order": Handler(check=lambda op: check_order(op.args_as(OrderArgs))),
             "forget": Handler(self._forget),
             "invite": Handler(self._invite),
-            "tag": Handler(self._tag),
+            "tag": Handler(self._tag, self._tags.check),
             "rotate_key": Handler(self._rotate_key),
             "lock_out": Handler(check=self._check_lock_out),
             "finish_lock_out": Handler(self._finish_lock_out, look=self._wait_for_lock_out),
@@ -115,7 +115,7 @@ class NodeHandlers:
         self._invitations.reserve_token(op.op_id, op.args_as(Invite).ttl_ms, by)
 
     async def _tag(self, op: Op, by: str) -> str | None:
-        return self._tags.change(op.args_as(Tags).add, op.args_as(Tags).remove)
+        return self._tags.change(op)
 
     async def _rotate_key(self, op: Op, by: str) -> ApplyResult:
         reason = self._keys.rotate(op.args_as(Retire).retire_ms, by, op.op_id)
