@@ -67,8 +67,10 @@ def replace_node_key(home: Home, mesh: str, node: str) -> Rekeyed:
         try:
             if key.exists():
                 write_private(folder / f"identity_ed25519.{aside}", key.read_bytes())
-            if (folder / "journal.db").exists():
-                (folder / "journal.db").rename(folder / f"journal.db.{aside}")
+            # A crash, or a copy of a running disk, leaves a WAL. SQLite would apply it to the new journal.
+            for suffix in ("", "-wal", "-shm"):
+                with contextlib.suppress(FileNotFoundError):
+                    (folder / f"journal.db{suffix}").rename(folder / f"journal.db.{aside}{suffix}")
             next_journal.rename(folder / "journal.db")
             write_private(key, new.to_openssh())
             (folder / REFUSED_COPY).unlink(missing_ok=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -49,3 +50,21 @@ def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_pa
     assert replace_node_key(home, "lab", "web1").before is None
     with pytest.raises(LocalError, match="web2"):
         replace_node_key(home, "lab", "web2")
+
+
+def test_disk_that_was_copied_while_the_node_ran_gets_a_sound_journal(tmp_path: Path) -> None:
+    original = Home.open(tmp_path / "original")
+    create_mesh(original, "lab")
+    settings = load({"mesh": "lab", "name": "web1"}, original.config, {})
+    running = NodeFolder(settings, original)
+    running.journal.set(STANDING, {"cordoned": True}, durable=True)
+    shutil.copytree(tmp_path / "original", tmp_path / "clone")
+    running.journal.close()
+    running._lock.close()
+
+    clone = Home.open(tmp_path / "clone")
+    replace_node_key(clone, "lab", "web1")
+    rekeyed = NodeFolder(settings, clone)
+    with rekeyed.journal, rekeyed._lock:
+        assert rekeyed.journal.problems == []
+        assert rekeyed.journal.get(STANDING) == {"cordoned": True}
