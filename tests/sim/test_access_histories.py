@@ -1,6 +1,7 @@
 """Follows meshes through seeded histories. After every step, each node accepts exactly the keys that a model expects.
 
-The nodes and the `qd` commands are real; time, the network and the machines are simulated (`tests/sim/access`).
+The nodes and the `qd` commands are real; time, the network and the machines are simulated (`tests/sim/access`). To repeat
+a failed history, add its seed to `DEFAULT_SEEDS`.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ import pytest
 
 from tests.sim.access.history import BEGINNINGS, WEIGHTS, play
 
-DEFAULT_SEEDS = range(10)
-SOAK_HISTORIES = 20
-"""Number for each case of the soak test."""
+DEFAULT_SEEDS = (0, 1, 2, 3, 11, 15, 76)
+"""Together, these histories fail for each access bug that 0.7.0 fixed. A change to the steps or their weights changes
+every history, so check that again afterwards."""
+SOAK_HISTORIES = 100
 
 
 def test_default_histories_match_the_model_and_use_every_step(tmp_path: Path) -> None:

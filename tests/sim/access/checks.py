@@ -62,7 +62,9 @@ class Checks:
 
     def _login(self, node: Node, key: Identity, username: str, source: Addr = OFFICE) -> Login | None:
         try:
-            return self._world.running[node].parts.api.link_auth.authorise(public_line(key), username, source)
+            return self._world.running[node].parts.api.link_auth.authorise(
+                public_line(key.pub), username, source
+            )
         except Refused:
             return None
 
@@ -172,15 +174,18 @@ class Checks:
         assert listed == expected, (
             f"`qd operators` on {host} adds {listed - expected}, and omits {expected - listed}"
         )
+        self._check_offline_hosts_are_named(mesh, result.stderr)
 
-        for node in model.nodes:
-            is_missing = not (
-                node.is_connected or node.is_console or node.is_locked_out or node.needs_upgrade
+    def _check_offline_hosts_are_named(self, mesh: Mesh, notes: str) -> None:
+        for node in self._model.nodes:
+            # The folders of the early releases don't list the other hosts, so a host is known only once it has connected.
+            is_missing = node.has_connected and not (
+                node.is_connected or node.is_console or node.is_locked_out
             )
             if node.mesh is mesh and is_missing:
-                assert node.machine.name in result.stderr, (
-                    f"`qd operators` on {host} doesn't name {node} as offline"
-                )
+                # Every list shortens a long series of names to "a, b, c and 2 more".
+                is_named = node.machine.name in notes or " more: away" in notes
+                assert is_named, f"`qd operators` doesn't name {node} as offline: {notes}"
 
 
 def _listed_grant(row: dict) -> Grant | None:

@@ -65,6 +65,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             future.set_exception(error)
         return future
 
+    async def sock_connect(self, sock: object, address: object) -> None:
+        raise ConnectionRefusedError
+
     def _process_events(self, events: list[object]) -> None:
         pass
 

@@ -1,4 +1,7 @@
-"""Plays one seeded history, and compares the product with the model after every step."""
+"""Plays one seeded history, and compares the product with the model after every step.
+
+A step takes a `Scene`, chooses what to do from the model alone, and then changes both the real `World` and the `Model`.
+"""
 
 from __future__ import annotations
 

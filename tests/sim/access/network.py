@@ -7,13 +7,14 @@ import itertools
 import socket
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 import asyncssh
 import pytest
 
 from discovery.errors import Refused, Unreachable
-from discovery.identity import Identity
+from discovery.identity import Identity, openssh_line
 from discovery.links import Handler, Link, Listener, Login, key_line
 from discovery.links.limits import Limits
 from discovery.member import Addr
@@ -35,6 +36,8 @@ MODULES_THAT_DIAL = (
 
 
 class Network:
+    """Connects the ports of the running nodes. Every port can reach every other."""
+
     def __init__(self, loop: SimulatedLoop) -> None:
         self.loop = loop
         self.ports: dict[Addr, Port] = {}
@@ -67,12 +70,12 @@ class Network:
         listener, host_key = port.listener, port.host_key
         if expect_pub not in (None, host_key.pub):
             raise Refused("host_key", f"{addr} has a different host key")
-        login = listener.authorise(_public_line(identity), username, OFFICE)
+        login = listener.authorise(_offered_line(identity), username, OFFICE)
         if login is None:
             raise Refused("login", f"{addr} does not accept the key")
         kind = "backbone" if username == "backbone" else "member"
         host = Login(
-            kind, host_key.id, host_key.pub, pub_fingerprint(host_key.pub), None, public_line(host_key)
+            kind, host_key.id, host_key.pub, pub_fingerprint(host_key.pub), None, public_line(host_key.pub)
         )
         client_end, server_end = _Wire(), _Wire()
         client = Link(client_end, host, addr, methods or {}, Limits(), Counter(), dialled=True)
@@ -154,11 +157,14 @@ class _Wire:
         return 0.0
 
 
-def public_line(key: Identity) -> str:
-    return key.pub_openssh("").strip()
+@lru_cache
+def public_line(pub: bytes) -> str:
+    """Returns a public key in OpenSSH's format. The checks need the same few lines thousands of times."""
+    return openssh_line(pub)
 
 
-def _public_line(identity: Identity | Sequence[Any]) -> str:
+def _offered_line(identity: Identity | Sequence[Any]) -> str:
+    """Returns the first public key of the argument `identity` of `dial`."""
     if isinstance(identity, Identity):
-        return public_line(identity)
+        return public_line(identity.pub)
     return key_line(asyncssh.load_keypairs(identity)[0].public_data)
