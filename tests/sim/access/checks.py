@@ -178,7 +178,7 @@ class Checks:
 
     def _check_offline_hosts_are_named(self, mesh: Mesh, notes: str) -> None:
         for node in self._model.nodes:
-            # The folders of the early releases don't list the other hosts, so a host is known only once it has connected.
+            # A host that hasn't connected since its upgrade may be unknown to the responding node.
             is_missing = node.has_connected and not (
                 node.is_connected or node.is_console or node.is_locked_out
             )
