@@ -1,0 +1,32 @@
+"""Follows meshes through seeded histories. After every step, each node accepts exactly the keys that a model expects.
+
+The nodes and the `qd` commands are real; time, the network and the machines are simulated (`tests/sim/access`). To repeat
+a failed history, add its seed to `DEFAULT_SEEDS`.
+"""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from tests.sim.access.history import BEGINNINGS, WEIGHTS, play
+
+DEFAULT_SEEDS = (0, 1, 2, 3, 11, 15, 76)
+"""Together, these histories fail for each access bug that 0.7.0 fixed. A change to the steps or their weights changes
+every history, so check that again afterwards."""
+SOAK_HISTORIES = 100
+
+
+def test_default_histories_match_the_model_and_use_every_step(tmp_path: Path) -> None:
+    used: set[str] = set()
+    for seed in DEFAULT_SEEDS:
+        used |= play(seed, tmp_path / str(seed))
+    assert used == {step.__name__ for step in (*BEGINNINGS, *WEIGHTS)}
+
+
+@pytest.mark.soak
+def test_new_histories_match_the_model(rng: random.Random, tmp_path: Path) -> None:
+    for seed in rng.sample(range(2**32), SOAK_HISTORIES):
+        play(seed, tmp_path / str(seed))
