@@ -16,7 +16,8 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.list_spec import ListSpec, R
-from agent.core.lists.listing import AWAY, Listing, Query
+from agent.core.lists.listing import AWAY, NAMED, Listing, Query
+from agent.core.lists.operators import OPERATORS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.restrictions import METHOD_EFFECTS, Effect
@@ -175,7 +176,9 @@ def print_list(
         say(empty)
     else:
         out(list_table(spec.name, found.rows, with_mesh=_has_mesh_column(scope, spec, found)))
-    return say_missing(found, by_name=by_name)
+    # An unnamed host could accept a key that the list of operators doesn't show.
+    most_names = len(found.notes) if spec is OPERATORS else NAMED
+    return say_missing(found, by_name=by_name, most_names=most_names)
 
 
 def _has_mesh_column(scope: Scope, spec: ListSpec, found: Listing) -> bool | None:
@@ -187,9 +190,9 @@ def _has_mesh_column(scope: Scope, spec: ListSpec, found: Listing) -> bool | Non
     return True if len(meshes) > 1 else None
 
 
-def say_missing(found: Listing, *, by_name: bool = False) -> int:
+def say_missing(found: Listing, *, by_name: bool = False, most_names: int = NAMED) -> int:
     """Says on stderr what a list lacks. Returns the exit status, as `print_list` does."""
-    for line in found.lines():
+    for line in found.lines(most_names):
         say(line)
     denied = any(refusal_status(why.code) == NOT_AUTHORISED for why in found.missing.refused.values())
     return OK if not by_name or not found.missing.names else NOT_AUTHORISED if denied else UNREACHABLE

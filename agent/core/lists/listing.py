@@ -176,12 +176,15 @@ class Listing(Generic[R]):
             yield {"rows": rows, "silent": [], "answered_by": self.answered_by}
             sent += len(rows)
 
-    def lines(self) -> list[str]:
+    def lines(self, most_names: int = NAMED) -> list[str]:
         """Returns a line for people about each thing that is missing."""
         nodes: dict[str, list[str]] = {}
         for note in self.notes:
             nodes.setdefault(note.text, []).append(note.node)
-        return [*self.missing.lines(), *(f"{some_names(by, NAMED)}: {text}" for text, by in nodes.items())]
+        return [
+            *self.missing.lines(),
+            *(f"{some_names(by, most_names)}: {text}" for text, by in nodes.items()),
+        ]
 
 
 def fitting(rows: list[Row]) -> list[Row]:

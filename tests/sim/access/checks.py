@@ -183,8 +183,7 @@ class Checks:
                 node.is_connected or node.is_console or node.is_locked_out
             )
             if node.mesh is mesh and is_missing:
-                # Every list shortens a long series of names to "a, b, c and 2 more".
-                is_named = node.machine.name in notes or " more: away" in notes
+                is_named = node.machine.name in notes
                 assert is_named, f"`qd operators` doesn't name {node} as offline: {notes}"
 
 

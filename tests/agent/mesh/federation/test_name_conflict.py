@@ -44,7 +44,13 @@ class Site:
         ring: Any = SimpleNamespace(ring=SimpleNamespace(primary=key), secrets=lambda: [key])
         seeds: Any = SimpleNamespace(unanswered_addrs=lambda: self.greeted)
         self.admits_others = True
-        swim: Any = SimpleNamespace(members={}, admits=lambda node: self.admits_others)
+        self.asked_to_admit = 0
+
+        def admits(node: int) -> bool:
+            self.asked_to_admit += 1
+            return self.admits_others
+
+        swim: Any = SimpleNamespace(members={}, admits=admits)
         self.namesakes = NameConflicts(me, self.port, swim, ring, seeds)
         self._running = asyncio.create_task(self.namesakes.run())
 
@@ -85,6 +91,20 @@ def test_host_without_new_key_is_advised_to_join_again(tmp_path: Path) -> None:
         assert all("has a different mesh key" in site.namesakes.checks()[0]["text"] for site in (one, two))
         one.close()
         two.close()
+
+    asyncio.run(run())
+
+
+def test_locked_out_node_gets_no_answer_and_causes_no_advice(tmp_path: Path) -> None:
+    async def run() -> None:
+        mesh, stolen = Site(tmp_path / "mesh", "lab"), Site(tmp_path / "stolen", "lab")
+        mesh.admits_others = False
+        stolen.namesakes._mesh_pub = mesh.namesakes._mesh_pub
+        stolen.greeted.append(mesh.addr)
+        await async_wait_until(lambda: mesh.asked_to_admit > 0, step_s=0.001)
+        assert mesh.namesakes.checks() == stolen.namesakes.checks() == []
+        mesh.close()
+        stolen.close()
 
     asyncio.run(run())
 
