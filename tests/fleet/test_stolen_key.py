@@ -125,6 +125,23 @@ def test_hosts_in_the_operators_own_folder_stay_until_their_node_keys_are_report
     assert_locked_out([copy], [web_1.own])
 
 
+def test_only_host_that_stores_the_key_stays_and_a_repeat_after_its_rekey_completes(site: Site) -> None:
+    first_host = site.desk
+    (agent,) = first_host.boot("web-1", flags=PATIENT)
+    thief = site.copy(first_host)
+    restored = site.copy(first_host, "restored")
+
+    report = lock_out(restored, *REVOKE, "desk", "--via", address(agent), status=1)
+
+    assert report["hosts"] == ["web-1"]
+    assert "op" not in accepted_logins(thief, agent)
+    agent.stop()
+    first_host.ok(*suggested_command(report["problems"], "qd rekey"))
+    agent.start().wait("node.ready")
+    lock_out(restored, *REVOKE, "desk", "--via", address(agent))
+    assert_locked_out([thief], [agent])
+
+
 def test_open_console_of_the_operator_is_locked_out_with_its_copy_and_can_return(site: Site) -> None:
     desk = site.desk
     (web_1,) = site.deploy("web-1")

@@ -169,12 +169,16 @@ async def _lock_out(
 ) -> int:
     scope = session.scope
     mesh = str(scope.mesh)
-    own_nodes = local_nodes(scope.home, mesh)
-    plan = plan_theft(theft, view, await session.signer_keys(), own_nodes, wall_ms())
+    plan = plan_theft(theft, view, await session.signer_keys(), _running_here(scope.home), wall_ms())
     _check_plan(plan, command)
     if plan.older:
         problems.append(
             f"{levels.too_old(*_names(plan.older), to='lock out a machine')}, and repeat this command"
+        )
+    for name in _names(plan.at_risk):
+        problems.append(
+            f"{name} stores the stolen key, so the thief may have its other keys too; stop its agent, run "
+            f"`qd rekey {name}` there, start the agent, and repeat this command"
         )
     report = LockOutReport(
         mesh=mesh,
@@ -208,14 +212,12 @@ async def _lock_out(
     return FAILED if problems else OK
 
 
+def _running_here(home: Home) -> set[str]:
+    """Returns the ids of the nodes that run on this machine. A restored folder can have the keys of other nodes too."""
+    return {entry.id for entry in home.running()}
+
+
 def _check_plan(plan: TheftPlan, command: str) -> None:
-    if not plan.hosts and plan.exposed:
-        names = ", ".join(_names(plan.exposed))
-        raise Fail(
-            FAILED,
-            f"{command}: every running host stores the stolen key ({names}); run the command on one of them, which "
-            "replaces that host's keys: nothing was changed",
-        )
     if not plan.hosts:
         raise Fail(
             FAILED,
@@ -264,7 +266,9 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
 
     def on_revoked(key: ListedOperator) -> None:
         report["revoked"].append(key.fingerprint)
-        _progress(scope, f"revoked {key_label(key)}")
+        # Only the plan has the name of a key that the mesh doesn't list.
+        planned = next((each for each in plan.revoke if each.fingerprint == key.fingerprint), key)
+        _progress(scope, f"revoked {key_label(planned)}")
 
     await session.revoke(theft, on_revoked)
     if not plan.coordinators:
@@ -342,7 +346,7 @@ async def _add_next_steps(
             f"run `qd rekey {name}` on it, then `qd deploy {name}`"
         )
     if _held_stolen_key(home, theft):
-        own_nodes = local_nodes(home, report["mesh"])
+        own_nodes = _running_here(home)
         for name in _names(host for host in plan.hosts if host["id"] in own_nodes):
             steps.append(
                 f"{name} runs on this machine and keeps its node key; if the thief also has {home.state}, run "

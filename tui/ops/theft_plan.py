@@ -55,6 +55,8 @@ class TheftPlan:
     """Hosts that store a stolen key. The thief may have their other keys too, so they don't get the new mesh key."""
     visitors: list[NodeInfo]
     """Consoles and workstations, which have to join again."""
+    at_risk: list[NodeInfo] = field(default_factory=list)
+    """The `hosts` that store a stolen key. They stay only if no other host is running."""
 
     @property
     def older(self) -> list[NodeInfo]:
@@ -73,7 +75,7 @@ def plan_theft(
     """Returns the steps of a lock-out.
 
     `signer` has the fingerprint of the signing key, and for a certificate also that of its authority. `local_nodes` has
-    the ids of the nodes that use this machine's configuration folder, whose keys the command replaces.
+    the ids of the nodes that run with this machine's configuration folder, whose keys the command replaces.
     """
     revoke = keys_to_revoke(theft, view.keys, signer)
     revoked = {key.fingerprint for key in revoke}
@@ -93,6 +95,12 @@ def plan_theft(
             plan.hosts.append(node)
         else:
             plan.offline.append(node)
+    if not plan.hosts:
+        # Some host has to keep the mesh running, and a new mesh key is still better than none.
+        for node in [node for node in plan.exposed if is_up(node)]:
+            plan.exposed.remove(node)
+            plan.hosts.append(node)
+            plan.at_risk.append(node)
     return plan
 
 

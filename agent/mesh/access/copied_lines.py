@@ -47,7 +47,7 @@ class CopiedLines(NamedTuple):
 
 def find_copied(text: str, own_key: str | None, known: KnownCopies) -> CopiedLines:
     """Returns the copied lines in the text of an operators file. `own_key` is the fingerprint of the machine's key."""
-    rows = [row.strip() for row in text.split("\n")]
+    rows = [" ".join(row.split()) for row in text.split("\n")]
     headers = [number for number, row in enumerate(rows, 1) if _is_header(row)]
     found = CopiedLines([], [], headers)
     if not headers:
