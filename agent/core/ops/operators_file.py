@@ -22,7 +22,6 @@ import os
 import re
 import shlex
 import stat
-import time
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from enum import Enum
@@ -46,7 +45,6 @@ from discovery.sshkey import (
 
 LOGIN_NAME = "op"
 FILE_MAX_BYTES = 1024 * 1024
-STAT_INTERVAL_S = 1.0
 ROLE_VARIABLE = "QD_ROLE"
 
 RESTRICTING_OPTIONS = frozenset(
@@ -464,18 +462,15 @@ def _printable(text: str) -> str:
 
 
 class Operators:
-    """The operators file, which is read again after a change (checked at most once a second). Without a file no
-    operator is accepted.
+    """The operators file, which is read again after a change.
 
     A file that other users can write, or that another user owns, is refused as a whole.
     """
 
-    def __init__(self, path: Path, *, monotonic: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, path: Path) -> None:
         self.path = path
         self._problems: list[str] = []
         self._missing = False
-        self._monotonic = monotonic
-        self._looked_at: float | None = None
         self._version: tuple[int, ...] | None = None
         self._lines: list[Line] = []
         self._text = ""
@@ -491,10 +486,6 @@ class Operators:
         """The text that `lines` was read from."""
         self._refresh()
         return self._text
-
-    def reload(self) -> None:
-        """Makes the next access check the file, without the usual delay."""
-        self._looked_at = None
 
     @property
     def problems(self) -> list[str]:
@@ -532,10 +523,6 @@ class Operators:
             return None
 
     def _refresh(self) -> None:
-        now = self._monotonic()
-        if self._looked_at is not None and now - self._looked_at < STAT_INTERVAL_S:
-            return
-        self._looked_at = now
         try:
             info = self.path.stat()
             if not stat.S_ISREG(info.st_mode):

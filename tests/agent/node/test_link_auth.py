@@ -56,7 +56,7 @@ class World:
             swim=nobody,
             connections=nobody,
             federation=SimpleNamespace(knows=self.known.__contains__),  # type: ignore[arg-type]
-            authority=Authority(Operators(self.home.operators_file, monotonic=_never_the_same()), self._now),
+            authority=Authority(Operators(self.home.operators_file), self._now),
             invitations=nobody,
             ssh_join=SshJoin(me, nobody, ring, Tasks("links")),
         )
@@ -77,12 +77,6 @@ class World:
 
     def revoke(self) -> None:
         self.state = AdminState(cuts={PRINT: Cut(PRINT, BEGINNING, "ops1", None, BEGINNING)})
-
-
-def _never_the_same() -> Callable[[], float]:
-    """A clock by which the file is looked at each time."""
-    ticks = iter(range(0, 10**9, 10))
-    return lambda: float(next(ticks))
 
 
 @pytest.fixture

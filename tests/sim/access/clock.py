@@ -13,7 +13,6 @@ import pytest
 
 from agent.chain.replication import feed_store
 from agent.chain.replication.group_commit import Job
-from agent.core.ops.operators_file import Operators
 from agent.mesh.federation.authorized_meshes import AuthorizedMeshes
 from agent.process import ticker
 from agent.programs.engine_runtime import EngineRuntime
@@ -106,7 +105,6 @@ def simulate_time(patch: pytest.MonkeyPatch, loop: SimulatedLoop) -> None:
     # These functions took the real clock as a default argument when they were imported.
     for function in (GossipPool.__init__, UdpMux.__init__, EngineRuntime.start):
         patch.setitem(function.__kwdefaults__, "clock", loop.time)
-    patch.setitem(Operators.__init__.__kwdefaults__, "monotonic", loop.time)
     patch.setattr(AuthorizedMeshes.__init__, "__defaults__", (loop.time,))
     patch.setattr(ticker, "_BEGAN", 0.0)
     patch.setattr(time, "monotonic", loop.time)

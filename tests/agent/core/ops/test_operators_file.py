@@ -14,14 +14,6 @@ from tests.agent.core.ops.operator_keys import ca as ca
 from tests.needs import needs
 
 
-class Clock:
-    def __init__(self) -> None:
-        self.now = 100.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
     path = tmp_path / "authorized_operators"
@@ -30,17 +22,13 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_file_changed_is_read_again_within_a_second(file: Path) -> None:
-    clock = Clock()
-    operators = Operators(file, monotonic=clock)
+def test_file_changed_is_read_again_at_once(file: Path) -> None:
+    operators = Operators(file)
     assert operators.lookup(KEY, None, NOW_MS) is not None
     file.write_text(f'environment="QD_ROLE=admin" {OTHER} ops2\n')
-    assert operators.lookup(KEY, None, NOW_MS) is not None
-    clock.now += 1.0
     assert operators.lookup(KEY, None, NOW_MS) is None
     assert operators.judge(OTHER, None, NOW_MS).role == "admin"
     file.unlink()
-    clock.now += 1.0
     assert operators.lookup(OTHER, None, NOW_MS) is None
     assert operators.missing
 
@@ -51,18 +39,6 @@ def test_file_saved_by_windows_lets_the_same_in(file: Path) -> None:
         file.write_bytes(text.encode(encoding))
         found = Operators(file).judge(blob_of(KEY), None, NOW_MS)
         assert (found.role, found.comment) == ("operate", "Büro")
-
-
-def test_file_is_looked_at_once_a_second_at_most(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock()
-    operators = Operators(file, monotonic=clock)
-    looks = []
-    real = Path.stat
-    monkeypatch.setattr(Path, "stat", lambda self, **kw: (looks.append(self), real(self, **kw))[1])
-    for _ in range(50):
-        clock.now += 0.1
-        operators.lookup(KEY, None, NOW_MS)
-    assert 5 <= len(looks) <= 6
 
 
 def test_problems_are_told_before_any_key_was_asked_for(file: Path) -> None:
@@ -80,13 +56,11 @@ def test_missing_file_lets_nobody_in_and_is_told(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o620, 0o602, 0o666])
 def test_file_that_others_can_write_lets_nobody_in_until_it_is_mended(file: Path, mode: int) -> None:
-    clock = Clock()
     file.chmod(mode)
-    operators = Operators(file, monotonic=clock)
+    operators = Operators(file)
     assert operators.lookup(KEY, None, NOW_MS) is None
     assert "other users can write it" in operators.problems[0]
     file.chmod(0o644)
-    clock.now += 1
     assert operators.lookup(KEY, None, NOW_MS) is not None
     assert operators.problems == []
 

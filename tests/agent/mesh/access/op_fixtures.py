@@ -114,7 +114,7 @@ class Desk:
         file = place / "authorized_operators"
         file.write_text(FILE)
         file.chmod(0o600)
-        self.operators = Operators(file, monotonic=lambda: self.mono)
+        self.operators = Operators(file)
         self.start()
 
     def start(self) -> None:
