@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection
 from enum import Enum, Flag, auto, unique
 from typing import NamedTuple, NewType
-from urllib.parse import quote, unquote
+from urllib.parse import quote, quote_plus, unquote
 
 from agent.process.host_text import host_text
 
@@ -130,7 +130,7 @@ def _spellings_of(secret: str) -> set[str]:
     for piece in pieces:
         if len(piece) < SECRET_MIN_CHARS:
             continue
-        spellings |= {piece, quote(piece, safe=""), json.dumps(piece)[1:-1]}
+        spellings |= {piece, quote(piece, safe=""), quote_plus(piece), json.dumps(piece)[1:-1]}
         spellings |= {repr(piece)[1:-1], repr(piece.encode())[2:-1]}
         # Readers expand, drop or collapse whitespace to make a line printable.
         spellings |= {piece.replace("\t", "    "), piece.replace("\t", ""), " ".join(piece.split())}

@@ -128,3 +128,8 @@ def test_notification_masks_a_subject_that_is_a_command_line() -> None:
     command = "login --as blue-horse"
     alert = Alert(id="a", name="undone", row="1", subject=command, began_ms=0, text=f"{command} was undone")
     assert "horse" not in str(make_digest([(alert, "firing")], "lab", 1))
+
+
+def test_secret_is_masked_in_form_encoding() -> None:
+    remember_secret(b"two words&more")
+    assert mask(Source.LOGGED_EVENT, "sent q=two+words%26more") == "sent q=•••"
