@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from agent.chain.admin.admin_state import Spec
 from agent.core.api.doctor import DoctorCheck
 from agent.core.lists.listing import AWAY, Listing
 from agent.core.lists.operators import ADDED, COPIED, MESH, ListedOperator, roster_lines
@@ -12,8 +13,8 @@ from agent.mesh.access.key_policy import has_admin
 from discovery.wording import some_names
 
 
-def access_checks(listing: Listing[ListedOperator], now_ms: int) -> list[DoctorCheck]:
-    """Returns the problems with the keys that the hosts accept, or one passed check."""
+def access_checks(listing: Listing[ListedOperator], spec: Spec | None, now_ms: int) -> list[DoctorCheck]:
+    """Returns the problems with the keys that the hosts accept, or one passed check. `spec` is the active spec."""
     keys = listing.typed_rows()
     failures = list(_copied_keys(keys))
     if not has_admin(roster_lines(keys), now_ms):
@@ -23,6 +24,11 @@ def access_checks(listing: Listing[ListedOperator], now_ms: int) -> list[DoctorC
         )
     warnings = [f"{note.node}: {note.text}" for note in listing.notes if note.code != AWAY]
     warnings += _unexpected_keys(keys, set(listing.more.get("own_keys", {}).values()))
+    if spec is not None and any(key.revoked and key.fingerprint == spec.fingerprint for key in keys):
+        warnings.append(
+            f"the active spec was applied by {spec.by}, whose key is revoked, and its programs still run; review it "
+            "with `qd specs`, then apply it again or restore an earlier one"
+        )
     if listing.missing.old:
         names = some_names(sorted(listing.missing.old))
         warnings.append(

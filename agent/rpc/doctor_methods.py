@@ -119,7 +119,7 @@ class DoctorMethods:
                 way,
                 *self._name_conflicts.checks(),
                 *self._adoption_checks(daemons, notes[None]),
-                *access_checks(keys, wall_ms()),
+                *access_checks(keys, self._chains.spec_record, wall_ms()),
                 *of_alerts,
                 *(DoctorCheck(what="services", ok=None, text=text, of_mesh=True) for text in notes[UNREAD]),
                 *(check for name, found in troubles.items() for check in _list_checks(name, found)),

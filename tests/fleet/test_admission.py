@@ -62,7 +62,7 @@ def test_invited_host_joins_and_its_node_finds_the_mesh(fleet: Fleet, other: Fle
     assert given["mesh"] == "alpha" and given["node"] == "a" and given["ttl_ms"] == 600_000
     assert given["addrs"] == [fleet.addr(a)] and len(given["token"].split()) == 1
     joined = other.qd_json("join", given["token"])
-    assert joined["created"] is True and joined["operators"] == {"added": 1, "had": 0}
+    assert joined["created"] is True and joined["operators"] == {"added": 0, "had": 0}
     assert joined["by"] == "a" and fleet.addr(a) in joined["seeds"]
     c = other.agent("c", *NO_TIMER).start()
     fleet.converged([a, b, c])
@@ -77,7 +77,7 @@ def test_invited_host_joins_and_its_node_finds_the_mesh(fleet: Fleet, other: Fle
     killed = other.qd_json("kill", "a", "--via", "c")
     assert killed[0]["result"] == "refused", "the newcomer's operator commands its own host alone"
     killed = fleet.qd_json("kill", "c", "--via", "a")
-    assert killed[0]["result"] == "done", "the inviter's operator came along"
+    assert killed[0]["result"] == "done", "the mesh's first operator commands the new host"
     assert c.wait_exit() == 0
 
 

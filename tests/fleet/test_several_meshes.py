@@ -260,7 +260,10 @@ def test_incident_file_has_the_logs_of_the_second_mesh_without_its_secrets(lapto
         f'[[daemon]]\nname = "till"\non = "node=shop-1"\ncommand = {command}\nsecrets = {{ X = "code" }}\n'
     )
     assert laptop.qd("apply", str(spec), "--mesh", "shop").returncode == 0
-    wait_until(lambda: SECRET in laptop.qd("logs", "shop-1/till").stdout, "the daemon has logged its secret")
+    wait_until(
+        lambda: "opens with •••" in laptop.qd("logs", "shop-1/till").stdout,
+        "the daemon has logged its secret",
+    )
     file = str(laptop.home / "today.incident")
     assert laptop.qd("incident", "--since", "1h", "-o", file).returncode == 0
     texts = [record["text"] for record in laptop.qd_json("incident", "open", file)["records"]]

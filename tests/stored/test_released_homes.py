@@ -174,6 +174,7 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
             ),
             "confirm": ("confirm", "--dry-run"),
             "config": ("config",),
+            "forget --stolen": ("operators", "revoke", "ops2", "--stolen", "--dry-run"),
         }
         | QUESTIONS_0_3
     )

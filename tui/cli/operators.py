@@ -12,7 +12,7 @@ import click
 
 from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS, ListedOperator
-from discovery.errors import LocalError, QuarterdeckError, RemoteError
+from discovery.errors import LocalError, RemoteError
 from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdGroup
 from tui.cli.lists import print_list, read_list
@@ -173,7 +173,7 @@ async def _print_consequences(
     granted: Sequence[ListedOperator],
 ) -> None:
     """Names what a revoked key leaves behind."""
-    from tui.ops.revocation import key_label, roles_in_other_meshes
+    from tui.ops.revocation import access_in_other_meshes, key_label
 
     lines = []
     for kind, names in made.items():
@@ -196,12 +196,8 @@ async def _print_consequences(
     )
     if scope.via is not None:
         return
-    try:
-        for other in await roles_in_other_meshes(scope, mesh, {key.fingerprint}):
-            command = f"qd operators revoke {other.fingerprint} --mesh {other.mesh}"
-            say(f"the key still has the role {other.role} in mesh {other.mesh}; run `{command}`")
-    except QuarterdeckError as error:
-        say(f"the key may still have a role in other meshes: {error}")
+    for _, other, access in await access_in_other_meshes(scope, mesh, {key.fingerprint}):
+        say(f"the key {access} in mesh {other}; run `qd operators revoke {key.fingerprint} --mesh {other}`")
 
 
 async def _send(scope: Scope, client: Client, verb: str, args: Mapping[str, object], change: str) -> OpResult:

@@ -12,10 +12,12 @@ from typing import TypedDict
 import click
 
 from agent.core.api.nodes import NodeInfo
+from agent.core.formatting import date
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.listing import Query
-from agent.core.lists.operators import ListedOperator
+from agent.core.lists.operators import OPERATORS, ListedOperator
 from agent.core.lists.secrets import SECRETS
+from agent.core.lists.specs import SPECS
 from agent.core.ops.lock_out_args import HOSTS_MAX
 from agent.mesh.admission.key_replacement import former_operator_keys, replace_client_key
 from agent.mesh.admission.rekey import local_nodes, replace_node_key
@@ -29,14 +31,15 @@ from tui.cli.common import document, out
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import asks, require_yes
 from tui.client import attach
+from tui.client.client import Client
 from tui.client.nearby_agents import forget_host
 from tui.exit_codes import FAILED, OK, USAGE, Fail, status_of
 from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import allowed_roles
 from tui.model.did_you_mean import suggest
 from tui.ops.lock_out import LockOutSession, new_key_file
-from tui.ops.revocation import find_key, key_label, roles_in_other_meshes
-from tui.ops.scope import Scope, for_operator, say
+from tui.ops.revocation import access_in_other_meshes, find_key, key_label
+from tui.ops.scope import Scope, for_operator, say, suggest_mesh
 from tui.ops.theft_plan import MeshView, Theft, TheftPlan, keys_stored_on, plan_theft
 
 logger = logging.getLogger(__name__)
@@ -169,6 +172,8 @@ async def _lock_out(
 ) -> int:
     scope = session.scope
     mesh = str(scope.mesh)
+    if len(scope.home.meshes()) > 1:
+        suggest_mesh(mesh)
     plan = plan_theft(theft, view, await session.signer_keys(), _running_here(scope.home), wall_ms())
     _check_plan(plan, command)
     if plan.older:
@@ -208,6 +213,7 @@ async def _lock_out(
         text = f"{error}; the lock-out is incomplete, so repeat the command"
         raise Fail(status_of(error), text) from error
     await _add_next_steps(session, theft, plan, report)
+    report["next_steps"] = [for_operator(step) for step in report["next_steps"]]
     _print(scope, report, ["still to do:", *(f"  {step}" for step in report["next_steps"])])
     return FAILED if problems else OK
 
@@ -334,6 +340,8 @@ async def _add_next_steps(
     home = scope.home
     client = await session.client()
     steps = report["next_steps"]
+    steps.append("remove the stolen machine's ssh keys from authorized_keys on every host")
+    steps += await _spec_steps(client)
     if levels.supports(client.hello, levels.SECRETS):
         query = Query(mesh=client.mesh)
         report["secrets"] = [secret.name for secret in (await client.fetch(SECRETS, query)).typed_rows()]
@@ -375,11 +383,25 @@ async def _add_next_steps(
     steps.append(f"back up {home.config} again")
 
 
+async def _spec_steps(client: Client) -> list[str]:
+    """Returns a step if a revoked key applied the active spec, because the thief's programs would keep running."""
+    if not levels.supports(client.hello, levels.SECRETS):
+        return []
+    query = Query(mesh=client.mesh)
+    revoked = {key.fingerprint for key in (await client.fetch(OPERATORS, query)).typed_rows() if key.revoked}
+    specs = (await client.fetch(SPECS, query)).typed_rows()
+    return [
+        f"the active spec was applied at {date(spec.at_ms)} by {spec.by}, whose key is revoked; its programs still "
+        "run, and its patch windows don't: review it with `qd specs`, then apply it again or restore an earlier one"
+        for spec in specs
+        if spec.in_force and spec.fingerprint in revoked
+    ]
+
+
 async def _other_mesh_steps(scope: Scope, theft: Theft) -> list[str]:
     home = scope.home
     backups = former_operator_keys(home)
     replaced = sorted(theft.keys & backups.keys())
-    others = [mesh for mesh in home.meshes() if mesh != scope.mesh]
     if replaced:
         # The other meshes know only the old key, which was in the same folder as their mesh keys.
         key = replaced[0]
@@ -388,12 +410,7 @@ async def _other_mesh_steps(scope: Scope, theft: Theft) -> list[str]:
     else:
         asking = scope
         option = ""
-    try:
-        rows = await roles_in_other_meshes(asking, str(scope.mesh), theft.keys)
-        remaining = [(row.fingerprint, str(row.mesh), f"still has the role {row.role}") for row in rows]
-    except QuarterdeckError as error:
-        logger.debug("other meshes don't respond: %s", error)
-        remaining = [(key, mesh, "may still have a role") for key in sorted(theft.keys) for mesh in others]
+    remaining = await access_in_other_meshes(asking, str(scope.mesh), theft.keys)
     return [
         f"a stolen key {access} in mesh {mesh}: run `qd operators revoke {key} --stolen --mesh {mesh}{option}`"
         for key, mesh, access in remaining

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import replace
 
 from agent.chain.admin.admin_state import parse_grant
 from agent.chain.admin.genesis import SavedRevocation
 from agent.chain.hlc import Position
 from agent.core.lists.contacts import CONTACTS
+from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS, ListedOperator, Revocation
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.specs import SPECS
 from agent.mesh.access.authority import fingerprints_of
-from agent.mesh.admission.genesis_file import save_revocation
+from agent.mesh.admission.genesis_file import save_revocation, saved_revocations
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from discovery import levels
-from discovery.errors import LocalError
+from discovery.errors import LocalError, QuarterdeckError
 from discovery.sshkey import blob_of
 from tui.client import attach
 from tui.client.client import Client
@@ -26,6 +27,8 @@ from tui.client.mesh_config import read_mesh_config
 from tui.exit_codes import USAGE, Fail
 from tui.keys.signers import KeySigner
 from tui.ops.scope import Scope, say
+
+logger = logging.getLogger(__name__)
 
 FINGERPRINT = re.compile(r"SHA256:[A-Za-z0-9+/]{43}")
 BEFORE_ALL_RECORDS = [0, 0, "0" * 16, 0]
@@ -153,13 +156,26 @@ async def made_by(client: Client, fingerprint: str) -> dict[str, list[str]]:
     return made | ({"patch": windows} if windows else {})
 
 
-async def roles_in_other_meshes(
+async def access_in_other_meshes(
     scope: Scope, mesh: str, fingerprints: Collection[str]
-) -> list[ListedOperator]:
-    """Returns the rows of these keys in this machine's other meshes, unless they are revoked there too. Raises
-    QuarterdeckError if no agent responds."""
-    if attach.given_client is not None or set(read_mesh_config(scope.home).names) <= {mesh}:
+) -> list[tuple[str, str, str]]:
+    """Returns the fingerprint, the mesh and a description of each role that these keys have in this machine's other
+    meshes. A mesh that can't be asked counts as possible access."""
+    if attach.given_client is not None:
         return []
-    async with await replace(scope, mesh=None, via=None).attach() as client:
-        keys = (await client.fetch(OPERATORS)).typed_rows()
-    return [key for key in keys if key.fingerprint in fingerprints and not key.revoked and key.mesh != mesh]
+    found = []
+    for other in sorted({*read_mesh_config(scope.home).names, *scope.home.meshes()} - {mesh}):
+        open_keys = sorted(set(fingerprints) - saved_revocations(scope.home, other))
+        if not open_keys:
+            continue
+        try:
+            async with await attach.attach(scope.home, None, other, scope.operator_key) as client:
+                keys = (await client.fetch(OPERATORS, Query(mesh=other))).typed_rows()
+        except QuarterdeckError as error:
+            logger.debug("mesh %s can't be asked for its operators: %s", other, error)
+            found += [(key, other, "may still have a role") for key in open_keys]
+            continue
+        for key in keys:
+            if key.fingerprint in open_keys and not key.revoked:
+                found.append((key.fingerprint, other, f"still has the role {key.role}"))
+    return found

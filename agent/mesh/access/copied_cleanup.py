@@ -84,11 +84,11 @@ class CopiedLineCleanup:
             logger.debug("copied lines stay in effect: %s", error)
             self.obstacle = f"the file can't be changed: {error}"
             return
-        self._authority.file.reload()
         if disabled:
             names = ", ".join(line.comment for line in disabled)
             reason = (
-                f"disabled the keys that an earlier version copied to this host: {names}; backup: {backup}"
+                f"disabled the lines that an earlier version copied to this host: {names}; the mesh's operators "
+                f"keep their roles; backup: {backup}"
             )
             keys = [line.key.fingerprint for line in disabled]
             self._emit("operators.disabled", reason=reason, keys=keys)

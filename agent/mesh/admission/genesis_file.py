@@ -7,7 +7,7 @@ import contextlib
 import logging
 from collections.abc import Collection, Iterable
 
-from agent.chain.admin.admin_state import Grant
+from agent.chain.admin.admin_state import Folded, Grant
 from agent.chain.admin.genesis import SavedRevocation, first_state, with_revocation
 from agent.chain.journal.journal import Journal
 from agent.process.home import Home, write_private
@@ -67,11 +67,20 @@ def restore_genesis(home: Home, mesh: str, journal: Journal) -> tuple[str, str |
 
 def first_operators(home: Home, mesh: str) -> dict[str, Grant]:
     """Returns the first operators of a mesh by fingerprint; none if this machine has no valid file."""
+    return _first_state(home, mesh).roster
+
+
+def saved_revocations(home: Home, mesh: str) -> set[str]:
+    """Returns the fingerprints of the keys that were revoked from this machine."""
+    return set(_first_state(home, mesh).cuts)
+
+
+def _first_state(home: Home, mesh: str) -> Folded:
     try:
-        return first_state(load_genesis(home, mesh)).roster
+        return first_state(load_genesis(home, mesh))
     except LocalError as error:
         logger.debug("mesh %s: first operators unknown: %s", mesh, error)
-        return {}
+        return Folded()
 
 
 def first_operator_lines(home: Home) -> set[str]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from agent.chain.admin.admin_state import Spec
+from agent.chain.hlc import BEGINNING
 from agent.core.lists.listing import Listing
 from agent.core.lists.operators import ListedOperator
 from agent.rpc.access_checks import access_checks
@@ -19,11 +21,11 @@ def row(key, name, role="admin", options="", **more):
 ADMIN = row(OPS1, "ops1")
 
 
-def results(*rows, old=()):
+def results(*rows, old=(), spec=None):
     listing = Listing(msgspec.to_builtins(rows), row_type=ListedOperator)
     listing.more["own_keys"] = {"0" * 16: fingerprint(STRANGER)}
     listing.missing.old.update(old)
-    return [(check["ok"], check["text"]) for check in access_checks(listing, NOW_MS)]
+    return [(check["ok"], check["text"]) for check in access_checks(listing, spec, NOW_MS)]
 
 
 def test_own_keys_and_added_keys_pass():
@@ -60,3 +62,13 @@ def test_host_that_cannot_be_asked_is_a_warning():
     [(result, text)] = results(ADMIN, old=["web-3"])
     assert result is None
     assert text.startswith("web-3: an older version")
+
+
+def test_active_spec_of_a_revoked_key_is_a_warning():
+    spec = Spec("op", "sha256", "ops2", BEGINNING, NOW_MS, fingerprint(OPS2))
+    assert [ok for ok, _ in results(ADMIN, row(OPS2, "ops2"), spec=spec)] == [True]
+    [(result, text)] = results(
+        ADMIN, ListedOperator(fingerprint=fingerprint(OPS2), revoked={"by": "ops1"}), spec=spec
+    )
+    assert result is None
+    assert "active spec was applied by ops2" in text
