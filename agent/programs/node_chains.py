@@ -20,6 +20,7 @@ from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import AdminState
 from agent.chain.admin.admin_state import Spec as SpecInForce
 from agent.chain.admin.audit_reader import AuditReader
+from agent.chain.admin.unstored_access import UnstoredAccess
 from agent.chain.hlc import Position
 from agent.chain.journal.effects import record_effect
 from agent.chain.replication.feed_server import ADMIN, ALERTS, JOBS
@@ -139,8 +140,10 @@ class NodeChains:
             genesis,
             limit_bytes=me.settings.admin_chain_limit,
         )
+        unstored = UnstoredAccess(self.store, me.mesh, self.admin.state, self._release_reserve)
+        self.store.make_room = unstored.handle_refusal
         self.authority = Authority(
-            Operators(me.home.operators_file), self.admin.state, WatchedFingerprint(me.home.operator_key_file)
+            Operators(me.home.operators_file), unstored.state, WatchedFingerprint(me.home.operator_key_file)
         )
         """Judges keys by this host's operators file and the mesh's roster."""
         self.audit = AuditReader(self.admin, self.store, me.journal, own=node_chain(me.id), me=me.id)
@@ -162,6 +165,10 @@ class NodeChains:
         self._restore = OperatorStateRestore(me, engine, self.store, self.admin)
         self._admin_changed: asyncio.Event = asyncio.Event()
         self._tasks = Tasks("chains", expected=(Refused,))
+
+    def _release_reserve(self) -> bool:
+        """Frees a piece of the disk reserve, unless the write failed for another reason than a full disk."""
+        return self._context.place.is_short_of_room() and self._context.journal.release_reserve()
 
     async def begin(self) -> None:
         """Folds the chains that are on disk. If that fails, daemons go on by this node's own copy of the spec."""

@@ -118,6 +118,8 @@ class FeedStore(FeedReader):
         """Messages about feeds that continue in a format which this build does not read, by chain and writer."""
         self.unwritable: set[str] = set()
         """Chains whose newest records the disk has refused, so that this node knows less of them than others."""
+        self.make_room: Callable[[str, Sequence[RecordRun]], bool] = lambda chain, runs: False
+        """Called with the runs of another node that the disk has refused. Returns True if it freed space for them."""
         self.changed: Topic[[str]] = Topic()
         """Called on the event loop when a chain has new records."""
         self._identity = identity
@@ -176,8 +178,18 @@ class FeedStore(FeedReader):
 
         Refused `journal_full` (nothing changed), `too_many` (feeds or chains) or `bad_chain`.
         """
-        with self._noting_refusal(chain):
-            taken = await self._jobs.run(lambda: self._take(chain, parcels), durable)
+        while True:
+            try:
+                with self._noting_refusal(chain):
+                    taken = await self._jobs.run(lambda: self._take(chain, parcels), durable)
+                break
+            except Refused as error:
+                # Whatever filled the disk may take the freed space first, so one retry isn't enough.
+                if error.code != "journal_full" or not self.make_room(chain, parcels):
+                    raise
+        if taken.behind and chain in self.unwritable:
+            # These runs follow records that the disk refused earlier, so they can't be stored either.
+            self.make_room(chain, parcels)
         if taken.added:
             self.unwritable.discard(chain)
         return taken

@@ -107,9 +107,8 @@ class LockOutGuard:
         while unconfirmed := await self._unconfirmed_hosts(op_id, generation):
             if time.monotonic() >= deadline:
                 names = some_names(sorted(unconfirmed))
-                raise Refused(
-                    "no_answer", f"{names}: didn't confirm the lock-out, so the key wasn't replaced"
-                )
+                problem = f"{names}: didn't confirm the lock-out, so the key wasn't replaced"
+                raise Refused("no_answer", f"{problem}; check with `qd doctor`")
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _unconfirmed_hosts(self, op_id: str, generation: int) -> list[str]:
