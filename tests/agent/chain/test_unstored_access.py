@@ -1,0 +1,65 @@
+"""Tests changes of access that a disk refuses. `tests/fleet/test_access_on_full_disk.py` uses real disks."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from agent.chain.admin.admin_record import ADMIN, OP
+from agent.chain.admin.unstored_access import UnstoredAccess
+from agent.chain.hlc import Stamp
+from agent.chain.replication.feed_store import FeedStore
+from tests.agent.chain.chain_records import (
+    MESH,
+    NOW_MS,
+    OPS1,
+    OPS2,
+    STRANGER,
+    body_of,
+    fingerprint,
+    line,
+    mesh_op,
+)
+from tests.agent.chain.test_admin_chain import READER, A, chain_over, parcels_of
+
+REVOKE_OPS2 = ("revoke_operator", {"fingerprint": fingerprint(OPS2)})
+
+
+def grant_stranger(role: str):
+    return "grant_operator", {"line": line(STRANGER, "new", role)}
+
+
+@pytest.mark.parametrize(
+    ("signed", "uses_reserve", "is_revoked"),
+    [
+        ([(OPS1, REVOKE_OPS2)], True, True),
+        ([(STRANGER, REVOKE_OPS2)], False, False),
+        ([(STRANGER, grant_stranger("admin")), (STRANGER, REVOKE_OPS2)], False, False),
+        ([(OPS1, grant_stranger("operate")), (STRANGER, REVOKE_OPS2)], True, False),
+        ([(OPS2, grant_stranger("admin")), (STRANGER, REVOKE_OPS2)], True, True),
+    ],
+)
+def test_only_an_admins_revocation_applies_before_it_is_stored(tmp_path, signed, uses_reserve, is_revoked):
+    made = [
+        (A, number, Stamp(NOW_MS, number), body_of(mesh_op(*op, number, A), signer), OP)
+        for number, (signer, op) in enumerate(signed, 1)
+    ]
+
+    async def scenario():
+        runs = (await parcels_of(made, tmp_path))[A.pub]
+        store = FeedStore(tmp_path / "chains.db", READER, MESH)
+        chain = chain_over(store)
+        unstored = UnstoredAccess(store, MESH, chain.state, lambda: True)
+        try:
+            assert unstored.handle_refusal(ADMIN, runs) == uses_reserve
+            assert (fingerprint(OPS2) in unstored.state().cuts) == is_revoked
+
+            await store.take(ADMIN, runs, durable=False)
+
+            assert unstored.state() == chain.state()
+            assert not unstored.handle_refusal(ADMIN, runs), "stored records need no space"
+        finally:
+            await store.close()
+
+    asyncio.run(scenario())
