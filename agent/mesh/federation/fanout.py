@@ -76,7 +76,9 @@ class Fanout:
     def away_notes(self, lacks: str, mesh: str | None, nodes: Container[str] | None = None) -> list[Note]:
         """Returns a note for each host of this mesh that is dead or has left, if `mesh` and the ids in `nodes` include it.
         `lacks` says what this means for the answer."""
-        records = (entry.record for entry in self._federation.inventory.away())
+        inventory = self._federation.inventory
+        # Just after this node's start, an answer also lacks the hosts that it hasn't met again.
+        records = [entry.record for entry in (*inventory.away(), *inventory.awaited())]
         return [
             Note(record.name, f"away, so {lacks}", AWAY)
             for record in sorted(records, key=lambda record: record.name)

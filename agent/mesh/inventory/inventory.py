@@ -301,6 +301,12 @@ class Inventory:
             ]
         return self._away
 
+    def awaited(self) -> list[Entry]:
+        """Returns the nodes that were present when this node last ran, and that are neither back nor `away` yet."""
+        absent = self._expected - self._present_ids() - self._ended.keys()
+        entries = [self._entries[node] for node in absent if node in self._entries]
+        return [entry for entry in entries if entry.known.gone is None]
+
     @property
     def _host_start_ms(self) -> int | None:
         return self._context.start_ms if self._swim.local.record.is_host else None

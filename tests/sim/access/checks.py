@@ -178,8 +178,7 @@ class Checks:
 
     def _check_offline_hosts_are_named(self, mesh: Mesh, notes: str) -> None:
         for node in self._model.nodes:
-            # A host that hasn't connected since its upgrade may be unknown to the responding node.
-            is_missing = node.has_connected and not (
+            is_missing = node.is_known_to_peers and not (
                 node.is_connected or node.is_console or node.is_locked_out
             )
             if node.mesh is mesh and is_missing:

@@ -69,7 +69,9 @@ def open_released_mesh(scene: Scene) -> None:
         (unpacked / layout / name).rename(world.folder / name)
         scene.add_folder(machine, mesh, MeshFolder(mesh.key, mesh.roster))
         if not machine.is_laptop:
-            model.nodes.append(Node(machine, mesh, needs_upgrade=True))
+            # 0.1.0 didn't store the members of its mesh.
+            is_known = version != "0.1.0"
+            model.nodes.append(Node(machine, mesh, needs_upgrade=True, is_known_to_peers=is_known))
     # The model has only the lines that a person added, and none of their copies.
     for key, host, grant in (
         (deployed.COPIED_KEY, "web-1", Grant("operate")),

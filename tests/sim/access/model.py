@@ -106,7 +106,7 @@ class Node:
     is_running: bool = False
     needs_upgrade: bool = False
     is_locked_out: bool = False
-    has_connected: bool = False
+    is_known_to_peers: bool = False
     known_rosters: int = 1
     """The number of rosters when this node was last connected."""
 
@@ -231,6 +231,6 @@ class Model:
         """Gives the connected nodes their mesh's current key and roster."""
         for node in self.nodes:
             if node.is_connected:
-                node.has_connected = True
+                node.is_known_to_peers = True
                 node.folder.key = node.mesh.key
                 node.known_rosters = len(node.mesh.rosters)

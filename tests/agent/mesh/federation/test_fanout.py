@@ -119,7 +119,7 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
     }
     following = SimpleNamespace(reading=contextlib.nullcontext, ready=ready)
     meshes = SimpleNamespace(directory_client=following, mesh_names=lambda mesh: None, remote_nodes=list)
-    meshes.inventory = SimpleNamespace(away=list)
+    meshes.inventory = SimpleNamespace(away=list, awaited=list)
 
     async def no_rows() -> list[Any]:
         return []
