@@ -115,6 +115,7 @@ class Site:
             hosts.append(host)
         wait_for_members(*(host.own for host in hosts))
         for host in hosts:
+            wait_for_host_cards(host.own)
             self.remember(host.own)
         return hosts
 
@@ -187,6 +188,15 @@ def wait_for_members(*agents: Agent) -> None:
             lambda agent=agent: members(agent) == names,
             lambda agent=agent: f"{agent.name} sees {names}, not {members(agent)}",
         )
+
+
+def wait_for_host_cards(agent: Agent) -> None:
+    """Waits until an agent has the host card of every running node. A card names the operator key that its host stores."""
+
+    def has_all_cards() -> bool:
+        return all(row["host"] for row in agent.fleet.rows(agent).values() if is_up(row))
+
+    wait_until(has_all_cards, f"{agent.name} has all host cards")
 
 
 def restart(agent: Agent) -> None:
