@@ -33,7 +33,7 @@ def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_pa
     place = NodeFolder(settings, home)
     assert (id_text(place.identity.id), place.journal.problems) == (done.after, [])
     assert place.journal.get(STANDING) == {"cordoned": True}
-    former = next(place.path.glob("journal.db.former-*"))
+    (former,) = place.path.glob("journal.db.former-*[0-9]")
     place.journal.close()
     with Journal(former, place.identity) as journal:
         assert journal.problems  # it is the former key's
