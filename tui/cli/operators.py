@@ -230,7 +230,8 @@ def _grant_line(key: str, role: str) -> str:
     from agent.core.ops.operators_file import VoidLine, portable_line
     from agent.process.system.textfiles import decode_text
 
-    text, what = key, "the key given"
+    text = key
+    what = "the key given"
     if not KEY_ITSELF.search(key):
         what = key
         try:

@@ -58,14 +58,14 @@ def hanging_text(entry: RunEntry) -> str:
     """Returns the error text for a node that hangs, with the command that helps."""
     import psutil  # late: slow to import, and needed only when an agent hangs
 
-    cure = f"`qd spawn --mesh {entry.mesh} --name {entry.name}` kills and restarts it"
+    remedy = f"`qd spawn --mesh {entry.mesh} --name {entry.name}` kills and restarts it"
     if entry.ends_with_console:
-        cure = "close the console that started it"
+        remedy = "close the console that started it"
     with contextlib.suppress(psutil.Error):
         process = psutil.Process(entry.pid)
         if _is_managed(process, process.environ()):
-            cure = f"`kill -9 {entry.pid}` stops it, and its service restarts it"
-    return f"{entry.name}: its process {entry.pid} is running but doesn't respond; {cure}"
+            remedy = f"`kill -9 {entry.pid}` stops it, and its service restarts it"
+    return f"{entry.name}: its process {entry.pid} is running but doesn't respond; {remedy}"
 
 
 def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:

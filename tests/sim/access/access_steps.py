@@ -32,7 +32,8 @@ def limit(scene: Scene) -> None:
 def revoke(scene: Scene) -> None:
     """Revokes an operator, or any other key."""
     admin, via = scene.choose_admin()
-    mesh, keys = via.mesh, scene.world.operator_keys
+    mesh = via.mesh
+    keys = scene.world.operator_keys
     if scene.chance(0.75):
         key = _choose_operator(scene, mesh)
     else:

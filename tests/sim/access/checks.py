@@ -155,7 +155,8 @@ class Checks:
     # --- qd operators --all
 
     def _check_listing(self, mesh: Mesh) -> None:
-        model, world = self._model, self._world
+        model = self._model
+        world = self._world
         readers = (
             (host, key)
             for host in reversed(model.connected_hosts(mesh))

@@ -52,7 +52,8 @@ def _create_mesh(scene: Scene, founder: Machine, name: str) -> None:
 
 def open_released_mesh(scene: Scene) -> None:
     """Begins with the folders that a release really wrote, and upgrades one host. See `tests.stored.deployed`."""
-    model, world = scene.model, scene.world
+    model = scene.model
+    world = scene.world
     version, layout = scene.choose(COPYING_RELEASES), scene.choose(deployed.LAYOUTS)
     scene.log.append(f"{version} has deployed a mesh, in the layout {layout}; one host is upgraded")
     with tarfile.open(deployed.HERE / version / deployed.ARCHIVE) as archive:
@@ -85,7 +86,8 @@ def open_released_mesh(scene: Scene) -> None:
 
 def rebuild(scene: Scene) -> None:
     """Loses every machine of a mesh except one laptop, and deploys a new host from that laptop's configuration."""
-    model, world = scene.model, scene.world
+    model = scene.model
+    world = scene.world
     mesh = scene.choose(model.meshes)
     laptop = scene.choose(
         machine
@@ -191,7 +193,8 @@ def join(scene: Scene) -> None:
 
 def clone(scene: Scene) -> None:
     """Copies the disk of a host, and runs `qd rekey` on the copy."""
-    model, world = scene.model, scene.world
+    model = scene.model
+    world = scene.world
     mesh = scene.choose(model.meshes)
     _require_room(scene, mesh)
     original = scene.choose(

@@ -67,7 +67,8 @@ class Network:
         port = self.ports.get((addr[0], addr[1]))
         if port is None or port.listener is None:
             raise Unreachable(f"{addr}: connection refused")
-        listener, host_key = port.listener, port.host_key
+        listener = port.listener
+        host_key = port.host_key
         if expect_pub not in (None, host_key.pub):
             raise Refused("host_key", f"{addr} has a different host key")
         login = listener.authorise(_offered_line(identity), username, OFFICE)

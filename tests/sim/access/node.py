@@ -108,7 +108,8 @@ class RunningNode:
         await self._stack.aclose()
 
     def _open_base(self) -> Base:
-        settings, home = self._settings, self._home
+        settings = self._settings
+        home = self._home
         key_file = KeyFile(home.mesh_key_file(settings.mesh), settings.mesh)
         folder = NodeFolder(settings, home)
         self._stack.add(folder._lock)  # a real agent holds the lock until its process ends

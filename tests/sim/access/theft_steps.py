@@ -75,7 +75,8 @@ def steal_personal_key(scene: Scene) -> None:
 
 def _replace_own_key(scene: Scene, owner: Operator, via: Node, thief: Machine) -> None:
     """Locks out the key that signs the command. The laptop gets new keys, and its console's node key is the thief's."""
-    laptop, mesh = owner.machine, via.mesh
+    laptop = owner.machine
+    mesh = via.mesh
     for console in scene.model.nodes_on(laptop):
         if console.mesh is mesh:
             scene.stop(console)
