@@ -302,10 +302,17 @@ class Inventory:
         return self._away
 
     def awaited(self) -> list[Entry]:
-        """Returns the nodes that were present when this node last ran, and that are neither back nor `away` yet."""
-        absent = self._expected - self._present_ids() - self._ended.keys()
-        entries = [self._entries[node] for node in absent if node in self._entries]
-        return [entry for entry in entries if entry.known.gone is None]
+        """Returns the absent nodes that aren't `away` yet, because nobody has reported their end. They were present when
+        this node last ran, or when the member that sent their entry did."""
+        present = self._present_ids()
+        return [
+            entry
+            for entry in self._entries.values()
+            if entry.known.gone is None
+            and entry.id not in present
+            and not is_expected_away(entry, self._ended.get(entry.id))
+            and not self.is_forgotten(entry.record)
+        ]
 
     @property
     def _host_start_ms(self) -> int | None:
