@@ -30,12 +30,16 @@ def make_access(
     rules = InvitationRules(
         chains.authority, chains.admin.state, lambda: keys.ring, lambda: lock_outs.active() is not None
     )
+
+    def has_signed(fingerprint: str) -> bool:
+        return chains.admin.last_position(fingerprint) is not None
+
     invitations = Invitations(
         mesh=context.mesh,
         host_pub=context.identity.pub,
         facts=context.journal,
         addrs=network.advertised.external_addrs,
-        bundles=JoinBundles(context, gossip.swim, keys, network.advertised.refresh),
+        bundles=JoinBundles(context, gossip.swim, keys, network.advertised.refresh, has_signed),
         rules=rules,
         emit=context.events.emit,
     )

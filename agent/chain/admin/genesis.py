@@ -12,6 +12,7 @@ admin chain. Versions up to 0.6.0 read them as comments.
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 
 import msgspec
 
@@ -70,6 +71,25 @@ def with_revocation(genesis: str, revocation: SavedRevocation, admin_line: str |
     if rows and not saved_rows(genesis):
         rows.insert(0, EXPLANATION)
     return "".join(f"{row}\n" for row in (*genesis.splitlines(), *rows))
+
+
+def without_redundant_admins(genesis: str, has_signed: Callable[[str], bool]) -> str:
+    """Returns the genesis without the `#qd-admin` lines that the admin chain doesn't depend on. `has_signed` returns
+    True for the fingerprint of a key that has a valid record in that chain.
+
+    A revoked key signs nothing in a rebuilt mesh. If it has a record, the chain is older than the revocation, and has
+    the grant of the admin who replaced that key.
+    """
+    rows = []
+    follows_replicated_revocation = False
+    for row in genesis.splitlines(keepends=True):
+        text = row.strip()
+        if text.startswith(REVOKED):
+            follows_replicated_revocation = has_signed(_parse_cut(text.removeprefix(REVOKED)).fingerprint)
+        is_redundant = text.startswith(ADMIN) and follows_replicated_revocation
+        if not is_redundant:
+            rows.append(row)
+    return "".join(rows)
 
 
 def _parse_cut(text: str) -> Cut:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
+
+from agent.chain.admin.genesis import without_redundant_admins
 from agent.context.node_context import NodeContext
 from agent.core.api.admission import JoinBundle
 from agent.core.api.greet import SEEDS_MAX
@@ -18,15 +21,22 @@ from discovery.swim import Swim
 
 
 class JoinBundles:
-    """Builds the data for each new host. `whereabouts()` returns the current addresses of this node."""
+    """Builds the data for each new host. `whereabouts()` returns the current addresses of this node.
+    `has_signed(fingerprint)` returns True if that key has a valid record in the admin chain."""
 
     def __init__(
-        self, context: NodeContext, swim: Swim, keys: KeyRotation, whereabouts: Callable[[], list[Addr]]
+        self,
+        context: NodeContext,
+        swim: Swim,
+        keys: KeyRotation,
+        whereabouts: Callable[[], list[Addr]],
+        has_signed: Callable[[str], bool],
     ) -> None:
         self._context = context
         self._swim = swim
         self._keys = keys
         self._whereabouts = whereabouts
+        self._has_signed = has_signed
 
     def preview(self) -> MeshFacts:
         """Returns the facts that let a new host check whether it can join. Refused `incomplete`."""
@@ -47,11 +57,14 @@ class JoinBundles:
     def bundle(self) -> JoinBundle:
         """Returns the data for a new host. Refused `incomplete` if this host lacks a part of it."""
         try:
-            return make_join_bundle(
+            bundle = make_join_bundle(
                 self._context.home, self._context.mesh, self._keys.packed_ring(), self.seeds()
             )
         except LocalError as error:
             raise Refused("incomplete", str(error)) from error
+        # Only this machine has the admins that `qd operators revoke` saved here, so `check_first_keys` would refuse them.
+        genesis = without_redundant_admins(bundle.genesis, self._has_signed)
+        return msgspec.structs.replace(bundle, genesis=genesis)
 
     def seeds(self) -> list[Addr]:
         """Returns addresses of members, in case this node is down later. Loopback addresses are included only

@@ -96,6 +96,8 @@ class Machine:
     """The lines of `authorized_operators`: the own key, and what a person added."""
     folders: dict[Mesh, MeshFolder] = field(default_factory=dict)
     is_stolen: bool = False
+    former_keys: list[str] = field(default_factory=list)
+    """The operator keys that were replaced on this machine."""
 
 
 @dataclass(eq=False)

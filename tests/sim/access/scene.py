@@ -80,6 +80,7 @@ class Scene:
         machine = Machine(
             name, original.is_laptop, original.own_key, original.client_key, dict(original.lines), folders
         )
+        machine.former_keys = list(original.former_keys)
         self.model.machines.append(machine)
         self.world.copy_home(original, machine)
         return machine
@@ -90,6 +91,7 @@ class Scene:
         if own_key is not None:
             if machine.own_key in machine.lines:
                 machine.lines[own_key] = machine.lines.pop(machine.own_key)
+            machine.former_keys.append(machine.own_key)
             machine.own_key = own_key
         self.world.read_keys_of(machine)
 

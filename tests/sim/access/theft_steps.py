@@ -24,6 +24,9 @@ def steal_host(scene: Scene) -> None:
         scene.stop(node)
         scene.settle()
     scene.world.qd_as(admin, via, "forget", machine.name, "--stolen", "--yes").json()
+    # A clone of the stolen host can't tell whether the thief has its client key too, and replaces that key.
+    if machine.own_key in admin.machine.former_keys:
+        scene.replace_keys(admin.machine, own_key=None)
     _record_lock_out(scene, mesh, admin, machine.own_key, copies)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from agent.chain.admin.admin_fold import AdminFold, checkpoint_key
 from agent.chain.admin.admin_state import genesis_roster
-from agent.chain.admin.genesis import SavedRevocation, first_state, with_revocation
+from agent.chain.admin.genesis import SavedRevocation, first_state, with_revocation, without_redundant_admins
 from agent.chain.hlc import Position, Stamp
 from agent.chain.journal.journal import Journal
 from agent.mesh.admission.bootstrap import create_mesh
@@ -134,3 +134,15 @@ def test_revocation_is_saved_once_and_adds_an_admin_only_in_place_of_a_first_key
     of_later_key = SavedRevocation(fingerprint(STRANGER), Position(0, 0, 0, 0), "ops2", None)
     state = first_state(with_revocation(GENESIS, of_later_key, line(OPS2, "ops2")))
     assert (set(state.roster), set(state.cuts)) == ({fingerprint(OPS1)}, {fingerprint(STRANGER)})
+
+
+@pytest.mark.parametrize(
+    ("signers", "first_keys"),
+    [([OPS1, OPS2], [OPS1]), ([OPS2], [OPS1, OPS2]), ([], [OPS1, OPS2])],
+    ids=["original chain", "rebuilt", "just rebuilt"],
+)
+def test_new_host_gets_a_saved_admin_only_in_a_rebuilt_mesh(signers, first_keys):
+    signed = set(map(fingerprint, signers))
+    state = first_state(without_redundant_admins(SAVED, signed.__contains__))
+    assert list(state.roster) == list(map(fingerprint, first_keys))
+    assert list(state.cuts) == [fingerprint(OPS1)]

@@ -36,4 +36,4 @@ def test_newcomer_is_told_one_address_of_each_present_member(mine: list[Addr], r
     ]
     swim: Any = SimpleNamespace(members={one.id: one for one in members})
     nothing: Any = None
-    assert JoinBundles(nothing, swim, nothing, lambda: mine).seeds() == reported
+    assert JoinBundles(nothing, swim, nothing, lambda: mine, nothing).seeds() == reported
