@@ -2,10 +2,7 @@
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-NEWEST := .venv-newest
 DOCS_VENV := .venv-docs
-# Test files that run at the same time. More than there are cores, because the tests mostly wait for agents.
-WORKERS ?= 6
 # uv's list of Python builds, from which `make lock` takes those for hosts
 PYTHONS := https://raw.githubusercontent.com/astral-sh/uv/main/crates/uv-python-managed/download-metadata.json
 UV     := $(shell command -v uv 2>/dev/null)
@@ -15,13 +12,16 @@ MEMORY := $(if $(TMPDIR),,$(shell findmnt -bnro AVAIL,OPTIONS /dev/shm 2>/dev/nu
 TEST_PYTHON := $(if $(MEMORY),TMPDIR=$(MEMORY)) $(BIN)/python
 PYTEST_ARGS := -m pytest -o tmp_path_retention_count=1
 PYTEST := $(TEST_PYTHON) $(PYTEST_ARGS)
-# The tests of `make test`, `make alone` and `make coverage`. TESTS=PATH narrows them.
-SUITE := -m 'not soak and not slow' -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(TESTS)
+BY_FILE := --dist loadfile --no-loadscope-reorder
+# TESTS=PATH narrows a run, and WORKERS=N sets the number of files that run at the same time. The tests of `make test` mostly
+# compute, and the others mostly wait for agents.
+FAST_TESTS := -m 'not soak and not slow' -n $(or $(WORKERS),3) $(BY_FILE) $(TESTS)
+ALL_TESTS := -m 'not soak' -n $(or $(WORKERS),6) $(BY_FILE) $(TESTS)
 
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test alone coverage slow hosts drills check format lint types contracts bench soak snapshots screens reference docs man dist distcheck setup lock newest clean
+.PHONY: demo test test-all release-check coverage format lint types contracts bench snapshots screens reference docs man dist setup lock clean
 
 setup: $(VENV)/.ready
 
@@ -49,52 +49,24 @@ lock: setup
 	UV_PYTHON_DOWNLOADS_JSON_URL=$${UV_PYTHON_DOWNLOADS_JSON_URL:-$(PYTHONS)} $(BIN)/python -m tui.deploy.python_builds >$(VENV)/pythons.json
 	mv $(VENV)/pythons.json tui/deploy/pythons.json
 
-# Tests with the newest release of every package, also beyond the limits of pyproject.toml. Deprecated calls are errors.
-newest:
-	rm -rf $(NEWEST) && $(PYTHON) -m venv $(NEWEST)
-	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --upgrade \
-	  $$($(PYTHON) -c 'import re, tomllib; p = tomllib.load(open("pyproject.toml", "rb"))["project"]; print(*{re.match(r"[\w-]+", d)[0] for d in p["dependencies"] + p["optional-dependencies"]["dev"]})')
-	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
-	PYTHONWARNINGS=error::DeprecationWarning,error::FutureWarning $(NEWEST)/bin/python -m pytest -m 'not soak and not fleet' \
-	  -W error::DeprecationWarning -W error::FutureWarning -n 2 --dist loadfile
-
 demo: setup
 	@$(BIN)/python demo_fleet.py
 
-# Without the tests that start agents, simulate a fleet or draw the console, and the files that start Python or a
-# server for each test.
-NOT_QUICK := fleet hosts sim stored tui/console tui/deploy agent/alerts/test_apprising.py agent/daemons/test_class_main.py \
-  agent/programs/supervisor/test_run_files.py agent/process/test_nursery.py tui/cli/test_sandbox.py tui/cli/test_terminal.py \
-  agent/alerts/deliver/test_send_watch.py agent/node/test_large_mesh.py discovery/backbone/test_nats_servers.py \
-  discovery/backbone/test_nats_backbone.py
-quick: setup
-	$(PYTEST) -m 'not soak and not slow and not fleet' $(addprefix --ignore=tests/,$(NOT_QUICK)) -n 4 --dist loadfile --no-loadscope-reorder
-
 test: setup
-	$(PYTEST) $(SUITE)
+	$(PYTEST) $(FAST_TESTS)
 
-alone: setup
-	$(PYTEST) -p tests.alone $(SUITE)
+test-all: setup
+	$(PYTEST) $(ALL_TESTS)
+
+# The parts that haven't passed on this commit, or those that PART names. PART=list lists them.
+release-check: setup
+	$(BIN)/python -m tests.release_check $(PART)
 
 # Prints the table even if a test failed, and exits with the status of the tests.
 coverage: setup
 	rm -rf .coverage
-	$(TEST_PYTHON) -m coverage run $(PYTEST_ARGS) --timeout=1200 $(SUITE); status=$$?; \
+	$(TEST_PYTHON) -m coverage run $(PYTEST_ARGS) --timeout=1200 $(ALL_TESTS); status=$$?; \
 	  $(BIN)/coverage combine -q && $(BIN)/coverage json -q -o - | $(BIN)/python -m tests.branch_coverage && exit $$status
-
-slow: setup
-	$(PYTEST) -m 'slow and not soak' -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-
-# Each file boots up to four hosts; more files at a time only wait for the processors.
-hosts: setup
-	$(BIN)/python -m pytest tests/hosts -n 3 --dist loadfile
-
-# All drills, or with DRILL=NAME one drill or group.
-drills: setup
-	$(BIN)/python -m tests.drills $(DRILL)
-
-soak: setup
-	$(BIN)/python -m pytest -m 'soak or hypothesis or seeded' --hypothesis-profile=soak --timeout=3600
 
 format: setup
 	$(BIN)/ruff format .
@@ -108,8 +80,6 @@ types: setup
 
 contracts: setup
 	$(BIN)/lint-imports
-
-check: lint types contracts test slow
 
 bench: setup
 	$(BIN)/python -m bench
@@ -142,8 +112,5 @@ dist: man
 	rm -f dist/*.whl dist/*.tar.gz
 	$(BIN)/python -m hatchling build
 
-distcheck: dist
-	.ci/distcheck $(BIN)
-
 clean:
-	rm -rf $(VENV) $(NEWEST) $(DOCS_VENV) build/docs dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage .import_linter_cache
+	rm -rf $(VENV) $(DOCS_VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage .import_linter_cache

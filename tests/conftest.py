@@ -14,20 +14,25 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from agent.process import masking
-from tests import needs
+from tests import needs, virtual_clock
+from tests.run_once import RunOnce
 from tests.scheduling import MixedScheduling, sort_longest_first
+
+virtual_clock.install()  # before any test imports the product
+
+REAL_TIME_FOLDERS = ("tests/fleet/", "tests/hosts/", "tests/stored/")
 
 # A console under test needs fewer frames than sixty a second.
 os.environ.setdefault("TEXTUAL_FPS", "20")
 
 # No deadline: the time of one example depends only on how busy the machine is. The examples are the same in every run, so
 # that a run fails only for what changed. `make soak` looks for new ones, 16 times as many.
-settings.register_profile("quarterdeck", deadline=None, max_examples=25, derandomize=True)
-settings.register_profile("soak", deadline=None, max_examples=400, derandomize=False)
+ANY_SPEED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("quarterdeck", ANY_SPEED, max_examples=25, derandomize=True)
+settings.register_profile("soak", ANY_SPEED, max_examples=400, derandomize=False)
 settings.load_profile("quarterdeck")
 
 # Same settings as an agent: loaded modules stay in memory, and few other objects outlive a test. So collect rarely.
@@ -59,12 +64,33 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--once", type=Path, metavar="FILE", help="leave out the tests in FILE, and add those that run"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if path := config.getoption("once"):
+        config.pluginmanager.register(RunOnce(path, is_worker=hasattr(config, "workerinput")))
+
+
 def pytest_sessionstart() -> None:
     """Keeps the constants of our source out of fixed examples. Hypothesis draws from those of all loaded modules, so any
     new number anywhere would change the examples of every test. `make soak` uses them."""
     if settings().derandomize:
         none = providers.Constants()
         pytest.MonkeyPatch().setattr(providers, "_get_local_constants", lambda: none)
+
+
+@pytest.fixture(autouse=True)
+def clock(request: pytest.FixtureRequest) -> Iterator[virtual_clock.VirtualClock | None]:
+    """Runs the test on the virtual clock, unless the test has the mark `real_time`."""
+    if request.node.get_closest_marker("real_time"):
+        yield None
+        return
+    with virtual_clock.virtual_clock() as started, virtual_clock.no_background_processes(started):
+        yield started
 
 
 @pytest.fixture
@@ -93,8 +119,13 @@ def pytest_make_collect_report(
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
+    """Adds the marks that follow from a test's folder, fixtures and other marks."""
     if "rng" in getattr(item, "fixturenames", ()):
         item.add_marker("seeded")
+    if item.nodeid.startswith(REAL_TIME_FOLDERS) or item.get_closest_marker("fleet"):
+        item.add_marker("real_time")
+    if item.get_closest_marker("real_time") and not item.get_closest_marker("main_path"):
+        item.add_marker("slow")
 
 
 @pytest.fixture
@@ -124,6 +155,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_runtest_logfinish() -> None:
     """Forgets the secrets that a test has loaded, which would otherwise be masked in the texts of later tests."""
+    from agent.process import masking  # after `virtual_clock.install`
+
     masking._spellings_by_secret.clear()
     masking._spellings = masking._Spellings()
 

@@ -31,6 +31,7 @@ from tui.model.command_config import read_commands
 KEY = "AAAAC3NzaC1lZDI1NTE5AAAAIDL0Z0Z/k1FFTY6AbQNGXtz5YMRyIJYqlrJ18fj5sTD1"
 
 
+@pytest.mark.real_time
 @needs("ssh", "sshd")
 def test_ssh_settings_use_the_mesh_only_for_hosts_without_a_direct_connection(tmp_path: Path) -> None:
     def proxy_of(host: str, port: int) -> list[str]:
@@ -64,6 +65,7 @@ def test_systemd_accepts_the_service_unit(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.real_time
 def test_program_of_an_alert_gets_the_keys_that_the_manual_names(tmp_path: Path) -> None:
     siren = tmp_path / "siren"
     siren.write_text(f"#!/bin/sh\ncat > {tmp_path}/input\n")
@@ -105,6 +107,7 @@ def test_benchmarks_that_the_manual_names_exist() -> None:
     assert set(named.split()) <= set(SUBJECTS)
 
 
+@pytest.mark.real_time
 def test_shortest_daemon_in_python_reports_that_it_is_ready(tmp_path: Path) -> None:
     code = MANUAL.partition("```python\n")[2].partition("```")[0]
     program = tmp_path / "sleeper.py"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 CODE = """
 import sys
 import agent.node.command, agent.node.node, agent.process.home.spawn
@@ -16,6 +18,7 @@ assert not loaded, loaded
 """
 
 
+@pytest.mark.slow
 def test_agent_starts_without_the_modules_that_few_need() -> None:
     done = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

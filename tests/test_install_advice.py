@@ -37,6 +37,7 @@ def test_pattern_finds_only_installs_by_name(text: str, is_by_name: bool) -> Non
     assert bool(INSTALL_BY_NAME.search(text)) is is_by_name
 
 
+@pytest.mark.slow
 def test_source_and_manual_never_install_by_name() -> None:
     sources = [file for folder in SOURCE_FOLDERS for file in (ROOT / folder).rglob("*.py")]
     files = {*sources, *TEXTS, *ROOT.glob("*.md"), *ROOT.glob("*.py"), *ROOT.glob("examples/*.toml")}

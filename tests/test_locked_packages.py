@@ -73,6 +73,7 @@ def test_every_dependency_of_users_is_bounded_above() -> None:
     assert open_ended == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["tui.cli", "tui.console.app", "agent.node.node", "tui.keys.signers"])
 def test_deprecations_in_libraries_print_nothing(module: str) -> None:
     """asyncssh imports DSA, and for that cryptography prints ten lines of deprecation warnings on stderr."""

@@ -119,6 +119,7 @@ def test_phrases_are_found_in_messages_but_not_in_comments() -> None:
     assert unclear_phrases(source) == [(2, "out of reach")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["agent", "discovery", "tui"])
 def test_messages_use_standard_terms(package: str) -> None:
     found = [

@@ -1,4 +1,4 @@
-"""The two functions with which tests wait for a condition."""
+"""The functions with which tests wait for a condition."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import asyncio
 import inspect
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 DEFAULT_WAIT_S = 120.0
 """Default timeout. Long, because only a failing test reaches it, and a busy machine is slow."""
 PAUSE_FACTOR = 4
 """A pause lasts at least this many times as long as the check before it, to leave processor time to the code under test."""
 
+T = TypeVar("T")
 Description = str | Callable[[], str]
 
 
@@ -38,6 +39,29 @@ def wait_until(
         time.sleep(max(step_s, pause_factor * check_s))
 
 
+def eventually(assertion: Callable[[], T], timeout_s: float = DEFAULT_WAIT_S) -> T:
+    """Repeats a function until it raises no AssertionError, and returns its result. Raises the last error after
+    `timeout_s`. Use this for state that spreads between processes, where waiting for one fact doesn't imply the next.
+
+        @eventually
+        def _():
+            assert [row["state"] for row in rows()] == ["alive", "dead"]
+    """
+    errors: list[AssertionError] = []
+
+    def passes() -> list[T]:
+        try:
+            return [assertion()]
+        except AssertionError as error:
+            errors[:] = [error]
+            return []
+
+    try:
+        return wait_until(passes, timeout_s=timeout_s)[0]
+    except AssertionError:
+        raise errors[0] from None
+
+
 async def async_wait_until(
     condition: Callable[[], Any],
     what: Description = "the condition",
@@ -51,7 +75,7 @@ async def async_wait_until(
         began = loop.time()
         began_cpu = time.thread_time()
         value = condition()
-        # A simulated clock stands still during the check, so simulations stay deterministic.
+        # The virtual clock stands still during the check, so the pauses are the same in every run.
         check_s = min(time.thread_time() - began_cpu, loop.time() - began)
         if inspect.iscoroutine(value):
             value = await value

@@ -234,6 +234,7 @@ def test_openssh_signature_with_a_certificate_shows_key_and_certificate(kind: st
     assert signer.certificate in (None, base64.b64decode(certificate.read_text().split()[1]))
 
 
+@pytest.mark.slow
 @needs("ssh-keygen")
 @pytest.mark.parametrize("kind", ["ed25519", "ecdsa", "rsa"])
 def test_signature_that_carries_a_certificate_exposes_both(kind: str, tmp_path: Path) -> None:

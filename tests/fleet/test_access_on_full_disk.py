@@ -12,7 +12,7 @@ from tests.fleet.test_state_disk import fill, remount
 from tests.fleet.theft import assert_locked_out, mesh_keys
 from tests.needs import small_disk
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.fleet.namespaces import Host, lan
 from tests.needs import need
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 def set_addresses(host: Host, *addresses: str) -> None:

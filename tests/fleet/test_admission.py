@@ -56,6 +56,7 @@ def key_generation(home: Path) -> int:
     return key_file(home).read(0).ring.generation
 
 
+@pytest.mark.main_path
 def test_invited_host_joins_and_its_node_finds_the_mesh(fleet: Fleet, other: Fleet) -> None:
     a, b = fleet.boot("a", "b", flags=NO_TIMER)
     given = fleet.qd_json("invite", "--via", "a")
@@ -240,7 +241,6 @@ def refuses_key(fleet: Fleet, agent: Agent, key: bytes) -> bool:
     return refused() > before
 
 
-@pytest.mark.slow
 def test_two_key_rotations_make_no_member_suspect(fleet: Fleet, tmp_path: Path) -> None:
     a, b = fleet.boot("a", "b")
     with Fleet(tmp_path / "second") as second, Fleet(tmp_path / "third") as third:

@@ -14,7 +14,7 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
 from tests.fleet.node_files import stored_chains
 from tests.free_port import free_port
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.fleet
 
@@ -55,6 +55,7 @@ def notifying_node(fleet: Fleet, receiver: AlertReceiver) -> Agent:
     return fleet.agents[name]
 
 
+@pytest.mark.main_path
 def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, tmp_path: Path) -> None:
     with AlertReceiver() as receiver:
         agents = fleet.boot("a", "b", "c", "d")
@@ -82,8 +83,11 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
         victim.signal(signal.SIGKILL)
         printed = receiver.wait(f"{victim.name} is dead")
         assert victim.name in printed["title"] and "Daemons: d0, d1, d2, d3" in printed["message"]
-        (row,) = [row for row in alerts(fleet) if (row["node"], row["name"]) == (victim.name, "host down")]
-        assert (row["state"], row["by"], row["name"]) == ("firing", first.name, "host down")
+
+        @eventually
+        def _() -> None:
+            rows = [row for row in alerts(fleet) if (row["node"], row["name"]) == (victim.name, "host down")]
+            assert [(row["state"], row["by"]) for row in rows] == [("firing", first.name)]
 
         killed_at = first.signal(signal.SIGKILL)
         took_s = receiver.wait(f"{first.name} is dead")["at"] - killed_at
@@ -112,7 +116,6 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
         assert receiver.duplicates() == []
 
 
-@pytest.mark.slow
 def test_node_that_stood_by_reads_the_lists_anew_before_it_notifies(fleet: Fleet) -> None:
     with AlertReceiver() as receiver:
         fleet.converged([*fleet.boot("a", "b"), *fleet.boot("c")])  # the node that started first notifies

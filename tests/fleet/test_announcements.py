@@ -12,7 +12,7 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Fleet
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 SPEC = """
 [[check]]

@@ -14,7 +14,7 @@ from tests.fleet.harness import BIN, Agent
 from tests.fleet.namespaces import Host, lan
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 LOOK_S = 5.0
 CALM_DATAGRAMS = 7

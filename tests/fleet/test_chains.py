@@ -195,6 +195,7 @@ def test_export_is_verified_by_stock_ssh_keygen_and_an_altered_byte_is_not(
     assert verify(path, message[:at] + bytes([message[at] ^ 1]) + message[at + 1 :]) != 0
 
 
+@pytest.mark.main_path
 def test_granted_operator_may_act_on_every_node_and_a_revoked_one_on_none(
     trio: Fleet, tmp_path: Path
 ) -> None:
@@ -328,7 +329,6 @@ def test_flipped_byte_of_a_stopped_node_is_named_and_fetched_again(fleet: Fleet)
 
 
 @pytest.mark.parametrize("how", ["deleted", "truncated", "scribbled"])
-@pytest.mark.slow
 def test_node_that_lost_its_chains_has_them_again_and_goes_on(fleet: Fleet, how: str) -> None:
     a, b = fleet.boot("a", "b", flags=NO_TIMER)
     before = [send_op(fleet, x, "uncordon")["op_id"] for x in (a, b, b)]
@@ -532,6 +532,7 @@ def test_artifact_is_copied_moves_off_a_drained_holder_and_its_put_is_in_every_a
         )
 
 
+@pytest.mark.main_path
 def test_artifact_comes_from_standard_input_and_goes_to_standard_output(fleet: Fleet) -> None:
     fleet.agent("a", *NO_TIMER).start().wait("node.ready")
 

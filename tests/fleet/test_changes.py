@@ -21,6 +21,7 @@ from tui.client import incident_file, recorded_agent
 pytestmark = pytest.mark.fleet
 
 
+@pytest.mark.main_path
 def test_change_of_a_host_is_listed_once_and_outlives_its_node(fleet: Fleet) -> None:
     first, second = fleet.boot("n1", "n2")
     units = fleet.home / ".config/systemd/user"

@@ -91,7 +91,7 @@ def test_check_with_secret_waits_for_it_and_sends_it_as_header(watched: Watched)
     assert watched.site.authorizations["/shop"] is None
 
 
-@pytest.mark.slow
+@pytest.mark.main_path
 def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watched: Watched) -> None:
     fleet, receiver = watched.fleet, watched.receiver
     row = watched.wait("shop", "down", 3)
@@ -115,7 +115,6 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
     assert [each["word"] for each in receiver.received] == ["firing", "over"]
 
 
-@pytest.mark.slow
 def test_job_waits_until_a_check_that_was_up_succeeds_again(watched: Watched, tmp_path: Path) -> None:
     fleet, go_on = watched.fleet, tmp_path / "go-on"
     watched.site.statuses.pop("/shop", None)

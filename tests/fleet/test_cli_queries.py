@@ -37,6 +37,7 @@ pytestmark = pytest.mark.fleet
 HEX12, HEX16 = re.compile(r"[0-9a-f]{12}"), re.compile(r"[0-9a-f]{16}")
 
 
+@pytest.mark.main_path
 def test_nodes_are_rows_of_the_promised_keys_and_types(fleet: Fleet) -> None:
     def own() -> dict[str, dict[str, Any]]:
         return {name: row for name, row in fleet.rows("gate").items() if row["mesh"] == "alpha"}
@@ -116,6 +117,7 @@ def test_mesh_shows_only_that_mesh_and_via_says_whose_view(fleet: Fleet) -> None
     assert fleet.qd_json("node", "dee")["answered_by"] == "dee", "another mesh of this home, without --via"
 
 
+@pytest.mark.main_path
 def test_doctor_is_content_and_tells_what_is_wrong(fleet: Fleet, tmp_path: Path) -> None:
     found = fleet.qd_json("doctor")
     whats = {check["what"] for check in found["checks"]}

@@ -61,7 +61,6 @@ def kill_both_and_start_first_a_year_back(a: Agent, b: Agent) -> None:
     a.start().wait("node.ready")
 
 
-@pytest.mark.slow
 def test_host_whose_clock_is_a_year_back_sends_last_and_swallows_nothing(
     fleet: Fleet, tmp_path: Path
 ) -> None:
@@ -85,7 +84,6 @@ def test_host_whose_clock_is_a_year_back_sends_last_and_swallows_nothing(
         assert fail_and_mend(3) == "b"
 
 
-@pytest.mark.slow
 def test_outage_is_not_dated_by_a_host_whose_clock_is_back_and_not_yet_compared(
     fleet: Fleet, tmp_path: Path
 ) -> None:

@@ -38,7 +38,6 @@ timeout = "1m"
 """
 
 
-@pytest.mark.slow
 def test_command_check_alerts_per_host_and_keeps_its_history(fleet: Fleet, tmp_path: Path) -> None:
     agent, _ = fleet.boot("a", "b", flags=("--metrics", "0"))
     status_file = tmp_path / "status"

@@ -58,6 +58,7 @@ def stored(agent: Agent) -> list[Path]:
     return list((agent.fleet.home / "state" / agent.mesh / agent.name / "unconfirmed").glob("*"))
 
 
+@pytest.mark.main_path
 def test_confirmed_copy_stays_and_no_other_is_taken_until_then(two: Fleet, tmp_path: Path) -> None:
     new, old = tmp_path / "app.conf", tmp_path / "srv" / "app.conf"
     old.parent.mkdir()

@@ -51,7 +51,6 @@ def test_console_joins_as_a_node_and_shows_the_fleet(fleet: Fleet, columns: int,
         assert a.wait("node.evicted", node=name)["source"] == "left"
 
 
-@pytest.mark.slow
 def test_console_shows_all_meshes_of_the_home_or_first_the_named_one(fleet: Fleet) -> None:
     fleet.init("beta")
     fleet.agent("a-one").start().wait("node.ready")
@@ -81,6 +80,7 @@ def test_command_runs_in_two_meshes_at_once_until_it_is_stopped(fleet: Fleet) ->
         wait_until(lambda: not any(psutil.pid_exists(int(pid)) for pid in pids), "the commands end")
 
 
+@pytest.mark.main_path
 def test_kill_from_the_console_is_left_in_the_views_of_others(fleet: Fleet) -> None:
     a, b, c = fleet.boot("a", "b", "victim", flags=NO_TIMER)
     with console(fleet, "fleet", "victim", columns=100, rows=30) as screen:

@@ -200,7 +200,6 @@ def crash_loop_after_restart(fleet: Fleet, one: Agent, before: dict[str, Any]) -
     return dict(crasher)
 
 
-@pytest.mark.slow
 def test_incident_on_two_nodes_is_shown_and_its_recording_replays_the_same_actions(
     fleet: Fleet, tmp_path: Path
 ) -> None:
@@ -417,6 +416,7 @@ def test_daemons_outlive_killed_updated_and_dead_agents_and_none_is_doubled(
     assert after["two", "steady"]["pid"] != before["two", "steady"]["pid"]
 
 
+@pytest.mark.main_path
 def test_counted_daemon_moves_from_a_dead_node_and_stays_on_a_cordoned_one(
     fleet: Fleet, tmp_path: Path
 ) -> None:

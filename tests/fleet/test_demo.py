@@ -29,7 +29,7 @@ ONE, TWO = "alpha=broker:1", "alpha=gateway:1,broker:1"
 PROOF = "alpha=gateway:2,broker:2 beta=gateway:1"
 """Smallest fleet on which `--check` runs every check."""
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 class Demo:
@@ -92,6 +92,7 @@ def _runs(pid: int) -> bool:
         return False
 
 
+@pytest.mark.main_path
 def test_ready_line_holds_every_node_in_order_fresh_and_named_by_default(tmp_path: Path) -> None:
     with Demo(tmp_path) as demo:
         ready = demo.until_ready()

@@ -17,7 +17,7 @@ from tests.fleet.cli_contract import LINE
 from tests.fleet.harness import BIN
 from tests.needs import need
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 ROOT = Path(__file__).resolve().parents[2]
 

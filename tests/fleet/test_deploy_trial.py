@@ -20,7 +20,7 @@ from tests.hosts.local_host import LocalHost
 from tests.waiting import wait_until
 from tui.deploy.version_trial import write_json
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 def install_version(here: LocalHost, name: str, change: str) -> str:

@@ -173,7 +173,6 @@ def test_malformed_requests_and_shutdown_are_no_failures(fleet: Fleet) -> None:
     assert not agent.of("node.defect")
 
 
-@pytest.mark.slow
 def test_debug_logs_hold_no_secret_token_or_contact_url(
     fleet: Fleet, tmp_path: Path, receiver_address: str
 ) -> None:

@@ -6,11 +6,13 @@ import os
 from pathlib import Path
 
 import psutil
+import pytest
 
 from tests.fleet.harness import Fleet
 from tests.waiting import wait_until
 
 
+@pytest.mark.main_path
 def test_node_reports_its_disks_folders_and_figures_as_far_as_its_max_role_allows(
     fleet: Fleet, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.fleet, needs("dbus-daemon", root=True)]
 
 
+@pytest.mark.main_path
 def test_missing_service_is_a_problem_across_a_killed_agent_and_a_stopped_timer_is_a_note(
     tmp_path: Path, socket_folder: Path
 ) -> None:

@@ -15,7 +15,7 @@ from tests.fleet.watched_agent import NO_MOUNT
 from tests.needs import needs
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 IN_MEMORY = ("/proc", "/sys", "/dev", "/run", "/var/run")
 """Folders that are on no disk."""

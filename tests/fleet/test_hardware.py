@@ -19,6 +19,7 @@ NOT_THE_DRIVE = ("[!/]*", "/dev/[!t]*")
 """Patterns for all that this machine may have itself."""
 
 
+@pytest.mark.main_path
 def test_drive_whose_count_grows_is_failing_and_marks_its_node(fleet: Fleet, tmp_path: Path) -> None:
     host = FakeHost(tmp_path / "host")
     host.drives(test=ata(3))
@@ -35,7 +36,6 @@ def test_drive_whose_count_grows_is_failing_and_marks_its_node(fleet: Fleet, tmp
     assert "/dev/test is failing" in node["reason"] and node["state"] == "alive"
 
 
-@pytest.mark.slow
 def test_daemon_that_took_the_memory_is_named_after_the_death_of_its_node(
     fleet: Fleet, tmp_path: Path
 ) -> None:

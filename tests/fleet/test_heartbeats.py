@@ -17,7 +17,7 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 SPEC = """
 [[check]]
@@ -91,6 +91,7 @@ def test_unknown_name_and_wrong_host_are_one_line_and_the_job_runs(site: Site) -
     site.wait("dump", "pending")
 
 
+@pytest.mark.main_path
 def test_failed_run_alerts_with_its_lines_until_a_good_one(site: Site) -> None:
     site.wait("backup", "pending")
     done = site.fleet.qd("heartbeat", "backup", "--via", "a", *FAILS)

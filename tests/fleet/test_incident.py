@@ -35,6 +35,7 @@ on = "node=b"
 """
 
 
+@pytest.mark.main_path
 def test_incident_file_has_what_happened_and_no_secret(fleet: Fleet, tmp_path: Path) -> None:
     a, b = fleet.boot("a", "b")
     fleet.converged([a, b])

@@ -75,6 +75,7 @@ def hosts(fleet: Fleet, tmp_path: Path) -> Iterator[Hosts]:
     found.close()
 
 
+@pytest.mark.main_path
 def test_hosts_run_a_command_and_reboot_one_after_the_other(hosts: Hosts) -> None:
     _, _, c = hosts.boot("a", "b", "c")
     plan = hosts.fleet.qd_json("reboot", "b", "a", "--dry-run")

@@ -208,6 +208,7 @@ def test_meshes_of_one_machine_are_all_shown_and_find_each_other(site: Site, lap
     )
 
 
+@pytest.mark.main_path
 def test_deploy_keeps_a_new_host_that_the_answering_one_has_not_met_yet(site: Site, laptop: Fleet) -> None:
     home = Home.open(laptop.home)
     membership = MeshMembership(Scope(home, None, None, None, False, {}), "alpha")

@@ -19,6 +19,7 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.fleet
 
 
+@pytest.mark.main_path
 def test_agents_of_one_home_find_each_other(fleet: Fleet) -> None:
     a, b, c = fleet.boot("a", "b", "c")
     for one in (a, b, c):
@@ -56,6 +57,7 @@ def test_signal_is_a_goodbye_seen_as_left_everywhere(fleet: Fleet, number: int) 
     assert "c" not in fleet.rows(a)
 
 
+@pytest.mark.main_path
 def test_sigkill_is_dead_as_exited_with_its_witnesses(fleet: Fleet) -> None:
     a, b, c = fleet.boot("a", "b", "c", flags=("--suspicion-ms", "120000"))
     c.signal(signal.SIGKILL)

@@ -71,6 +71,7 @@ def test_logs_are_those_of_the_node_itself_and_its_daemons_in_any_mesh(fleet: Fl
     )
 
 
+@pytest.mark.main_path
 def test_logs_are_merged_and_searched_on_the_disk(fleet: Fleet) -> None:
     a, b = fleet.boot("a", "b")
     fleet.converged([a, b])

@@ -275,10 +275,12 @@ def source_files() -> dict[str, str]:
     return {str(path.relative_to(ROOT)): path.read_text() for path in paths}
 
 
+@pytest.mark.main_path
 def test_every_source_has_a_feed() -> None:
     assert set(Source) - FEEDS.keys() == set(), "add a feed that gives the secret to this source"
 
 
+@pytest.mark.main_path
 def test_module_that_runs_a_program_masks_its_output_or_has_a_reason() -> None:
     unmasked = {
         name
@@ -288,6 +290,7 @@ def test_module_that_runs_a_program_masks_its_output_or_has_a_reason() -> None:
     assert unmasked == UNMASKED_MODULES.keys(), "mask the output with a new Source, or give a reason"
 
 
+@pytest.mark.main_path
 def test_only_the_masker_marks_text_as_masked() -> None:
     marking = [
         name for name, code in source_files().items() if re.search(r"""\bMasked\(|cast\("?Masked""", code)
@@ -405,7 +408,6 @@ def search_everywhere(site: Site) -> None:
 
 
 @pytest.mark.fleet
-@pytest.mark.slow
 @needs("ssh-keygen")
 def test_secret_from_any_source_is_in_no_notification_list_log_or_state_file(
     fleet: Fleet, tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch

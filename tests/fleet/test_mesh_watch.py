@@ -22,7 +22,7 @@ from tui.client.client import Client
 from tui.keys.signers import find_signer
 from tui.ops.sender import OpSender
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 AT_ONCE = '[[alert]]\nname = "mesh down"\nfor = 0\n'
 

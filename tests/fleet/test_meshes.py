@@ -88,6 +88,7 @@ def settled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         yield world
 
 
+@pytest.mark.main_path
 def test_meshes_of_different_size_are_equal_in_every_view(world: Meshes) -> None:
     alpha = world.mesh("alpha", "gateway", "broker", "compute")
     beta = world.mesh("beta", "gateway", "broker", "broker", "broker", "compute")
@@ -128,7 +129,6 @@ def agreed_publisher(candidates: list[Agent], mesh: str) -> str | None:
 
 
 @pytest.mark.parametrize("how", ["exit", "goodbye", "update", "stop"])
-@pytest.mark.slow
 def test_publisher_that_ends_is_replaced_and_no_view_goes_blank(settled: Meshes, how: str) -> None:
     console, broker, *gateways, compute = settled.agents.values()
     with settled.views(console, broker, compute) as views:

@@ -20,7 +20,7 @@ from tests.nats_server import NatsServer
 from tests.needs import need, wrong_clock
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 NO_TIMER = ("--suspicion-ms", "120000")
 

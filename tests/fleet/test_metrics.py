@@ -31,6 +31,7 @@ def metric(text: str, name: str, **labels: str) -> float | None:
     return None
 
 
+@pytest.mark.main_path
 def test_metrics_cover_the_fleet_and_history_covers_a_dead_node(fleet: Fleet, tmp_path: Path) -> None:
     web, db = fleet.boot("web", "db", flags=("--metrics", "0"))
     addr = web.wait("metrics.ready")["addr"]

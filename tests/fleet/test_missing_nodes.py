@@ -227,7 +227,6 @@ def test_forgotten_node_is_not_counted_for_daemons_that_run_everywhere(fleet: Fl
     wait_until(lambda: not lacking(), "nothing is missed")
 
 
-@pytest.mark.slow
 def test_suspended_host_that_may_stay_off_is_not_dead(fleet: Fleet) -> None:
     a, b = fleet.boot("a", "b")
     nas = fleet.agent("nas", "--back-within", "never").start()

@@ -23,7 +23,7 @@ from tests.needs import need
 from tests.stored.releases import argv, environment
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 NEW_FILES = {
     "agent/core/lists/toys.py": """

@@ -13,7 +13,7 @@ from tests.fleet.namespaces import Host, lan
 from tests.needs import wrong_clock
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 def rows(host: Host, via: str) -> dict[str, dict]:

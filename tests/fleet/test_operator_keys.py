@@ -31,7 +31,6 @@ def signed_by(key: Path) -> tuple[str, str]:
     return "--operator-key", str(key)
 
 
-@pytest.mark.slow
 def test_invitation_ends_with_its_authors_role_and_with_the_mesh_key(site: Site) -> None:
     desk = site.desk
     (web_1,) = site.deploy("web-1")
@@ -61,7 +60,6 @@ def test_invitation_ends_with_its_authors_role_and_with_the_mesh_key(site: Site)
     assert newcomer.files.meshes() == []
 
 
-@pytest.mark.slow
 def test_first_key_has_the_listed_role_on_every_host(site: Site) -> None:
     desk = site.desk
     (web_1,) = site.deploy("web-1")

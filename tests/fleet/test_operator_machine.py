@@ -14,7 +14,7 @@ from tests.fleet.harness import BIN, Fleet
 from tests.fleet.terminal import Terminal
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 NOT_LINUX = {"PYTHONPATH": str(Path(__file__).with_name("other_system"))}
 IMPORT_ALL = """

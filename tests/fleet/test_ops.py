@@ -102,6 +102,7 @@ def test_second_kill_says_that_the_node_has_left(fleet: Fleet) -> None:
     assert "left" in done.stderr
 
 
+@pytest.mark.main_path
 def test_drain_cordons_and_resume_lifts_it(fleet: Fleet) -> None:
     a, b = fleet.boot("a", "b")
     assert run_op(fleet, "drain", "b", "--via", "a", "--deadline", "5m")["state"] == "draining"
@@ -130,6 +131,7 @@ def test_drain_survives_a_restart(fleet: Fleet) -> None:
     )
 
 
+@pytest.mark.main_path
 def test_update_restarts_in_place_with_the_same_identity(fleet: Fleet) -> None:
     a, b = fleet.boot("a", "b", flags=NO_TIMER)
     before, pid = fleet.rows(a)["b"], b.pid
@@ -164,7 +166,6 @@ def test_update_of_a_draining_node_comes_back_draining(fleet: Fleet) -> None:
     wait_until(lambda: b.trail[-2:] == ["joining", "draining"], "b joined again and draining")
 
 
-@pytest.mark.slow
 def test_stale_node_is_marked_and_update_cures_it_under_the_same_id(fleet: Fleet, tmp_path: Path) -> None:
     code = copied_code(tmp_path, fleet)
     a, b = from_copy(fleet, "a").start(), from_copy(fleet, "b").start()
@@ -210,6 +211,7 @@ def test_failing_update_command_refuses_with_its_last_words(fleet: Fleet) -> Non
     wait_until(lambda: b.trail[-1] == "alive", lambda: f"b is alive: {b.trail}")
 
 
+@pytest.mark.main_path
 def test_unknown_operator_is_exit_4_and_the_node_lives(pair: Fleet, tmp_path: Path) -> None:
     key = stranger_key(tmp_path)
     answer = run_op(pair, "kill", "bee-2", "--via", "bee-1", "--operator-key", str(key), status=4)

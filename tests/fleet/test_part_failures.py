@@ -44,7 +44,6 @@ command = ["sh", "-c", "echo $$ >> {pids}; exec sleep 600"]
 """
 
 
-@pytest.mark.slow
 def test_agent_with_an_error_in_each_part_goes_on_shows_them_and_starts_them_again(
     fleet: Fleet, tmp_path: Path
 ) -> None:

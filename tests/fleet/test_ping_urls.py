@@ -26,7 +26,7 @@ from tests.free_port import free_port
 from tests.needs import needs
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 NAS, SYNC = "5b1c7e0a-93d4-4f6e-8a21-0c9d7f3e6b42", "Zk3pQ9x_L2"
 SPEC = """

@@ -15,7 +15,7 @@ from tests.fleet.harness import BIN, Fleet
 from tests.raw_rpc import raw
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 SPEC = """
 [[daemon]]

@@ -63,7 +63,6 @@ def test_wrong_report_gets_one_line_and_a_right_one_is_listed(fleet: Fleet) -> N
     ]
 
 
-@pytest.mark.slow
 def test_report_has_the_status_and_tells_once_what_rang(fleet: Fleet, tmp_path: Path) -> None:
     fleet.boot("a", "b")
     with WebSite() as site, AlertReceiver() as phone:
@@ -76,7 +75,6 @@ def test_report_has_the_status_and_tells_once_what_rang(fleet: Fleet, tmp_path: 
         assert "502" in later and "check failed: shop" not in later and reports(phone) == phone.received
 
 
-@pytest.mark.slow
 def test_report_comes_late_but_once_over_an_outage_and_the_death_of_each_sender(fleet: Fleet) -> None:
     a, b = fleet.boot("a", "b")
     with AlertReceiver() as phone, AlertReceiver() as clock:
@@ -99,7 +97,6 @@ def test_report_comes_late_but_once_over_an_outage_and_the_death_of_each_sender(
         assert len(reports(phone)) == 1
 
 
-@pytest.mark.slow
 def test_clock_that_jumps_ahead_sends_no_early_report_and_none_twice(fleet: Fleet, tmp_path: Path) -> None:
     (offset := tmp_path / "offset").write_text("+0")
     a = fleet.agent("a")
@@ -114,7 +111,6 @@ def test_clock_that_jumps_ahead_sends_no_early_report_and_none_twice(fleet: Flee
         assert reports(phone) == [] and times[-1] - times[-2] > 3
 
 
-@pytest.mark.slow
 def test_host_of_0_4_0_refuses_reports_and_doesnt_stop_them_when_it_comes_back(
     fleet: Fleet, tmp_path: Path
 ) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.fleet.harness import Fleet
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 def run_update(fleet: Fleet, *words: str, status: int = 0) -> list[dict[str, Any]]:

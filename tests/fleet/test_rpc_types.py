@@ -23,7 +23,7 @@ from tests.fleet.test_upgrade import released_agent
 from tests.stored.releases import COMMITS, code_of
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 DAEMONS_SPEC = """
 [[daemon]]

@@ -48,6 +48,7 @@ def audit_rows(fleet: Fleet, verb: str) -> list[dict[str, Any]]:
     return [row for row in fleet.qd_json("audit", "--via", "a") if row["op"] == verb]
 
 
+@pytest.mark.main_path
 def test_program_runs_on_all_targets_and_is_audited_without_its_output(three: Fleet) -> None:
     script = 'echo "$QD_NODE said"; echo oh >&2; test $QD_NODE != b'
     rows = json.loads(three.qd("run", "--json", "kind:compute", "--", "sh", "-c", script).stdout)
@@ -98,7 +99,6 @@ def test_program_ends_everywhere_with_who_asked_for_it(three: Fleet) -> None:
         pytest.param("b", "a", None, marks=pytest.mark.soak),
     ],
 )
-@pytest.mark.slow
 def test_command_goes_on_while_an_agent_on_its_way_is_restarted(
     three: Fleet, tmp_path: Path, restarted: str, via: str, how: signal.Signals | None
 ) -> None:

@@ -53,6 +53,7 @@ def wait_for_value(folder: Path, node: str, value: str) -> None:
     wait_until(lambda: path.exists() and path.read_text() == value, f"the daemon on {node} has {value}")
 
 
+@pytest.mark.main_path
 def test_contact_and_secret_reach_the_hosts_and_show_nowhere(
     fleet: Fleet, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -271,7 +271,6 @@ def test_incident_file_has_the_logs_of_the_second_mesh_without_its_secrets(lapto
     assert not any(SECRET in text for text in texts)
 
 
-@pytest.mark.slow
 def test_console_outlives_its_first_mesh_and_shows_it_again(sites, laptop):
     with terminal(laptop) as console:
         console.shows("lab-1", "shop-1")

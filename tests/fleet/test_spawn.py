@@ -23,7 +23,7 @@ from tui.deploy.membership import MeshMembership
 from tui.deploy.procedure import mark_own_node
 from tui.ops.scope import Scope
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 @pytest.fixture

@@ -57,6 +57,7 @@ def spec_file(fleet: Fleet, tmp_path: Path) -> str:
     return str(path)
 
 
+@pytest.mark.main_path
 def test_check_is_added_paused_resumed_and_removed(fleet: Fleet, spec_file: str, tmp_path: Path) -> None:
     wait_until(lambda: fleet.qd_json("checks", "add"), "the host `add` lists its check")
     assert "+ check blog" in succeeds(fleet, "checks", "add", "blog", URL, "--dry-run")

@@ -15,7 +15,7 @@ from tests.fleet.sshd import Sshd
 from tests.free_port import free_port
 from tests.needs import need
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 def refused_connections(fleet: Fleet) -> list[tuple[str, str, str]]:

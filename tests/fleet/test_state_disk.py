@@ -18,7 +18,7 @@ from tests.fleet.test_daemons import apply_spec, wait_for_states
 from tests.needs import small_disk
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 SPEC = '[[daemon]]\nname = "talker"\non = "node=ill"\ncommand = ["sh", "-c", "echo last words; exec sleep 3600"]\n'
 

@@ -90,6 +90,7 @@ def options_of(command: click.Command) -> set[str]:
     return {option for parameter in command.params for option in parameter.opts}
 
 
+@pytest.mark.main_path
 def test_every_command_can_be_sent_to_a_host_or_has_a_reason() -> None:
     commands = dict(all_commands())
     assert {name for name, command in commands.items() if "--via" not in options_of(command)} <= WITHOUT_LOGIN
@@ -136,7 +137,6 @@ def has_logged_in(done: subprocess.CompletedProcess[str]) -> bool:
 
 
 @pytest.mark.fleet
-@pytest.mark.slow
 @pytest.mark.parametrize("stolen", ["host", "key"])
 def test_copy_of_the_folder_can_use_every_command_before_and_none_afterwards(site: Site, stolen: str) -> None:
     desk = site.desk

@@ -30,9 +30,10 @@ from tests.stored.deployed import open_deployed
 from tests.stored.releases import code_of
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
+@pytest.mark.main_path
 def test_online_host_and_nodes_from_its_copy_get_no_login_key_or_secret(site: Site) -> None:
     desk = site.desk
     web_1, web_2, stolen = site.deploy("web-1", "web-2", "web-3")

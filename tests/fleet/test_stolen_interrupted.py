@@ -10,7 +10,7 @@ import pytest
 from tests.fleet.machines import IMPATIENT, Site, fingerprint, lock_out, restart, role_at, wait_for_members
 from tests.fleet.theft import assert_locked_out, assert_new_secret_stays_with, mesh_keys, paused_after
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 STEPS = (
     "grant_operator: done",

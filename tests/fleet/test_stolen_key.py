@@ -23,7 +23,7 @@ from tests.fleet.terminal import Terminal
 from tests.fleet.theft import accepted_logins, assert_locked_out, assert_new_secret_stays_with, mesh_keys
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 REVOKE = ("operators", "revoke")
 

@@ -11,7 +11,7 @@ import pytest
 from tests.fleet.namespaces import lan
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 DAEMON = """
 [[daemon]]

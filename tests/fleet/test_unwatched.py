@@ -13,7 +13,7 @@ from tests.fleet.test_secrets import set_secret
 from tests.fleet.web_site import WebSite
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 CHECK = '[[check]]\nname = "{name}"\nurl = "{url}/{name}"\nevery = "2s"\ntimeout = "20s"\n'
 SOON = '[[alert]]\nname = "not watched"\nfor = "2s"\n'

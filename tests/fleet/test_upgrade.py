@@ -27,7 +27,7 @@ from tui.client.any_host import attach_any
 from tui.client.console_source import ConsoleSource
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 
 @pytest.fixture(scope="module")

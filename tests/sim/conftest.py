@@ -1,4 +1,4 @@
-"""Of each play the first seed, which is the same every time; `make soak` has them all."""
+"""`make test` plays the first seed of each simulation. The other seeds are soak tests, unless they are marked as slow."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-SEEDS = 1
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        given = getattr(item, "callspec", None)
-        if item.path.parent == HERE and given is not None and given.params.get("seed", 0) >= SEEDS:
+        call = getattr(item, "callspec", None)
+        if item.path.parent != HERE or call is None:
+            continue
+        is_slow_seed = any(mark.name == "slow" for mark in call.marks)
+        if call.params.get("seed", 0) > 0 and not is_slow_seed:
             item.add_marker(pytest.mark.soak)

@@ -13,6 +13,7 @@ from tests.sim.alerts.full_world import FullHost, FullWorld
 from tests.sim.alerts.world import Host, World
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut_site", [0, 1])
 @pytest.mark.parametrize("rejects", [False, True])
 def test_half_of_the_mesh_without_uplink_never_reports_the_other_half(cut_site: int, rejects: bool) -> None:
@@ -36,6 +37,7 @@ def test_half_of_the_mesh_without_uplink_never_reports_the_other_half(cut_site: 
         ]
 
 
+@pytest.mark.slow
 def test_silences_hold_through_new_specs_missed_polls_and_a_failover(rng: random.Random) -> None:
     hosts = [FullHost(number, 0, started_s=-1000.0 + number) for number in range(1, 4)]
     world = FullWorld(rng, hosts, rules_in_force([], {"phone": 0}))
@@ -63,6 +65,7 @@ def test_silences_hold_through_new_specs_missed_polls_and_a_failover(rng: random
     assert {"nginx.service", "/srv"} <= {each.alert.subject for each in world.arrivals}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [0, 2])
 def test_host_that_is_cut_off_does_not_resolve_a_silenced_alert_of_another(cut: int) -> None:
     for seed in range(3):

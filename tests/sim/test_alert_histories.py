@@ -11,11 +11,11 @@ from agent.alerts.group.inhibitor import Inhibitor
 from agent.alerts.group.partition import PartitionDetector
 from tests.sim.alerts.history import History
 
-HISTORIES = 200
-"""Number for each seed. `make test` plays the first seed, `make soak` all."""
+HISTORIES = 100
+"""Number for each seed."""
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow), *range(2, 30)])
 def test_messages_keep_their_promises_in_any_history(seed: int) -> None:
     for number in range(seed * HISTORIES, (seed + 1) * HISTORIES):
         history = History(number)

@@ -82,6 +82,7 @@ def allow_rest(net: LeaseNet, may_rest: bool) -> None:
         net.after(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_resting_lease_is_not_renewed_and_publishes_at_once_when_it_is_woken(seed: int) -> None:
     net = resting(seed)

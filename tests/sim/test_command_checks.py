@@ -91,6 +91,7 @@ def test_each_host_notifies_separately_and_a_warning_does_not() -> None:
     assert watched.world.probed == {("n2", "queue"), ("n3", "queue")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["up", "down"])
 def test_dead_host_neither_fires_nor_resolves_its_check(state: str) -> None:
     watched = Watched()
@@ -104,6 +105,7 @@ def test_dead_host_neither_fires_nor_resolves_its_check(state: str) -> None:
     assert watched.titles(120) == ["over: host down: n2"]
 
 
+@pytest.mark.slow
 def test_unknown_host_is_not_watched_while_another_is_down() -> None:
     watched = Watched()
     watched.exits(n2="unknown", n3="down")
@@ -116,10 +118,12 @@ def test_unknown_host_is_not_watched_while_another_is_down() -> None:
     assert watched.titles() == ["over: not watched: check queue on n2"]
 
 
+@pytest.mark.slow
 def test_check_without_hosts_is_not_watched() -> None:
     assert Watched(replace(QUEUE, on="node=other")).titles(1000) == ["not watched: check queue"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [QUEUE, SHOP])
 def test_disabled_check_stops_and_its_alert_ends_as_removed(check: CheckSpec) -> None:
     watched = Watched(check)

@@ -102,6 +102,7 @@ def test_news_reaches_a_host_without_datagrams_over_its_links() -> None:
     assert net.run_until(lambda: seen.record.cordoned, 1.0)
 
 
+@pytest.mark.slow
 def test_one_host_without_datagrams_in_a_large_pool_is_not_asked_by_everybody_at_once() -> None:
     net = grown(50)
     net.deaf = CUTS["into one host"]

@@ -138,6 +138,7 @@ def test_offline_ping_host_gives_one_notification(state: str, title: str) -> Non
     assert site.titles(20) == [f"a: over: {title}"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["dead", "leaving"])
 def test_heartbeats_that_stay_late_after_the_return_share_a_notification(state: str) -> None:
     site = Site("30s")

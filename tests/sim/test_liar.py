@@ -42,6 +42,7 @@ def _live(net: Net, target: SimNode) -> None:
     assert not dead, f"seed {net.seed}: {dead[:3]}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refused", [True, False])
 @pytest.mark.parametrize("liars", [1, 3])
 @pytest.mark.parametrize("seed", range(3))

@@ -28,6 +28,7 @@ def sent_by_each(net: Net, seconds: float = 30.0) -> tuple[float, float]:
     return (net.packets.total() - packets) / each, (net.bytes.total() - size) / each
 
 
+@pytest.mark.slow
 def test_loads_that_change_all_the_time_cost_a_pool_the_same_at_any_size() -> None:
     few, many = sent_by_each(busy(10)), sent_by_each(busy(60))
     assert many[0] < 1.1 * few[0] < 2.3, "a probe and an answer"
@@ -49,6 +50,7 @@ def test_node_of_a_pool_at_rest_checks_hardly_any_signature_and_hears_of_a_death
     assert len(net.deaths()) == size - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["nowhere", *CUTS])
 def test_viewer_sees_recent_load_of_all_members(where: str) -> None:
     net = busy(20)
@@ -65,6 +67,7 @@ def test_viewer_sees_recent_load_of_all_members(where: str) -> None:
     assert len(viewer.swim.load_history) == 20
 
 
+@pytest.mark.slow
 def test_one_viewer_costs_other_members_little() -> None:
     net = busy(40)
     idle, _ = sent_by_each(net, 20)

@@ -17,7 +17,7 @@ from agent.spec.daily_hours import DailyHours
 from tests.sim.alerts.routed_history import RoutedHistory
 
 HISTORIES = 25
-"""Number for each seed. `make test` plays the first seed, `make soak` all."""
+"""Number for each seed."""
 
 
 @pytest.mark.parametrize("seed", range(15))

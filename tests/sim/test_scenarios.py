@@ -38,6 +38,7 @@ def test_nodes_started_together_see_each_other_within_two_seconds(n: int, seed: 
     play(seed, [Grow(n), Converged(2.0), Run(10), Converged(0.1), NobodyDied()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_nodes_started_in_bad_weather_see_each_other_before_the_first_push_pull_round(seed: int) -> None:
     play(seed, [BAD, Grow(50), Converged(12.0), NobodyDied()])
@@ -283,6 +284,7 @@ def test_a_split_of_a_pair_heals_after_eviction() -> None:
     play(1, [Grow(2), Converged(3), Split((1,)), Run(600), Held(1, None, 1), Heal(), Converged(40)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [20, pytest.param(40, marks=pytest.mark.soak)])
 def test_a_split_into_halves_of_a_big_pool_heals_within_seconds(n: int) -> None:
     play(1, [Grow(n), Converged(3), Split(tuple(range(n // 2))), Run(300), Heal(), Converged(10)])
@@ -367,6 +369,7 @@ def test_idle_pool_without_loss_sends_little() -> None:
     assert per_node < 200, f"{per_node:.0f} bytes a second a node"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("n", "run_s"), [(40, 80), pytest.param(100, 3600, marks=pytest.mark.soak)])
 def test_a_live_node_is_never_dead_at_ten_percent_loss(n: int, run_s: int) -> None:
@@ -391,6 +394,7 @@ def test_other_profiles_converge_and_detect_deaths_and_leaves(profile: SwimConfi
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_an_idle_pool_stays_up_for_an_hour() -> None:
     net = play(3, [Grow(5), Converged(3), Run(3600), Converged(0.1), NobodyDied()])
     _assert_small(net)
@@ -402,6 +406,7 @@ def test_an_idle_pool_stays_up_for_a_day() -> None:
     _assert_small(net)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "rounds"), [(15, 40), pytest.param(40, 2000, marks=pytest.mark.soak)])
 def test_a_churning_pool_keeps_its_tables_small_and_its_views_true(n: int, rounds: int) -> None:
     net = play(7, [Weather(loss=0.05), Grow(n), Converged(10)])

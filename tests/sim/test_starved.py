@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from discovery.lifecycle import Evidence, State
 from discovery.swim.swim_config import suspicion_timeout_s
 from tests.sim.net import Net
@@ -30,6 +32,7 @@ def test_starved_pool_accuses_no_member_and_sends_less_than_healthy_one() -> Non
     assert printed < 1.0, "a ping and an answer a second, when it is well"
 
 
+@pytest.mark.slow
 def test_round_trips_of_a_starved_host_are_no_figures_of_its_members() -> None:
     net = starved()
     late = [m for node in net.nodes for m in node.swim.members.values()]
@@ -43,6 +46,7 @@ def test_round_trips_of_a_starved_host_are_no_figures_of_its_members() -> None:
     assert all(m.rtt_s < 0.2 and not m.rtt_rough for node in net.nodes for m in node.swim.members.values())
 
 
+@pytest.mark.slow
 def test_death_is_noticed_as_ever_once_the_host_is_well_again() -> None:
     net = starved()
     net.delay = (0.0002, 0.001)
@@ -52,6 +56,7 @@ def test_death_is_noticed_as_ever_once_the_host_is_well_again() -> None:
     assert net.run_until(lambda: net.all_hold(net.nodes[3], State.DEAD, Evidence.SILENT), bound_s)
 
 
+@pytest.mark.slow
 def test_burst_of_news_is_passed_on_slowly_by_a_starved_pool_and_still_reaches_all() -> None:
     net = starved()
     before = sum(net.packets.values())

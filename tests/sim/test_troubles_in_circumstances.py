@@ -13,11 +13,11 @@ from agent.core.lists.problem import Problem
 from agent.core.reading import Reading
 from tests.sim.alerts.pairs import CIRCUMSTANCES, Pairs
 
-HISTORIES = 2 * len(CIRCUMSTANCES)
-"""Number for each seed. `make test` plays the first seed, `make soak` all."""
+HISTORIES = len(CIRCUMSTANCES)
+"""Number for each seed."""
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow), *range(2, 30)])
 def test_messages_tell_the_truth_in_any_circumstance(seed):
     for number in range(seed * HISTORIES, (seed + 1) * HISTORIES):
         history = Pairs(number)

@@ -25,7 +25,7 @@ from tests.stored.deployed import (
 from tests.stored.releases import COMMITS, code_of
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.fleet, pytest.mark.slow]
+pytestmark = pytest.mark.fleet
 
 FOUNDER = "ops1@desk"
 REPAIRED = {

@@ -51,6 +51,7 @@ def expected_lines(mesh: DeployedMesh, version: str, entries: list[str]) -> list
     return [lines[entry] for entry in entries]
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("version", COMMITS)
 def test_stored_host_has_the_lines_of_its_inviter_before_its_own_key(
@@ -63,6 +64,7 @@ def test_stored_host_has_the_lines_of_its_inviter_before_its_own_key(
             assert lines == expected_lines(mesh, version, entries), machine
 
 
+@pytest.mark.main_path
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("version", COMMITS)
 def test_stored_genesis_has_only_the_founder(tmp_path: Path, version: str, layout: str) -> None:
@@ -73,7 +75,6 @@ def test_stored_genesis_has_only_the_founder(tmp_path: Path, version: str, layou
 
 
 @pytest.mark.fleet
-@pytest.mark.slow
 @pytest.mark.parametrize("version", COMMITS)
 def test_desk_commands_all_stored_hosts_before_and_after_an_upgrade(tmp_path: Path, version: str) -> None:
     with open_deployed(version, tmp_path) as mesh:
@@ -85,7 +86,6 @@ def test_desk_commands_all_stored_hosts_before_and_after_an_upgrade(tmp_path: Pa
 
 
 @pytest.mark.fleet
-@pytest.mark.slow
 @pytest.mark.parametrize("version", COMMITS)
 def test_second_join_of_a_release_appends_a_block_after_the_own_key(tmp_path: Path, version: str) -> None:
     code = code_of(version, tmp_path / "code")

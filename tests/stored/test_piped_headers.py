@@ -13,6 +13,8 @@ from tests.stored.surface import declared_columns
 from tests.stored.test_released_homes import RELEASED, unpack_home
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.main_path
+
 VERSIONS = [version for version, surface in RELEASED.items() if "columns" in surface]
 TABLES = [(version, command) for version in VERSIONS for command in RELEASED[version]["columns"]]
 

@@ -49,10 +49,19 @@ from tests.stored.surface import (
 from tests.waiting import wait_until
 from tui.cli.json_keys import ANSWERS, keys_of
 
+pytestmark = pytest.mark.main_path
+
 HERE = Path(__file__).parent
 RELEASED: dict[str, dict[str, Any]] = {
     version: json.loads((HERE / version / "surface.json").read_text()) for version in COMMITS
 }
+*OLDER, NEWEST = COMMITS
+ALL_BUT_NEWEST_ARE_SLOW = pytest.mark.parametrize(
+    "opened",
+    [*(pytest.param(version, marks=pytest.mark.slow) for version in OLDER), NEWEST],
+    indirect=True,
+    scope="module",
+)
 
 
 class OpenedHome(NamedTuple):
@@ -211,6 +220,7 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
     return found
 
 
+@ALL_BUT_NEWEST_ARE_SLOW
 def test_answers_have_every_key_of_the_released_build(opened: OpenedHome, answers: dict[str, Any]) -> None:
     released = RELEASED[opened.version]["answers"]
     assert (
@@ -223,6 +233,7 @@ def test_list_about_the_machine_declares_every_key_of_0_4_0(name: str) -> None:
     assert key_paths(RELEASED["0.4.0"]["answers"][name]) <= keys_of(name).keys()
 
 
+@ALL_BUT_NEWEST_ARE_SLOW
 def test_manual_tells_every_key_of_real_answers_and_no_other(answers: dict[str, Any]) -> None:
     wrong = {}
     # The keys of a list follow from its declaration, so those that have no rows here are left out.

@@ -10,6 +10,8 @@ import pkgutil
 
 import pytest
 
+pytestmark = pytest.mark.main_path
+
 PARAMETERS = {
     "engine_runtime:MeshOsRuntime.start": ["config", "dispatcher"],
     "engine_runtime:EngineRuntime.register_daemon": ["self", "daemon"],

@@ -46,6 +46,7 @@ def requests_for(*asked: tuple[str, str]) -> list[list[Any]]:
     return found
 
 
+@pytest.mark.slow
 def test_end_of_an_alert_closes_the_incident_that_its_start_opened() -> None:
     kinds = ("failure", "success", "info")
     found = iter(requests_for(*((url, kind) for url in INCIDENTS for kind in kinds)))
@@ -55,6 +56,7 @@ def test_end_of_an_alert_closes_the_incident_that_its_start_opened() -> None:
         assert (start != end) and set(test) == set(start), url
 
 
+@pytest.mark.slow
 def test_opsgenie_alert_is_closed_by_its_alias() -> None:
     for url, api in (
         (f"opsgenie://{UUID}?region=eu", "https://api.eu.opsgenie.com/v2/alerts"),
@@ -65,6 +67,7 @@ def test_opsgenie_alert_is_closed_by_its_alias() -> None:
         assert (closed, params) == (f"{api}/k3f9a2/close", {"identifierType": "alias"})
 
 
+@pytest.mark.slow
 def test_webhook_of_discord_keeps_its_thread() -> None:
     hook = f"https://discord.com/api/webhooks/4174216298/{KEY}"
     urls = (
@@ -122,6 +125,7 @@ assert service_of(f"victorops://db@{20 * 'a'}", asset) is not None
 """
 
 
+@pytest.mark.slow
 def test_common_service_is_made_as_by_apprise_without_loading_the_others() -> None:
     urls = json.dumps([*SHOWN, "ntfys://127.0.0.1/topic", "tgram://no-token"])
     done = subprocess.run(

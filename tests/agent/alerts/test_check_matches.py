@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
 from agent.alerts.collect.detail_lines import owned_lines
 from agent.core.lists.checks import CHECKS, LINE_DOWN, CheckHost, LineDown
@@ -143,6 +144,7 @@ def refused(name: str, address: str = "10.0.0.5:443") -> dict[str, Any]:
     return check("down", name, fault=fault, every_ms=60_000)
 
 
+@pytest.mark.slow
 def test_checks_of_a_closed_port_give_one_message_though_each_probes_at_its_own_time() -> None:
     mesh = watched()
     mesh.checks = [refused("shop"), check("up", "api")]
@@ -172,6 +174,7 @@ def test_message_about_a_closed_port_hides_no_other_trouble() -> None:
     assert mesh.titles() == ["a: over: check failed: api", "a: check failed: shop"]
 
 
+@pytest.mark.slow
 def test_expired_certificate_is_one_message_for_all_its_checks_also_after_a_warning() -> None:
     def sites(state: str, left_ms: int) -> list[dict[str, Any]]:
         fault = {"step": "tls", "address": "10.0.0.5:443"} if state == "down" else None

@@ -6,6 +6,8 @@ import os
 import tomllib
 from typing import Any
 
+import pytest
+
 from agent.alerts.collect.detail_lines import largest_lines
 from agent.chain.admin.admin_state import Acked, AdminState
 from agent.core.lists.disks import DU, WANTED_BY_FSTAB, ListedDisk, disk_problems
@@ -49,6 +51,7 @@ def test_full_disk_is_one_message_after_a_minute_and_one_for_its_end() -> None:
     assert mesh.messages(400) == [("a", "over", "/srv on n2 is no longer full after 75 s")]
 
 
+@pytest.mark.slow
 def test_acknowledged_disk_still_rings_when_it_has_nothing_left_turns_read_only_or_goes_missing() -> None:
     mesh, sizes = watched(), {"size_bytes": 1000 << 30, "free_bytes": 50 << 30}
     mesh.disks = [disk(2, **sizes)]

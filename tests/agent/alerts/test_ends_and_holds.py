@@ -290,6 +290,7 @@ def test_check_that_fails_half_of_the_time_gives_few_messages():
 # --- what is not watched
 
 
+@pytest.mark.slow
 def test_what_one_cause_hides_on_a_host_is_one_message_after_a_quarter_of_an_hour():
     mesh = watched()
     mesh.unwatched = [

@@ -23,6 +23,7 @@ def test_crash_loop_whose_next_crash_is_overdue_alerts_only_with_that_crash(cras
     assert mesh.titles(3) == titles
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("since_ms", "titles"), [(3000, []), (60_000, ["a: not watched: podman on n2"])])
 def test_engine_that_only_waits_for_a_frozen_bus_has_no_alert_of_its_own(since_ms, titles):
     mesh = Mesh(contacts="a")
@@ -47,6 +48,7 @@ def recovered(*rows):
     return [container(row["name"], failing=False) for row in rows]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noticed_after_s", [0, 20, 55])
 def test_crashed_database_is_the_only_notification_of_its_project(noticed_after_s):
     mesh = Mesh(contacts="a")

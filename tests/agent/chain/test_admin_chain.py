@@ -87,6 +87,7 @@ def parcels(seed: int) -> dict[bytes, list[RecordRun]]:
         return asyncio.run(parcels_of(list(lively(seed)), Path(place)))
 
 
+@pytest.mark.slow
 @settings(max_examples=settings().max_examples // 4)
 @given(seed=st.integers(0, 24), dice=st.randoms(use_true_random=False), hold=st.integers(1, 9))
 def test_any_way_to_come_and_any_restart_gives_the_state_of_a_fold_from_the_beginning(

@@ -537,6 +537,7 @@ def scratch(seed: int, fork: tuple[int, int] | None) -> tuple[AdminState, list[t
         cuts = dict(judge.state.cuts)
 
 
+@pytest.mark.slow
 @given(
     seed=st.integers(0, 24),
     order=st.randoms(use_true_random=False),
@@ -563,6 +564,7 @@ def test_any_order_and_delay_gives_the_same_state_and_verdicts(
     assert (state, [(e.digest, verdict) for e, verdict in fold.verdicts()]) == scratch(seed, fork)
 
 
+@pytest.mark.slow
 @given(
     seed=st.integers(0, 24),
     order=st.randoms(use_true_random=False),
@@ -617,6 +619,7 @@ def resumed(checkpoint: Checkpoint, events: list[AdminEvent], forks: dict[int, i
     return None
 
 
+@pytest.mark.slow
 def test_same_records_come_to_the_same_state_as_ever() -> None:
     """Where this fails, the fold has changed: FOLD_VERSION goes up, and this with it."""
     states = [scratch(seed, fork)[0] for seed in range(25) for fork in (None, (B.id, 4))]

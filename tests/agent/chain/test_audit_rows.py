@@ -198,6 +198,7 @@ def test_refusals_and_ops_of_journals_are_in_it_once() -> None:
     assert found[-1]["operator"] == "ops3" and found[-1]["node"] == id_text(B.id)
 
 
+@pytest.mark.slow
 def test_export_of_a_thousand_ops_verifies_with_ssh_keygen_and_an_altered_byte_does_not(
     tmp_path: Path,
 ) -> None:

@@ -101,6 +101,7 @@ def test_no_flipped_byte_anywhere_in_the_file_is_ever_believed(path: Path, tmp_p
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_node_that_lost_the_end_of_its_feed_takes_no_record_before_others_were_asked(
     path: Path, tmp_path: Path
 ) -> None:

@@ -120,6 +120,7 @@ async def _write_for_ever(path: Path, out: int) -> None:
     await asyncio.gather(*(write(lane) for lane in range(4)))
 
 
+@pytest.mark.real_time
 def test_kill_9_at_any_moment_loses_no_acknowledged_record(path: Path) -> None:
     dice = random.Random(5)
     acknowledged: dict[int, dict[str, int]] = {}

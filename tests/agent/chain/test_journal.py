@@ -230,6 +230,7 @@ while True:
 """
 
 
+@pytest.mark.real_time
 def test_kill_9_at_any_moment_loses_no_acknowledged_record(path: Path) -> None:
     for round_ in range(5):
         child = subprocess.Popen(

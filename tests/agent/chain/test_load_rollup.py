@@ -59,6 +59,7 @@ def test_hour_under_way_is_not_rolled_up_and_one_that_is_done_not_twice() -> Non
     assert extend_rollup(run(1), minutes(0, 1), BEGIN_MS + HOUR_MS + MINUTE_MS) is None
 
 
+@pytest.mark.slow
 def test_year_of_hours_stays_small_and_reaches_back_to_its_first_day() -> None:
     rolled = Rollup()
     for day in range(398):  # a day at a time and eight samples an hour, which is much less work

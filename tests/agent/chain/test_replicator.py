@@ -90,6 +90,7 @@ def test_operator_revoked_while_cut_off_keeps_signing_and_is_void_everywhere(tmp
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_whatever_is_cut_restarted_and_committed_meanwhile_all_nodes_end_alike(
     tmp_path: Path, seed: int

@@ -19,6 +19,8 @@ from agent.spec.spec_file import CheckSpec
 from tests.needs import PLUGINS, needs
 from tests.waiting import async_wait_until, wait_until
 
+pytestmark = pytest.mark.real_time
+
 OWN_USER = pwd.getpwuid(os.geteuid()).pw_name
 
 

@@ -85,6 +85,7 @@ def test_sites_are_found_through_includes_and_links_within_the_root(
     assert find_sites(kind, [], ConfigFiles(tmp_path)) == [*secure, Site("plain.test", 80, False)]
 
 
+@pytest.mark.real_time
 def test_configuration_of_a_running_server_is_read_and_a_cycle_is_unknown(tmp_path, monkeypatch):
     monkeypatch.setattr(site_trial, "READ_TIMEOUT_S", 100)
     main = write(tmp_path, "own.conf", "shop.test\nreverse_proxy app:80")
@@ -128,6 +129,7 @@ def test_site_is_requested_by_its_name_and_covered_by_its_check(tmp_path, monkey
         assert "Commented out: shop.test is down (502" in text
 
 
+@pytest.mark.real_time
 @needs(root=True)
 def test_file_that_the_server_may_not_read_is_not_disclosed(monkeypatch):
     monkeypatch.setattr(site_trial, "READ_TIMEOUT_S", 100)

@@ -45,6 +45,7 @@ def test_process_after_a_crash_knows_the_states_before_it(tmp_path: Path) -> Non
     closed(folder)
 
 
+@pytest.mark.real_time
 def test_second_process_is_refused_and_says_if_the_first_one_hangs(tmp_path: Path) -> None:
     home = Home.open(tmp_path)
     folder = opened(home)

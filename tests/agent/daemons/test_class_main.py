@@ -17,6 +17,8 @@ from agent.spec.spec_file import DaemonSpec, Resources
 from tests.agent.programs.supervisor.supervisor_fixture import install_class, supervised
 from tests.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time
+
 SPEC = DaemonSpec(name="d", entry_point="inner")
 CLASS = """
 import asyncio, os, sys

@@ -17,6 +17,8 @@ from tests.agent.programs.supervisor.supervisor_fixture import install_class, su
 from tests.free_port import free_port
 from tests.needs import needs
 
+pytestmark = pytest.mark.real_time
+
 EXAMPLES = Path(__file__).parents[3] / "examples"
 TEXT = (EXAMPLES / "fleet.toml").read_text()
 FLEET = {daemon.name: daemon for daemon in read_spec(TEXT).daemon}

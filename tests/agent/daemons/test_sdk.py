@@ -9,10 +9,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from agent.daemons.daemon_controls import BackpressureOn, DrainStart
 from agent.spec.spec_file import DaemonSpec
 from tests.agent.programs.supervisor.supervisor_fixture import environment_of, spec, supervised
 from tests.waiting import async_wait_until
+
+pytestmark = pytest.mark.real_time
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = """

@@ -21,6 +21,8 @@ from agent.programs.supervisor.failed_commands import BYTES_MAX, keep_lines, kep
 from discovery.errors import Refused
 from tests.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time
+
 RECORD = CommandRecord("01ABC", "ops1", "SHA256:x", "token", 0)
 
 

@@ -17,6 +17,8 @@ from agent.exec.undo_command import undo_overdue
 from discovery.errors import Refused
 from tests.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time
+
 
 class Host:
     """The unconfirmed changes of one host, over several agents."""

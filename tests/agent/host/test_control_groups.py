@@ -11,6 +11,7 @@ from agent.host import vitals
 from agent.host.capacity import capacity
 from agent.host.control_groups import cpu_limits, memory_limits
 from agent.host.vitals import ProcessorLoad
+from tests.virtual_clock import VirtualClock
 
 MIB = 1 << 20
 
@@ -81,16 +82,14 @@ def test_version_1_without_a_quota_is_no_limit(tmp_path: Path) -> None:
 
 
 def test_cpu_of_a_container_is_what_it_uses_of_its_quota(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock: VirtualClock
 ) -> None:
-    now = [100.0]
-    monkeypatch.setattr(vitals.time, "monotonic", lambda: now[0])
     monkeypatch.setattr(vitals.host_load.ProcessorTimes, "loads", lambda _: [3.0] * 64)
     files = {"cpu.max": "50000 100000", "cpu.stat": "usage_usec 1000000\nuser_usec 7\n"}
     place = tree(tmp_path, "0::/\n", files)
     reading = ProcessorLoad(*place)
     assert reading.permille() == 30, "the first reading has nothing to compare with"
-    now[0] += 10
+    clock.advance(10)
     (place[0] / "cpu.stat").write_text("usage_usec 5500000\n")
     assert reading.permille() == 900, "4.5 s of the 5 s that half a core gives in 10 s"
 

@@ -57,6 +57,7 @@ def test_memory_and_swap_agree_with_free() -> None:
     assert_agrees(free)
 
 
+@pytest.mark.real_time
 @needs("htop")
 def test_memory_swap_and_load_agree_with_htop(tmp_path: Path) -> None:
     def size(text: str, key: str) -> float:
@@ -127,6 +128,7 @@ def scrape() -> Iterator[Callable[[], Figures]]:
             exporter.kill()
 
 
+@pytest.mark.real_time
 @needs("prometheus-node-exporter")
 def test_load_and_the_counters_of_processors_and_traffic_agree_with_node_exporter(
     scrape: Callable[[], Figures],

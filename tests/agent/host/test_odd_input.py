@@ -185,6 +185,7 @@ def test_answers_of_a_container_engine_can_be_sent(text: bytes, at: bytes, date:
     assert_sendable([container_state(answer), event, parse_time_ms(f"{date}T23:59:59.{at.decode()}-23:59")])
 
 
+@pytest.mark.real_time
 @settings(max_examples=settings().max_examples // 2)
 @given(odd_names, odd_names)
 def test_process_is_read_whatever_its_name_and_arguments(name: bytes, word: bytes) -> None:

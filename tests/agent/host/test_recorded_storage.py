@@ -31,6 +31,7 @@ AFTER_EACH_STEP = {
 """Each row that has trouble, with its state and the number of its `faults`."""
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     "file", sorted(RECORDS.glob("*/*.json")), ids=lambda file: f"{file.parent.name} {file.stem}"
 )

@@ -27,7 +27,7 @@ from discovery.identity import node_id
 from discovery.lifecycle import State
 from discovery.member import Record
 from tests.agent.jobs.fake_host import CURRENT, FakeCommand, FakeHost
-from tests.agent.programs.copies.replica_simulation import VirtualLoop
+from tests.virtual_clock import UPTIME_S, InlineLoop
 from tests.waiting import async_wait_until
 
 START_MS = 1_800_000_000_000
@@ -36,15 +36,6 @@ DAY_MS = 86_400_000
 PATCH = {"patch": PatchArgs(), "drain": True, "reboot": "needed"}
 REBOOT = {"drain": True, "reboot": "always"}
 RUN = {"argv": ["work", "--now"]}
-
-
-class ThreadlessLoop(VirtualLoop):
-    """Runs the work of threads inline, because the clock would jump while a thread works."""
-
-    def run_in_executor(self, executor, function, *args):
-        future = self.create_future()
-        future.set_result(function(*args))
-        return future
 
 
 def returning(read):
@@ -60,7 +51,7 @@ class FakeMesh:
     """The hosts are named a, b and c, in the order of their ids."""
 
     def __init__(self, folder, monkeypatch):
-        self.loop = ThreadlessLoop()
+        self.loop = InlineLoop()
         self.crashes = []
         self.loop.set_exception_handler(lambda loop, details: self.crashes.append(details))
         self.jobs = {}
@@ -93,8 +84,6 @@ class FakeMesh:
 
     def _replace_system(self, monkeypatch):
         patch = monkeypatch.setattr
-        for module in (host_turn, job_manager, patch_windows):
-            patch(module, "time", Fake(monotonic=self.loop.time))
         for module in (host_turn, job_manager, patch_windows, patch_turn, job_handlers):
             patch(module, "wall_ms", lambda: self.now_ms)
         for module in (host_turn, patch_turn):
@@ -126,8 +115,12 @@ class FakeMesh:
     # --- time
 
     @property
+    def elapsed_s(self):
+        return self.loop.time() - UPTIME_S
+
+    @property
     def now_ms(self):
-        return START_MS + round(self.loop.time() * 1000)
+        return START_MS + round(self.elapsed_s * 1000)
 
     def complete(self, coroutine):
         return self.loop.run_until_complete(coroutine)

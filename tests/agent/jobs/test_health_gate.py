@@ -39,6 +39,7 @@ def host_with(*services):
     return Mock(observe=AsyncMock(return_value=Report(services)), is_ignored=lambda service: False)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_silent_systemd_blocks_the_gate_before_and_after_a_turn(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -198,6 +199,7 @@ def test_failure_names_broken_copies_on_other_hosts():
     ]
 
 
+@pytest.mark.real_time
 def test_port_of_a_real_process_is_recorded_and_has_to_be_open_again(monkeypatch):
     def count_random_ports_too():
         ports = ListeningPorts()

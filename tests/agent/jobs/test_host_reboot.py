@@ -15,6 +15,7 @@ from agent.process.reader import ReaderFailed
 from discovery.errors import Refused
 
 
+@pytest.mark.real_time
 def test_reboot_is_needed_when_the_system_asks_for_it(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "run/reboot-required").touch()

@@ -255,6 +255,7 @@ def test_drain_that_stops_a_daemon_waits_for_a_running_backup(mesh, host):
     assert "drain" not in host.log
 
 
+@pytest.mark.slow
 def test_host_that_is_blocked_for_an_hour_fails_without_a_reboot(mesh, host):
     host.blockers["tasks"] = ["backup"]
     mesh.play(REBOOT, "a b", seconds=595)

@@ -27,7 +27,7 @@ def apply_spec(mesh, *, confirm=None, signer=b"key", names=("night",), **keys):
 
 
 def run_until(mesh, second):
-    mesh.run(second - mesh.loop.time())
+    mesh.run(second - mesh.elapsed_s)
 
 
 def wait_reasons(host):

@@ -43,6 +43,7 @@ def test_pid_file_counts_only_while_its_process_lives(tmp_path: Path) -> None:
     assert len(package_managers(tmp_path)) == 1
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_reboot_waits_for_a_look_without_an_answer_but_not_for_a_missing_logind(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch

@@ -99,6 +99,7 @@ UNITS = {
 """Properties of each unit before the turn, and the outcomes that block the job."""
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 @pytest.mark.parametrize("outcome", ["unchanged", *sorted(ALWAYS)])
 def test_gate_requires_every_unit_but_the_documented_exceptions(socket_folder, monkeypatch, outcome):
@@ -132,6 +133,7 @@ def test_gate_requires_every_unit_but_the_documented_exceptions(socket_folder, m
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 @pytest.mark.parametrize(
     ("before", "after"),
@@ -155,6 +157,7 @@ def test_unit_that_is_down_without_having_failed_blocks_the_job(socket_folder, m
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_mounts_timers_and_sockets_have_to_be_active_again(socket_folder, monkeypatch):
     in_fstab = {"UnitFileState": "generated", **AT_BOOT}

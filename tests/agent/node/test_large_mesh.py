@@ -7,6 +7,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from agent.checks import check_loop
 from tests.agent.mesh.network.fake_members import FakeMesh, fake_mesh
 
@@ -43,6 +45,7 @@ async def work_of(there: FakeMesh, change: str) -> int:
     return min(counted)
 
 
+@pytest.mark.slow
 def test_change_of_one_member_costs_a_node_the_same_among_many_as_among_few(tmp_path: Path) -> None:
     async def run(size: int) -> dict[str, int]:
         async with fake_mesh(tmp_path / str(size), size) as there:
@@ -55,6 +58,7 @@ def test_change_of_one_member_costs_a_node_the_same_among_many_as_among_few(tmp_
         assert many[change] <= few[change] + MORE, f"{change}: {few[change]} → {many[change]} calls"
 
 
+@pytest.mark.slow
 def test_change_that_another_mesh_follows_costs_the_same_among_many_as_among_few(tmp_path: Path) -> None:
     async def run(size: int) -> int:
         async with fake_mesh(tmp_path / str(size), size) as there:
@@ -81,6 +85,7 @@ def test_change_that_another_mesh_follows_costs_the_same_among_many_as_among_few
     assert many <= few + MORE, f"{few} → {many} calls"
 
 
+@pytest.mark.slow
 def test_checks_learn_of_new_hosts_together_and_after_a_pause(tmp_path: Path, monkeypatch: Any) -> None:
     async def scenario() -> None:
         async with fake_mesh(tmp_path, LARGE) as there:

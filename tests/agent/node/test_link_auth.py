@@ -124,7 +124,7 @@ def test_link_ends_as_soon_as_its_key_may_no_longer_what_it_might(
     async def run() -> None:
         world.roster(ADMIN)
         async with logged_in(world) as (link, again):
-            items: Any = link.stream(raw_stream("count"), 10**9)
+            items: Any = link.stream(raw_stream("seconds"), None)
             assert await anext(items) == 0
             change(world)
             with pytest.raises(Refused) as taken:

@@ -182,6 +182,7 @@ APPENDER = {"hello", "challenge", "op", "known_keys", "holders"}
 """Methods for a program whose key may only append."""
 
 
+@pytest.mark.real_time
 def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> None:
     home = Home.open(tmp_path)
     create_mesh(home, MESH)

@@ -20,44 +20,30 @@ HAS_FIX = "{}:\n     2 500\n        500 http://deb.test stable-security/main amd
 FAILED = "W: Failed to fetch http://deb.test/dists/{}/InRelease 503\n"
 
 
-class Clock:
-    """Replaces the module `time`."""
-
-    now = 0.0
-
-    def monotonic(self):
-        return self.now
-
-    def sleep(self, seconds):
-        self.now += seconds
-        assert self.now < 4000, "the wait has no end"
-
-
 @pytest.fixture
-def lock_error(tmp_path, monkeypatch):
-    """apt's error about a lock. Time is simulated."""
-    monkeypatch.setattr(apt, "time", Clock())
+def lock_error(tmp_path):
+    """apt's error about a lock."""
     (tmp_path / "lock").touch()
     return f"E: Could not get lock {tmp_path}/lock. It is held by process 7"
 
 
 @pytest.mark.parametrize("last", [None, OSError(errno.ENOENT, "")])
-def test_locked_command_is_repeated_once_the_lock_is_free(apt_host, lock_error, monkeypatch, last):
+def test_locked_command_is_repeated_once_the_lock_is_free(apt_host, lock_error, monkeypatch, clock, last):
     monkeypatch.setattr(
         "os.lockf", Mock(side_effect=[OSError(errno.EAGAIN, ""), OSError(errno.EACCES, ""), last])
     )
     apt_host.on("update", lock_error, 100, once=True)
     assert Apt().refresh() == Fetched(None, True)
-    assert (len(apt_host.changes), apt.time.now) == (2, 3)
+    assert (len(apt_host.changes), clock.elapsed_s) == (2, 3)
     assert os.lockf.call_args.args[1] == os.F_TEST
 
 
-def test_wait_for_a_lock_ends_after_an_hour(apt_host, lock_error, monkeypatch):
+def test_wait_for_a_lock_ends_after_an_hour(apt_host, lock_error, monkeypatch, clock):
     monkeypatch.setattr(apt, "_is_locked", lambda path: True)
     apt_host.on("-y", lock_error, 100)
     with pytest.raises(ManagerFailed, match="Could not get lock"):
         Apt().upgrade(Plan(), False, download_only=False)
-    assert apt.time.now == pytest.approx(3600, abs=1)
+    assert clock.elapsed_s == pytest.approx(3600, abs=1)
 
 
 def test_successful_upgrade_is_not_repeated_for_errors_that_a_script_printed(apt_host, lock_error):

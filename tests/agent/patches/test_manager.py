@@ -9,6 +9,8 @@ import pytest
 from agent.core.lists.patches import Package
 from agent.patches.manager import Finished, ManagerFailed, by_priority, checked, error_line, run
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.parametrize("show", [False, True])
 def test_program_has_no_input_and_returns_its_status_and_both_outputs(capsys, show):

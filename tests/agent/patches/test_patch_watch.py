@@ -97,6 +97,7 @@ def test_source_is_lost_after_three_days_if_it_has_worked(make_watch, days, was_
     assert [(each.source, not each.is_absent) for each in watch.unread()] == [("sec", each) for each in lost]
 
 
+@pytest.mark.real_time
 def test_counts_stay_when_the_reader_gives_no_answer(make_watch, monkeypatch):
     watch = make_watch(0)
     row_of(watch)

@@ -23,6 +23,7 @@ def root(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("script", "reason"),
     [

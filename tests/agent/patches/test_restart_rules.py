@@ -52,6 +52,7 @@ def test_process_that_serves_a_mount_or_runs_guests_is_known_by_what_it_does():
     assert not serves_others("nginx", ["/dev/null", "/var/log/nginx/access.log"])
 
 
+@pytest.mark.real_time
 @pytest.mark.skipif(not shutil.which("perl"), reason="needrestart's settings are Perl")
 def test_exceptions_of_needrestart_count_and_settings_that_are_broken_spare_all(tmp_path, monkeypatch):
     monkeypatch.setattr(restart_rules, "NEEDRESTART_SETTINGS", settings := tmp_path / "needrestart.conf")

@@ -18,6 +18,8 @@ from agent.process.home.spawn import agent_command, agent_environment, nursery
 from agent.process.nursery import ForkedProcess, Nursery
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def agents(tmp_path: Path) -> Iterator[Nursery]:

@@ -14,6 +14,8 @@ import pytest
 
 from agent.process.reader import Reader, ReaderFailed
 
+pytestmark = pytest.mark.real_time
+
 
 def act(what: str) -> list[str]:
     if what == "raise":

@@ -13,6 +13,8 @@ from agent.process.process_id import stat_of
 from agent.process.program import Program
 from agent.process.run_program import run_program, run_to_end
 
+pytestmark = pytest.mark.real_time
+
 
 def test_status_and_output_with_errors_are_returned_and_no_descriptor_stays() -> None:
     async def play() -> None:

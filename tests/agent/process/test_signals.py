@@ -10,6 +10,8 @@ import textwrap
 
 import pytest
 
+pytestmark = pytest.mark.real_time
+
 PROGRAM = textwrap.dedent(
     """
     import asyncio, os, subprocess, sys

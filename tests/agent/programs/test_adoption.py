@@ -28,7 +28,7 @@ from tests.agent.host.services.fake_systemd import FakeSystemd, systemd
 from tests.needs import needs
 from tests.waiting import async_wait_until
 
-pytestmark = needs("dbus-daemon")
+pytestmark = [needs("dbus-daemon"), pytest.mark.real_time]
 NGINX = "nginx.service"
 
 

@@ -96,15 +96,11 @@ def test_tick_in_a_huge_mesh_samples_no_more_and_unhealthy_members_in_time() -> 
         assert reported == {3, 7_000}
 
 
-def test_tick_after_an_idle_time_samples_as_many_members_as_the_ticks_that_it_replaces(
-    monkeypatch: Any,
-) -> None:
-    now = [time.monotonic()]
+def test_tick_after_an_idle_time_samples_as_many_members_as_the_ticks_that_it_replaces(clock) -> None:
     members = {number: member(number) for number in range(400)}
-    monkeypatch.setattr("agent.programs.peer_monitor.time.monotonic", lambda: now[0])
     peers = PeerMonitor(members, set(), lambda node: None)
     reported: set[Any] = set()
     for _ in range(4):
-        now[0] += 5.0
+        clock.advance(5.0)
         reported |= {node for node, _ in peers.rtts()}
     assert reported == members.keys()

@@ -59,6 +59,7 @@ def test_invalid_row_costs_only_itself_and_keys_of_a_later_version_are_passed_on
     assert [(note.node, note.code) for note in found.notes] == [("b", INVALID)]
 
 
+@pytest.mark.slow
 def test_cut_is_said_for_this_node_and_for_one_that_cuts_without_a_word() -> None:
     full = [UNIT] * ROWS_PER_NODE
     others = {"released": {"rows": full}, "exactly-full": {"rows": full, CUT: {}}}

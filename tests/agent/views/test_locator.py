@@ -118,6 +118,7 @@ def test_comparison_with_blanks_is_one_where_the_view_has_that_column(line: str,
     assert parse_locator(meant) == parse_locator(line)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60))
 @example('fleet !"a b" /x y/ cpu>3 sort:-cpu @beta state:a,b tag.z="q r"')
 @example("state:,")

@@ -16,6 +16,8 @@ from tests.discovery.backbone.nats_nodes import FOREIGN_KEY, KEY, Node, key_of, 
 from tests.nats_server import NatsServer
 from tests.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:

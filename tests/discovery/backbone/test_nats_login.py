@@ -80,12 +80,14 @@ def test_text_that_is_no_login_is_refused(text: str) -> None:
         parse_login(text)
 
 
+@pytest.mark.real_time
 def test_server_that_requires_an_nkey_lets_in_its_owner_alone(tmp_path: Path) -> None:
     user = Key(USER)
     with NatsServer(tmp_path, config=f"authorization {{ users = [ {{ nkey: {user.public} }} ] }}") as server:
         _check_logins(server, user.seed, Key(USER).seed)
 
 
+@pytest.mark.real_time
 def test_server_of_an_operator_lets_in_who_has_a_creds_file(tmp_path: Path) -> None:
     operator, system, account, user = Key(OPERATOR), Key(ACCOUNT), Key(ACCOUNT), Key(USER)
     limits = dict.fromkeys(("subs", "data", "payload", "imports", "exports", "conn", "leaf"), -1)

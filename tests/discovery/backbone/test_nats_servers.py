@@ -22,6 +22,7 @@ from tests.waiting import async_wait_until
 # Servers that come and go
 
 
+@pytest.mark.real_time
 def test_killed_server_is_reported_and_works_again_after_empty_restart(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -51,6 +52,7 @@ def test_killed_server_is_reported_and_works_again_after_empty_restart(
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.real_time
 def test_hanging_server_is_reported_and_does_not_keep_a_node_from_closing(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -71,6 +73,7 @@ def test_hanging_server_is_reported_and_does_not_keep_a_node_from_closing(
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.real_time
 def test_bucket_removed_under_it_is_made_anew(tmp_path: Path) -> None:
     async def run() -> None:
         with NatsServer(tmp_path) as server:
@@ -86,6 +89,7 @@ def test_bucket_removed_under_it_is_made_anew(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 def test_bucket_made_by_somebody_else_gets_its_ttl(tmp_path: Path) -> None:
     async def run() -> None:
         with NatsServer(tmp_path) as server:
@@ -102,6 +106,7 @@ def test_bucket_made_by_somebody_else_gets_its_ttl(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 def test_server_without_jetstream_is_told_with_what_to_do(tmp_path: Path) -> None:
     async def run() -> None:
         with NatsServer(tmp_path, jetstream=False) as server:
@@ -121,6 +126,7 @@ def test_server_without_jetstream_is_told_with_what_to_do(tmp_path: Path) -> Non
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 def test_cluster_goes_on_when_the_connected_server_dies(tmp_path: Path) -> None:
     async def run() -> None:
         with nats_cluster(tmp_path) as servers:
@@ -144,6 +150,7 @@ def test_cluster_goes_on_when_the_connected_server_dies(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 def test_cluster_goes_on_when_the_leader_of_the_buckets_dies(tmp_path: Path) -> None:
     async def run() -> None:
         with nats_cluster(tmp_path) as servers:
@@ -166,6 +173,7 @@ def test_cluster_goes_on_when_the_leader_of_the_buckets_dies(tmp_path: Path) -> 
 # Who we are to a server
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("config", "login"),
     [
@@ -217,6 +225,7 @@ def test_password_is_not_told_to_a_server_without_tls_when_tls_is_asked_for() ->
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 def test_tls_is_used_when_the_certificate_is_trusted_and_refused_otherwise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

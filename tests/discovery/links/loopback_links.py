@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
+import itertools
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
@@ -36,7 +38,13 @@ async def count(link: Link, params) -> AsyncIterator[Any]:
         yield i
 
 
-METHODS: Mapping[str, Handler] = {"echo": echo, "count": count}
+async def seconds(link: Link, params) -> AsyncIterator[Any]:
+    for second in itertools.count():
+        yield second
+        await asyncio.sleep(1)
+
+
+METHODS: Mapping[str, Handler] = {"echo": echo, "count": count, "seconds": seconds}
 
 
 def bound() -> socket.socket:

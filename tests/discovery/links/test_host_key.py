@@ -11,6 +11,7 @@ from discovery.links.host_key import host_key_at
 from tests.fleet.sshd import Sshd
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("algorithms", ["curve25519-sha256", "sntrup761x25519-sha512@openssh.com"])
 def test_key_of_a_hardened_sshd_is_read(algorithms: str, tmp_path: Path) -> None:
     with Sshd(tmp_path / "sshd", settings=f"KexAlgorithms {algorithms}") as sshd:

@@ -311,6 +311,7 @@ def test_stream_with_a_slow_consumer_pauses_its_generator_and_nothing_else() -> 
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_stream_in_a_hurry_lets_calls_through() -> None:
     async def run() -> None:
         async with linked({"endless": endless([], asyncio.Event(), 10), "echo": echo}) as (link, _, _):
@@ -391,6 +392,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.real_time
 def test_process_killed_closes_its_links_at_once() -> None:
     async def run() -> None:
         child = await asyncio.create_subprocess_exec(

@@ -73,6 +73,7 @@ async def run_program(*command: str, timeout_s: float = 60) -> tuple[int, str]:
     return child.returncode or 0, out.decode()
 
 
+@pytest.mark.real_time
 @needs("ssh")
 @pytest.mark.parametrize("what", ["shell", "terminal", "command", "sftp", "stdio_forward"])
 def test_openssh_client_with_a_good_key_gets_nothing_but_a_refusal(what: str, key_file: Path) -> None:
@@ -96,6 +97,7 @@ def test_openssh_client_with_a_good_key_gets_nothing_but_a_refusal(what: str, ke
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 @needs("ssh")
 def test_openssh_client_forwards_no_port_through_us(key_file: Path) -> None:
     async def run() -> None:
@@ -109,6 +111,7 @@ def test_openssh_client_forwards_no_port_through_us(key_file: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 @needs("ssh")
 def test_openssh_client_without_a_key_of_ours_is_denied(key_file: Path) -> None:
     key_file.write_bytes(STRANGER.to_openssh())
@@ -141,6 +144,7 @@ def agent(tmp_path: Path, key_file: Path, monkeypatch: pytest.MonkeyPatch) -> An
     process.wait()
 
 
+@pytest.mark.real_time
 def test_dial_with_a_key_of_the_ssh_agent_logs_in(agent: Path) -> None:
     async def run() -> None:
         keys = await agent_keys()
@@ -154,6 +158,7 @@ def test_dial_with_a_key_of_the_ssh_agent_logs_in(agent: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 def test_key_of_the_ssh_agent_signs_what_verifies(agent: Path) -> None:
     async def run() -> str:
         (key,) = await agent_keys()
@@ -163,6 +168,7 @@ def test_key_of_the_ssh_agent_signs_what_verifies(agent: Path) -> None:
     assert signer.line == CLIENT.pub_openssh()
 
 
+@pytest.mark.real_time
 def test_key_that_the_ssh_agent_lost_is_refused(agent: Path) -> None:
     async def run() -> None:
         (key,) = await agent_keys()
@@ -190,6 +196,7 @@ def test_agent_keys_without_an_agent_are_none(monkeypatch: pytest.MonkeyPatch, t
     assert list(asyncio.run(agent_keys())) == []
 
 
+@pytest.mark.real_time
 def test_dial_asks_no_agent_by_itself(agent: Path) -> None:
     async def run() -> None:
         async with listening() as (_, addr):

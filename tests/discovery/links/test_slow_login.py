@@ -12,7 +12,6 @@ from discovery.errors import Unreachable
 from discovery.links import Limits
 from discovery.member import Addr
 from tests.discovery.links.loopback_links import dial_as_client, listening
-from tests.idle_clock import run_on_idle_clock
 from tests.raw_rpc import raw
 
 LATE_S = 0.1
@@ -59,4 +58,4 @@ def test_who_is_slow_and_gets_on_is_waited_for_at_both_ends() -> None:
             assert await link.call(raw("echo"), 8) == 8 and not link.closed
             await link.close()
 
-    run_on_idle_clock(run())
+    asyncio.run(run())

@@ -22,7 +22,7 @@ from tests.raw_rpc import raw, raw_stream
 from tests.waiting import async_wait_until
 
 __all__ = ["key_file"]
-pytestmark = needs("ssh")
+pytestmark = [needs("ssh"), pytest.mark.real_time]
 
 
 class Echo:

@@ -18,7 +18,6 @@ from discovery.links import IdleTimeout, Limits, Link, SocketStream, Tunnel, Tun
 from discovery.links.frames import BadFrame, Kind, encode
 from tests.discovery.links.loopback_links import METHODS, SERVER, dial_as_client, linked, listening
 from tests.discovery.links.test_limits import raw_channel
-from tests.idle_clock import run_on_idle_clock
 from tests.raw_rpc import raw, raw_tunnel
 from tests.waiting import async_wait_until
 
@@ -504,7 +503,7 @@ def test_splice_without_a_byte_for_too_long_is_idle_and_closed() -> None:
         a.close()
         b.close()
 
-    run_on_idle_clock(run())
+    asyncio.run(run())
 
 
 def test_splice_with_a_rate_takes_the_time_that_it_asks_for() -> None:

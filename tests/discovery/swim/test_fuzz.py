@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
@@ -65,6 +66,7 @@ def live_others(net: Net, victim: SimNode) -> set[int]:
     return {node.id for node in net.running() if node is not victim}
 
 
+@pytest.mark.slow
 @SLOW
 @given(st.lists(st.binary(max_size=1_500), min_size=1, max_size=20), st.integers(0, 2**64 - 1))
 def test_random_bytes_change_nothing(bodies: list[bytes], sender: int) -> None:
@@ -79,6 +81,7 @@ def test_random_bytes_change_nothing(bodies: list[bytes], sender: int) -> None:
     survive(net, victim, before)
 
 
+@pytest.mark.slow
 @SLOW
 @given(st.data())
 def test_real_bodies_damaged_anywhere_kill_nobody(data: st.DataObject) -> None:
@@ -160,6 +163,7 @@ class Hostile:
         return wire.Tomb(self.record(node), rng.choice(list(Evidence)), rng.choice([0, 2**62]), accusations)
 
 
+@pytest.mark.slow
 @SLOW
 @given(st.integers(0, 2**32))
 @example(1334812)  # an address of a removed member is refused
@@ -191,6 +195,7 @@ def test_hostile_messages_of_good_form_kill_nobody(seed: int) -> None:
     survive(net, victim, before)
 
 
+@pytest.mark.slow
 @SLOW
 @given(st.integers(0, 2**32))
 def test_inputs_about_nobody_and_at_odd_times_raise_nothing(seed: int) -> None:

@@ -88,7 +88,7 @@ def pass_time(scene: Scene) -> None:
     scene.model.now_h += TIME_STEP_H
     for mesh in scene.model.meshes:
         mesh.valid_keys = {mesh.key}
-    scene.world.loop.suspended_s += TIME_STEP_H * 3600
+    scene.world.loop.clock.suspend(TIME_STEP_H * 3600)
     scene.world.run_for(RETIREMENT_CHECK_S)
 
 

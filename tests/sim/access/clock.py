@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -13,39 +12,25 @@ import pytest
 
 from agent.chain.replication import feed_store
 from agent.chain.replication.group_commit import Job
-from agent.mesh.federation.authorized_meshes import AuthorizedMeshes
-from agent.process import ticker
-from agent.programs.engine_runtime import EngineRuntime
-from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
-from discovery.udp_mux import UdpMux
+from tests.virtual_clock import TURN_S, InlineLoop, VirtualClock
 
 START_S = 1_900_000_000
 """Unix time at the start of a history. It is later than all records in `tests/stored`."""
-TURN_S = 1e-6
-"""Duration of each turn of the loop. Without it, a timer that is early by a rounding error would repeat forever."""
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """An event loop that jumps to its next timer. It can't open a socket or start a program, and uses no threads."""
+    """An event loop on the virtual clock that can't open a socket or start a program, and uses no threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: VirtualClock) -> None:
         super().__init__()
         self._selector = self
-        self._now_s = 0.0
-        self.suspended_s = 0.0
-        """Time that passed on the wall clock only, as if all machines had been asleep."""
+        self.clock = clock
         self.readers: dict[int, Callable[[], None]] = {}
-
-    def time(self) -> float:
-        return self._now_s
-
-    def wall_s(self) -> float:
-        return START_S + self._now_s + self.suspended_s
 
     def select(self, timeout_s: float | None) -> list[object]:
         assert timeout_s is not None, "all tasks wait, and no timer is set"
-        self._now_s += timeout_s + TURN_S
+        self.clock.advance(timeout_s + TURN_S)
         return []
 
     def add_reader(self, fd: int, callback: Callable[..., None], *args: object) -> None:
@@ -54,15 +39,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def remove_reader(self, fd: int) -> None:
         self.readers.pop(fd, None)
 
-    def run_in_executor(
-        self, executor: object, function: Callable[..., Any], *args: object
-    ) -> asyncio.Future:
-        future = self.create_future()
-        try:
-            future.set_result(function(*args))
-        except Exception as error:
-            future.set_exception(error)
-        return future
+    run_in_executor = InlineLoop.run_in_executor
 
     async def sock_connect(self, sock: object, address: object) -> None:
         raise ConnectionRefusedError
@@ -75,7 +52,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
 
 class ImmediateCommit:
-    """Replaces `GroupCommit`, whose thread would fall behind the simulated clock."""
+    """Replaces `GroupCommit`, whose thread would make the order of steps vary."""
 
     def __init__(self, name: str, commit: Callable[[list[Job]], None], end: Callable[[], None]) -> None:
         self.closed = False
@@ -100,17 +77,8 @@ class ImmediateCommit:
         self._end()
 
 
-def simulate_time(patch: pytest.MonkeyPatch, loop: SimulatedLoop) -> None:
-    """Makes all clocks of this process follow the loop, and `asyncio.run` use the loop."""
-    # These functions took the real clock as a default argument when they were imported.
-    for function in (GossipPool.__init__, UdpMux.__init__, EngineRuntime.start):
-        patch.setitem(function.__kwdefaults__, "clock", loop.time)
-    patch.setattr(AuthorizedMeshes.__init__, "__defaults__", (loop.time,))
-    patch.setattr(ticker, "_BEGAN", 0.0)
-    patch.setattr(time, "monotonic", loop.time)
-    patch.setattr(time, "time", loop.wall_s)
-    patch.setattr(time, "time_ns", lambda: int(loop.wall_s() * 1e9))
-    patch.setattr(time, "clock_gettime", lambda clock: loop.time() + loop.suspended_s)
+def run_everything_on(patch: pytest.MonkeyPatch, loop: SimulatedLoop) -> None:
+    """Makes `asyncio.run` and the stores use the loop."""
     patch.setattr(asyncio, "run", loop.run_until_complete)
     patch.setattr(feed_store, "GroupCommit", ImmediateCommit)
 

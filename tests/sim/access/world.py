@@ -23,10 +23,11 @@ from agent.process.home import Home, make_identity, read_identity
 from agent.process.system import addresses, disk_reserve
 from discovery.identity import Identity
 from discovery.member import Addr, addr_text
-from tests.sim.access.clock import START_S, SimulatedLoop, seed_randomness, simulate_time
+from tests.sim.access.clock import START_S, SimulatedLoop, run_everything_on, seed_randomness
 from tests.sim.access.model import Grant, Machine, Mesh, Node, Operator
 from tests.sim.access.network import OFFICE, Network
 from tests.sim.access.node import RunningNode
+from tests.virtual_clock import virtual_clock
 from tui.cli.program import main
 
 TIMEOUT_S = 180.0
@@ -156,10 +157,10 @@ class World:
 def open_world(folder: Path, seed: int) -> Iterator[World]:
     """Replaces this process's clocks, network and machine until the block ends."""
     (folder / "keys").mkdir(parents=True, mode=0o700)
-    loop = SimulatedLoop()
-    world = World(folder, loop)
-    with pytest.MonkeyPatch.context() as patch:
-        simulate_time(patch, loop)
+    with virtual_clock(START_S) as clock, pytest.MonkeyPatch.context() as patch:
+        loop = SimulatedLoop(clock)
+        world = World(folder, loop)
+        run_everything_on(patch, loop)
         seed_randomness(patch, seed)
         world.network.install(patch)
         patch.setenv("QD_DEBUG", "1")

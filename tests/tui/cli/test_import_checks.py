@@ -62,6 +62,7 @@ def assert_imported_and_untouched(qd: Qd, folder: Path) -> None:
     assert {file: file.read_bytes() for file in folder.iterdir()} == before
 
 
+@pytest.mark.real_time
 def test_database_is_only_read_while_kuma_runs_after_it_ended_and_as_a_copy(qd: Qd, tmp_path: Path) -> None:
     data, copy, partial = (tmp_path / name for name in ("data #1?", "copy", "without index"))
     data.mkdir()

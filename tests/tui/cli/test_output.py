@@ -15,6 +15,7 @@ from tests.tui.fake_agent import CannedAgent, home_with_meshes, row
 ROOT = Path(__file__).resolve().parents[3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["latin-1", "ascii"])
 def test_non_utf8_output_replaces_symbols_and_json_stays_complete(tmp_path: Path, encoding: str) -> None:
     home = home_with_meshes(tmp_path / "home")
@@ -39,6 +40,7 @@ def test_non_utf8_output_replaces_symbols_and_json_stays_complete(tmp_path: Path
     assert b"Usage: qd agent" in qd("agent", "--help")
 
 
+@pytest.mark.slow
 def test_op_without_a_terminal_reads_no_answer_and_says_that_it_asked_nobody(tmp_path: Path) -> None:
     home = home_with_meshes(tmp_path / "home")
     env = {k: v for k, v in os.environ.items() if not k.startswith("QD_")}

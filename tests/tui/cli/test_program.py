@@ -215,6 +215,7 @@ def test_every_filter_in_the_help_of_view_works() -> None:
         assert name in command.get_help(click.Context(command))
 
 
+@pytest.mark.slow
 def test_commands_but_the_console_never_import_textual(home: Home) -> None:
     code = (
         "import sys; from tui.cli.program import main, program, COMMANDS; import click;"
@@ -592,6 +593,7 @@ def test_completion_script_serves_both_names(shell: str, capfd: pytest.CaptureFi
     assert "_QD_COMPLETE" in printed and "_QUARTERDECK_COMPLETE" in printed
 
 
+@pytest.mark.slow
 def test_completion_offers_commands_and_names(agent: CannedAgent, home: Home) -> None:
     def complete(words: str, at: int) -> list[str]:
         env = {**os.environ, "_QD_COMPLETE": "bash_complete", "COMP_WORDS": words, "COMP_CWORD": str(at)}

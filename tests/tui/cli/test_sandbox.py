@@ -11,6 +11,8 @@ import pytest
 
 from agent.process.nursery import Nursery
 
+pytestmark = pytest.mark.real_time
+
 CODE = """
 import os, socket, subprocess, sys
 from pathlib import Path

@@ -17,6 +17,8 @@ from agent.process.home import Home
 from tests.needs import need
 from tests.tui.fake_agent import CannedAgent, home_with_meshes, row
 
+pytestmark = pytest.mark.real_time
+
 LIMIT_S = 60.0
 
 

@@ -14,6 +14,8 @@ import pytest
 
 from agent.process.home.heartbeat_spool import last_lines
 
+pytestmark = pytest.mark.real_time
+
 ROOT = Path(__file__).parents[3]
 WATCH = """
 import os, sys

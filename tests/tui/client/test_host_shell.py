@@ -22,6 +22,8 @@ from tests.waiting import wait_until
 from tui.cli.ssh import ssh
 from tui.client.host_shell import HostKeyFile, SshRoute, find_route
 
+pytestmark = pytest.mark.real_time
+
 NODE = "0807060504030201"
 OTHER_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGuRfcFJ/Vsu4TuamtPGXTcE6ER6dh9thnmwM4nB/PTh"
 

@@ -245,6 +245,7 @@ VALUES = st.recursive(
 ROWS = st.lists(st.dictionaries(st.sampled_from(KEYS), VALUES, max_size=6), max_size=3)
 
 
+@pytest.mark.slow
 @settings(phases=[Phase.generate])
 @given(ROWS, ROWS, ROWS, ROWS, st.dictionaries(st.sampled_from(["rows", "me", "meshes", "at_ms"]), VALUES))
 def test_malformed_file_never_breaks_what_shows_it(

@@ -100,6 +100,7 @@ def test_started_node_stands_in_the_fleet_as_spawned_until_its_mesh_tells_of_it(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "printed", "stays"),
     [
@@ -147,6 +148,7 @@ def test_started_node_that_ends_unheard_of_leaves_the_fleet() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "printed"),
     [

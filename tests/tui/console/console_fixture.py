@@ -116,7 +116,9 @@ async def console(
     quiet = nullcontext() if lookout else patch.object(TroublePoll, "beat", lambda self: None)
     no_activity = nullcontext() if lookout else patch.object(ActivityPoll, "beat", lambda self: None)
     unseen = nullcontext() if drawn else patch.object(Compositor, "render_update", _skip_drawing)
-    with quiet, no_activity, unseen:
+    # Textual pauses until the process uses no processor time. The virtual clock advances only in that state anyway.
+    idle = patch("textual._wait.process_time", float)
+    with quiet, no_activity, unseen, idle:
         async with app.run_test(size=size) as pilot:
             here = Console(app, client, pilot)
             if settle:

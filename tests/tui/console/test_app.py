@@ -423,6 +423,7 @@ def test_ctrl_c_twice_leaves_and_once_does_not() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_escape_delay_is_set_before_textual_reads_it() -> None:
     env = {key: value for key, value in os.environ.items() if key != "ESCDELAY"}
     code = "import tui.console.app; from textual.constants import ESCAPE_DELAY; print(ESCAPE_DELAY)"

@@ -30,6 +30,7 @@ async def wait_until_loaded(here: Console) -> None:
     await here.until(lambda: view.size.height and "loading" not in here.text.lower(), f"{view.view} to load")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
 def test_every_view_is_ascii_and_colourless_on_request(size: tuple[int, int]) -> None:
     async def main() -> None:

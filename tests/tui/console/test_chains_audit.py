@@ -79,6 +79,7 @@ def test_chain_without_figures_shows_them_as_unknown() -> None:
     assert (row.held_text, row.missing, row.pulls_text()) == ("–/–", 0, "n begins")
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(
         st.sampled_from(sorted(chain("x", 1))),

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import msgspec
+import pytest
 
 from agent.checks.history import HALF_HOUR_MS, History
 from agent.core.lists.listing import Query
@@ -46,6 +47,7 @@ class MeshWithChecks(FakeClient):
         ]
 
 
+@pytest.mark.slow
 def test_table_has_reason_and_bar_and_enter_opens_the_past_of_a_check() -> None:
     async def main() -> None:
         async with console(size=(160, 60), clients=[agent := MeshWithChecks()]) as here:

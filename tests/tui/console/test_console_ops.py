@@ -29,6 +29,7 @@ def test_kill_is_sent_after_one_enter_and_followed_to_its_end() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_op_cancelled_in_the_panel_sends_nothing() -> None:
     async def main() -> None:
         async with console() as here:
@@ -314,6 +315,7 @@ def test_panel_of_200_targets_has_all_that_matters_above_the_fold() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("roles", "offered"), [(("observe", "observe"), False), (("operate", ""), True)])
 def test_key_without_the_right_is_offered_no_op_and_told_why(roles: tuple[str, str], offered: bool) -> None:
     asked = []

@@ -263,6 +263,7 @@ def test_dialog_snapshot(name, keys, options):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_startup_imports_no_dialog():
     code = "import sys, tui.console.app, tui.console.screens.fleet; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()

@@ -191,6 +191,7 @@ def test_host_with_a_problem_is_marked_and_first_whatever_its_load(view_key: str
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("view_key", ["1", "2"])
 def test_problem_that_only_a_list_reports_marks_its_host(view_key: str) -> None:
     host = row("web-2", 2)

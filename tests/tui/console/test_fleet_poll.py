@@ -222,6 +222,7 @@ ADMIN = (
 )
 
 
+@pytest.mark.slow
 def test_admin_op_is_told_in_words_and_sent_after_enter() -> None:
     async def main() -> None:
         async with console(size=(80, 40)) as here:

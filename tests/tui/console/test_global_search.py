@@ -53,6 +53,7 @@ def serve(here: Console, *parts: dict[str, Any]) -> asyncio.Event:
     return last
 
 
+@pytest.mark.slow
 def test_hits_stand_there_as_they_come_with_those_not_searched() -> None:
     async def main() -> None:
         async with console(size=(130, 45)) as here:
@@ -84,6 +85,7 @@ PLACES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("found", "view", "is_there"), PLACES, ids=[view for _, view, _ in PLACES])
 def test_enter_on_a_hit_selects_its_row(found: dict[str, Any], view: str, is_there: Any) -> None:
     async def main() -> None:
@@ -100,6 +102,7 @@ def test_enter_on_a_hit_selects_its_row(found: dict[str, Any], view: str, is_the
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["event", "failure"])
 def test_hit_that_its_view_no_longer_has_is_told(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(global_search, "SEEK_TIMEOUT_S", 0.5)

@@ -42,6 +42,7 @@ def test_snapshot(host, size):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_actions_apply_to_the_selected_row_of_the_focused_panel():
     async def scenario(here):
         await here.shows("shop.conf, 3 s before")
@@ -58,6 +59,7 @@ def test_actions_apply_to_the_selected_row_of_the_focused_panel():
     on_page(scenario)
 
 
+@pytest.mark.slow
 def test_log_follows_the_selection_without_a_request_for_each_row():
     async def scenario(here):
         await here.shows("Log mailer", "mailer is up")
@@ -101,6 +103,7 @@ def test_every_panel_is_reachable_on_a_small_terminal():
     on_page(scenario, NORMAL)
 
 
+@pytest.mark.slow
 def test_details_and_agent_state_are_one_key_away():
     async def scenario(here):
         await here.press("enter")
@@ -244,6 +247,7 @@ def test_daemon_has_its_usage_and_a_failure_with_only_an_age_has_a_time():
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_page_does_not_claim_that_there_are_no_problems_while_the_agent_is_silent():
     async def main():
         async with host_page(host="gateway") as here:

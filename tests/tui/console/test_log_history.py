@@ -78,6 +78,7 @@ def test_first_line_is_one_key_away_and_the_newest_one_too() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begun", [False, True], ids=["before its first line", "after its first lines"])
 @pytest.mark.parametrize(
     ("keys", "line"),
@@ -162,6 +163,7 @@ def test_key_waits_no_longer_than_the_limit_for_a_host_that_is_silent(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_every_line_is_passed_on_the_way_up_and_down() -> None:
     async def main() -> None:
         async with loud_log() as here:

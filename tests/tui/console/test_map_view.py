@@ -21,6 +21,7 @@ async def click(here: Console, text: str) -> None:
     await here.pilot.click(offset=(line.index(text), here.text.splitlines().index(line)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "hosts"), [(WIDE, 9), (NORMAL, 9), (NORMAL, 60)])
 def test_click_on_a_control_asks_and_then_acts_on_that_node(size: tuple[int, int], hosts: int) -> None:
     async def main() -> None:
@@ -55,6 +56,7 @@ def test_controls_are_hidden_with_marks_and_in_read_only_mode() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_large_mesh_shows_problems_first_and_updates_cells_that_were_off_screen() -> None:
     rows = [row(f"node-{number:03}", number, cpu=0.1) for number in range(1, 401)]
     rows[200]["state"] = "dead"

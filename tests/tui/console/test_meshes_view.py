@@ -205,6 +205,7 @@ def test_kill_of_publisher_names_its_successor_or_that_there_is_none() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
 def test_hostile_meshes_are_shown_as_plain_text_everywhere(size: tuple[int, int]) -> None:
     name = "[red]x[/]\x1b[2J\u202e"

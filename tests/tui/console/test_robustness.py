@@ -60,6 +60,7 @@ HOSTILE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
 def test_hostile_names_are_plain_text_in_every_view(size: tuple[int, int]) -> None:
     rows = [
@@ -107,6 +108,7 @@ def test_hostile_names_are_plain_text_in_every_view(size: tuple[int, int]) -> No
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("junk", [None, "x", [], {}, -1, float("nan"), 10**30, True])
 def test_rows_with_nonsense_in_every_field_are_shown_as_unknown(junk: Any) -> None:
     bad = dict.fromkeys(row("alpha.gateway.4f1a77"), junk) | {
@@ -127,6 +129,7 @@ def test_rows_with_nonsense_in_every_field_are_shown_as_unknown(junk: Any) -> No
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_flood_of_frames_keeps_the_screen_alive_and_ends_right() -> None:
     async def main() -> None:
         async with console() as here:

@@ -6,6 +6,8 @@ import asyncio
 from collections import defaultdict
 from unittest.mock import AsyncMock, patch
 
+import pytest
+
 from discovery.errors import LocalError
 from tests.tui.console.snapshot import assert_snapshot, sample_console
 
@@ -138,6 +140,7 @@ def test_console_over_ssh_sends_a_job():
     play(scenario, visiting=True)
 
 
+@pytest.mark.slow
 def test_every_action_of_the_view_works_before_the_first_command():
     async def scenario(here, hosts):
         for action in here.app.ctx.keymap.of("output"):

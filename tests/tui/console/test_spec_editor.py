@@ -45,6 +45,7 @@ def fake_editor(monkeypatch: pytest.MonkeyPatch, *texts: str) -> None:
     monkeypatch.setattr("tui.console.spec_editor.SpecEditor._run_editor", edited)
 
 
+@pytest.mark.slow
 def test_spec_is_shown_and_its_change_forecast_before_anything_is_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -114,6 +115,7 @@ def test_read_only_console_shows_the_spec_and_edits_none() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_text_saved_by_a_failed_editor_is_kept_as_draft_until_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

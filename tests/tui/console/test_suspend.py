@@ -30,6 +30,7 @@ object.__setattr__(app.options, "shell_command", shell)
 """
 
 
+@pytest.mark.slow
 def test_shell_has_the_terminal_for_itself_and_the_console_takes_it_back_whole() -> None:
     with terminal(WITH_SHELL) as here:
         here.until_shown(b"alpha.compute.9e02f1")

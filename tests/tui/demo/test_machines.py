@@ -40,6 +40,7 @@ def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeSystemTools:
     return fakes
 
 
+@pytest.mark.real_time
 def test_program_starts_on_the_real_machine_only(fakes: FakeSystemTools) -> None:
     argv = [str(fakes.folder / "reboot")]
     assert asyncio.run(run_program(argv, 60))[0] == NOT_FOUND
@@ -49,6 +50,7 @@ def test_program_starts_on_the_real_machine_only(fakes: FakeSystemTools) -> None
     assert fakes.calls() == ["reboot"]
 
 
+@pytest.mark.real_time
 def test_remote_command_goes_to_the_sample_shell(fakes: FakeSystemTools, tmp_path: Path) -> None:
     async def run() -> int | None:
         record = CommandRecord("op", "", "", "", 0)

@@ -26,8 +26,8 @@ from agent.process.home import Home, read_identity
 from discovery.errors import Refused
 from discovery.levels import MESH_WATCH
 from discovery.rpc import Declaration
-from tests.agent.programs.copies.replica_simulation import VirtualLoop
 from tests.tui.deploy.fake_host import OLD, FakeHost, OrderFailed, archive
+from tests.virtual_clock import InlineLoop
 from tui.cli.deploy import deploy
 from tui.cli.undeploy import undeploy
 from tui.client.any_host import NoHostAnswers
@@ -39,15 +39,6 @@ from tui.keys.known_hosts import KnownHost
 from tui.ops.scope import Scope
 
 PYTHON = "3.13.1-cccc"
-
-
-class InlineLoop(VirtualLoop):
-    """Runs blocking calls without threads, so that the order of all steps is deterministic."""
-
-    def run_in_executor(self, executor: Any, function: Any, *arguments: Any) -> Any:
-        future = self.create_future()
-        future.set_result(function(*arguments))
-        return future
 
 
 @dataclass
@@ -331,8 +322,9 @@ class FakeFleet:
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         with asyncio.Runner(loop_factory=InlineLoop) as runner:
+            began_s = runner.get_loop().time()
             result = runner.run(asyncio.wait_for(work, 1000))
-            self.elapsed_s = runner.get_loop().time()
+            self.elapsed_s = runner.get_loop().time() - began_s
         return result
 
     def _invoke(self, command: Any, words: list[str]) -> list[dict[str, Any]]:

@@ -505,6 +505,7 @@ def test_lost_record_is_made_again_from_the_unit_unless_somebody_else_wrote_that
         assert recovered() == ours
 
 
+@pytest.mark.slow
 def test_home_with_the_agent_of_another_host_is_left_alone(tmp_path: Path) -> None:
     here, own = LocalHost(tmp_path), this_host()
     lock = here.code / "home/state/lab/first/lock"

@@ -49,6 +49,7 @@ def test_last_key_before_the_login_is_found_in_its_file(tmp_path: Path, file: st
     )
 
 
+@pytest.mark.real_time
 def test_login_without_a_plain_key_names_none() -> None:
     Path("id.pub").write_text(USED)
     assert find(accepted()) is None
@@ -58,11 +59,13 @@ def test_login_without_a_plain_key_names_none() -> None:
     assert find(accepted(OTHER), SUCCESS) is None
 
 
+@pytest.mark.real_time
 def test_key_is_found_in_the_named_agent() -> None:
     program("ssh-add", f'[ "$SSH_AUTH_SOCK $1" = "agent-socket -L" ] && echo "{OTHER}\n{USED}"')
     assert find(accepted(), SUCCESS) == LoginKey(USED, None)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("line", [accepted(), "debug1: Trying private key: id"])
 def test_key_is_derived_from_the_private_file_without_a_prompt(line: str) -> None:
     program("ssh-keygen", f'[ "$*" = "-y -P  -f id" ] && echo {USED}')

@@ -23,10 +23,11 @@ from agent.mesh.admission.bootstrap import read_seeds
 from agent.process.home import Home, hanging
 from discovery.errors import LocalError, Refused, Unreachable
 from discovery.levels import MESH_WATCH
-from tests.tui.deploy.fake_fleet import InlineLoop, do_nothing
+from tests.tui.deploy.fake_fleet import do_nothing
 from tests.tui.deploy.fake_host import write
 from tests.tui.deploy.test_console_keys import KEY
 from tests.tui.deploy.test_deploy import RECORD, inspected
+from tests.virtual_clock import InlineLoop
 from tui.client.any_host import NoHostAnswers
 from tui.deploy import membership
 from tui.keys.known_agents import KnownAgents
@@ -124,8 +125,9 @@ class Lab:
 
     def run(self, work: Any) -> Any:
         with asyncio.Runner(loop_factory=InlineLoop) as runner:
+            began_s = runner.get_loop().time()
             value = runner.run(asyncio.wait_for(work, 100))
-            self.elapsed_s = round(runner.get_loop().time())
+            self.elapsed_s = round(runner.get_loop().time() - began_s)
         return value
 
     def store_seeds(self, numbers: range) -> None:

@@ -94,6 +94,7 @@ def test_build_is_fetched_once_from_a_mirror_with_a_login(
     )
 
 
+@pytest.mark.slow
 def test_failed_download_leaves_nothing_and_names_no_password(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +192,7 @@ def host(**more: Any) -> Any:
 OWN = {"path": "/usr/bin/python3.11", "version": [3, 11], "number": "3.11.2"}
 
 
+@pytest.mark.slow
 def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -231,6 +233,7 @@ def test_host_gets_its_own_python_unless_it_runs_on_the_systems(
             chosen(given, **more)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     sys.version_info[:2] == AGENT_PYTHON, reason="the packages of this machine fit the agent's Python"
 )

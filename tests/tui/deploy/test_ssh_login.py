@@ -26,7 +26,7 @@ from tui.deploy.host_scripts import NOTHING, PROBE
 from tui.deploy.login_key import find_login_key, without_debug
 from tui.deploy.ssh_login import ConnectionLost, HostError, login
 
-pytestmark = [needs("ssh", "ssh-agent", "sshd"), pytest.mark.slow]
+pytestmark = [needs("ssh", "ssh-agent", "sshd"), pytest.mark.real_time]
 
 
 @pytest.fixture(scope="module")

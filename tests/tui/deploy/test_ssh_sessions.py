@@ -20,6 +20,8 @@ from tui.deploy.host_scripts import NOTHING
 from tui.deploy.ssh_login import ConnectionLost, HostError, PasswordRefused, Ssh, login
 from tui.deploy.sudo import Sudo
 
+pytestmark = pytest.mark.real_time
+
 FAKE_SSH = """\
 here=${0%/*}
 for word; do

@@ -91,6 +91,7 @@ class FakeClient:
         return {"known": [self._roles.get(fingerprint(blob_of(key))) for key in params["keys"]]}
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("methods", [("known_keys",), ("operators",)])
 def test_ssh_agent_key_known_to_the_target_signs(home: Home, agent: Path, methods: tuple[str, ...]) -> None:
     op = fingerprint_of(agent / "op.pub")
@@ -104,6 +105,7 @@ def test_ssh_agent_key_known_to_the_target_signs(home: Home, agent: Path, method
     assert asyncio.run(chosen("drain", {})) == fingerprint_of(agent / "github.pub")
 
 
+@pytest.mark.real_time
 def test_key_known_to_the_whole_mesh_is_preferred_over_one_of_a_single_host(home: Home, agent: Path) -> None:
     github, op = fingerprint_of(agent / "github.pub"), fingerprint_of(agent / "op.pub")
     here: dict[str, str | None] = {"role": "admin", "mesh": None}
@@ -117,6 +119,7 @@ def test_key_known_to_the_whole_mesh_is_preferred_over_one_of_a_single_host(home
     assert asyncio.run(chosen("drain", "observe")) == github
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("named", ["op.pub", "op"])
 @pytest.mark.parametrize("mode", [0o644, 0o600])
 def test_public_half_chooses_among_the_agents_keys(home: Home, agent: Path, named: str, mode: int) -> None:
@@ -124,6 +127,7 @@ def test_public_half_chooses_among_the_agents_keys(home: Home, agent: Path, name
     assert signed_by(home, agent / named) == fingerprint_of(agent / "op.pub")
 
 
+@pytest.mark.real_time
 def test_certificate_file_is_what_the_agents_key_signs_with(home: Home, agent: Path) -> None:
     make_key(agent, "ca")
     need("ssh-keygen")
@@ -139,6 +143,7 @@ def test_certificate_file_is_what_the_agents_key_signs_with(home: Home, agent: P
     assert signer.certificate is not None and signer.fingerprint == fingerprint_of(agent / "op.pub")
 
 
+@pytest.mark.real_time
 def test_locked_key_that_the_agent_has_needs_no_passphrase(home: Home, agent: Path) -> None:
     make_key(agent, "locked", "secret")
     with pytest.raises(LocalError, match="passphrase"):

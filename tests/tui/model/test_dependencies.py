@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from agent.views.chains import ChainRow
 from agent.views.daemons import Daemons
 from agent.views.node_row import NodeRow
@@ -62,6 +64,7 @@ def test_dependents_list_what_would_be_missing_without_the_node() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_map_marks_cut_off_nodes() -> None:
     names = {data["id"]: data["name"] for data in fleet()}
 

@@ -6,6 +6,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from agent.views.events import EventRow, RecentEvents
 from agent.views.spans import line_text
 from discovery.errors import Refused
@@ -234,6 +236,7 @@ def test_backfill_takes_only_what_meets_the_events_held_and_has_room() -> None:
 # --- on the screen
 
 
+@pytest.mark.slow
 def test_events_are_scrubbed_back_with_the_fleet_as_it_was_and_to_now_again() -> None:
     async def main() -> None:
         for size in (WIDE, NORMAL):

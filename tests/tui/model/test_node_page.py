@@ -264,6 +264,7 @@ def test_cursor_goes_from_row_to_row_and_what_stands_between_is_scrolled_through
 PROCESS = {"pid": 4711, "user": "www", "cpu": 0.97, "mem_bytes": 5_000_000, "since_ms": 60_000}
 
 
+@pytest.mark.slow
 def test_keys_act_on_the_row_under_the_cursor_and_above_all_rows_on_the_node() -> None:
     of = {"node": NAME, "node_id": f"{NUMBER:016x}", "mesh": "alpha"}
     services = [{**unit("nginx.service", "running"), **of}]

@@ -210,6 +210,7 @@ def test_key_file_of_any_type_signs_what_ssh_keygen_verifies(home: Home, tmp_pat
     assert checked.returncode == 0, checked.stderr
 
 
+@pytest.mark.real_time
 def test_agent_key_signs_where_the_home_has_no_operator_key(
     home: Home, tmp_path: Path, monkeypatch: Any
 ) -> None:

@@ -38,6 +38,7 @@ def reported(tmp_path: Path, *to: str, run: tuple[str, ...] = (), word: str = "f
     )
 
 
+@pytest.mark.real_time
 def test_json_receiver_gets_the_same_request_as_from_apprise(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.delitem(sys.modules, "apprise", raising=False)  # Another test may have imported Apprise.
     with AlertReceiver() as receiver:
@@ -60,6 +61,7 @@ def test_contact_with_a_failing_url_notifies_the_others_and_names_it(tmp_path: P
         assert [printed["word"] for printed in receiver.received] == ["over"]
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("url", ["json://127.0.0.1:99999/secret", "json://[::1/secret"])
 def test_invalid_url_does_not_stop_other_notifications(tmp_path: Path, url: str) -> None:
     with AlertReceiver() as receiver:
@@ -84,6 +86,7 @@ def test_contact_file_in_any_encoding_is_read(tmp_path: Path, encoding: str) -> 
     assert Receivers(tmp_path).urls("oncall") == ["json://127.0.0.1:9/a"]
 
 
+@pytest.mark.real_time
 def test_program_gets_the_alert_as_json_and_its_last_line_is_reported(tmp_path: Path) -> None:
     heard = tmp_path / "heard"
     assert reported(tmp_path, run=("/bin/sh", "-c", f"cat > {heard}")) == {}
@@ -114,6 +117,7 @@ def test_missing_contact_is_named(tmp_path: Path) -> None:
         assert len(receiver.received) == 1
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("options", "is_back"), [("", True), ("?method=POST", True), ("?method=POST", False)]
 )

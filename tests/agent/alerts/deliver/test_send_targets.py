@@ -81,6 +81,7 @@ MAIL = "mailto://{}?from=qd@lab.test&to=ann@lab.test"
 TOPICS = "ntfy://{}/ann/bob?mode=private"
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("url", "code", "named", "is_final"),
     [
@@ -104,6 +105,7 @@ def test_target_that_fails_is_named_and_alone_gets_the_next_attempt(
         assert attempt(server, url, problem.failure.done) is None and server.got == ["ann", "bob"]
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("url", [f"{MAIL},bob@lab.test", TOPICS])
 def test_message_that_no_target_takes_has_failed(server: Server, url: str) -> None:
     server.codes = {"ann": 550, "bob": 550}

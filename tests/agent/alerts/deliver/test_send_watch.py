@@ -59,12 +59,14 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
     return {key: (json.loads(error or "{}"), shown) for key, (error, shown) in zip(asked, found, strict=True)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", URLS)
 def test_chat_shows_title_and_text_as_they_are(results: Results, service: str) -> None:
     failure, (shown,) = results[service, "short"]
     assert failure == {} and shown.splitlines() == [TITLE, TEXT]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", URLS)
 def test_text_past_the_limit_is_one_message_that_says_it_was_cut(results: Results, service: str) -> None:
     failure, shown = results[service, "long"]

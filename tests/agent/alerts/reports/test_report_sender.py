@@ -14,7 +14,8 @@ from agent.spec.builtin_alerts import BUILTIN
 from tests.agent.alerts.fake_cluster import contact
 from tests.agent.alerts.one_sender import NO_ROUTE, rule
 from tests.agent.alerts.test_disk_alerts import disk
-from tests.agent.alerts.virtual_time import MIDNIGHT_S, freeze, virtual_time
+from tests.agent.alerts.virtual_time import MIDNIGHT_S, virtual_time
+from tests.virtual_clock import freeze
 
 
 async def start(cluster, spec="", size=3, schedule="1 0 * * *"):

@@ -96,6 +96,7 @@ def test_window_mutes_the_monitoring_gap_of_its_hosts_check():
 # --- command checks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("state", "title"), [("down", "check failed:"), ("unknown", "not watched: check")])
 def test_command_check_is_routed_per_host(state, title):
     watched = watch_queue(

@@ -149,6 +149,7 @@ def test_escalation_starts_again_after_a_silence():
     assert mesh.titles() == ["b: host down: n2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hours_removed", [False, True])
 def test_all_alerts_that_resolved_outside_the_hours_come_as_one_summary(hours_removed):
     mesh = routed(route("a", **EVENING), route("b", on="node=n3"))

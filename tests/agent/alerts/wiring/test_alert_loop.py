@@ -15,7 +15,8 @@ from discovery.lifecycle import State
 from tests.agent.alerts.fake_cluster import contact
 from tests.agent.alerts.one_sender import NO_ROUTE, rule
 from tests.agent.alerts.test_disk_alerts import disk
-from tests.agent.alerts.virtual_time import freeze, virtual_time
+from tests.agent.alerts.virtual_time import virtual_time
+from tests.virtual_clock import freeze
 from tests.waiting import async_wait_until
 
 DISK = rule("disk", "disks state:full")

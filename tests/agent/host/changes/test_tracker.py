@@ -11,21 +11,6 @@ import pytest
 from agent.host.changes.tracker import ChangeTracker
 
 
-class SkippingLoop(asyncio.SelectorEventLoop):
-    """Event loop that doesn't wait: its clock jumps to the next timer."""
-
-    skipped_s = 0.0
-
-    def time(self) -> float:
-        return super().time() + self.skipped_s
-
-    def _run_once(self) -> None:
-        loop = cast(Any, self)
-        if not loop._ready and loop._scheduled:
-            self.skipped_s += max(0.0, loop._scheduled[0].when() - self.time())
-        cast(Any, super())._run_once()
-
-
 class TimedTracker(ChangeTracker):
     """Notes when each check begins. A check takes `takes_s`."""
 
@@ -48,7 +33,6 @@ def test_check_that_takes_long_does_not_delay_the_next_one(takes_s: float) -> No
             async with asyncio.timeout(60):
                 await tracker.run()
 
-    with asyncio.Runner(loop_factory=SkippingLoop) as runner:
-        runner.run(run_for_a_minute())
+    asyncio.run(run_for_a_minute())
     gaps = [after - before for before, after in zip(tracker.began_at, tracker.began_at[1:], strict=False)]
     assert 10 <= len(gaps) <= 13 and max(gaps) < 6

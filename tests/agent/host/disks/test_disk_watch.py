@@ -25,6 +25,8 @@ from agent.host.disks.walk_request import SizesRequest
 from agent.process.system.mounts import Mount
 from tests.needs import loop_disk, need
 
+pytestmark = pytest.mark.real_time
+
 Look = Callable[[], Awaitable[list[ListedDisk]]]
 
 

@@ -34,6 +34,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHost:
     return made
 
 
+@pytest.mark.real_time
 def test_counts_and_verdicts_outlast_a_restart_and_a_calm_reading_writes_nothing(host: FakeHost) -> None:
     file = host.root / "hardware.json"
 
@@ -54,6 +55,7 @@ def test_counts_and_verdicts_outlast_a_restart_and_a_calm_reading_writes_nothing
     asyncio.run(play())
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("fstab", "mdstat", "is_lost"), [("", "2/2", True), ("a /srv xfs", "2/2", False), ("", "2/1", False)]
 )
@@ -102,6 +104,7 @@ def test_array_that_loses_a_member_marks_the_node_until_it_is_whole(host: FakeHo
     asyncio.run(asyncio.wait_for(play(), 60))
 
 
+@pytest.mark.real_time
 def test_failing_array_stays_while_mdstat_hangs_or_the_reader_fails(
     host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,6 +26,8 @@ from agent.host.hardware.readings import DAY_MS, Device, Hardware, HardwareReque
 from agent.process.event_log import wall_ms
 from tests.agent.host.hardware.fake_host import ASLEEP, FakeHost, ata
 
+pytestmark = pytest.mark.real_time
+
 POOL = """  pool: {0}
  state: {1}
   scan: {2}

@@ -24,7 +24,7 @@ from tests.agent.host.services.fake_systemd import FakeSystemd, systemd
 from tests.needs import needs
 from tui.model.service_ref import service_effect
 
-pytestmark = needs("dbus-daemon")
+pytestmark = [needs("dbus-daemon"), pytest.mark.real_time]
 BOX = FoundService("container", "box")
 UNIT = "pad.service"
 LABEL = "PODMAN_SYSTEMD_UNIT"

@@ -19,7 +19,7 @@ from agent.host.services.docker_api import DockerApi
 from tests.agent.host.services.fake_systemd import systemd
 from tests.needs import needs
 
-pytestmark = needs("dbus-daemon")
+pytestmark = [needs("dbus-daemon"), pytest.mark.real_time]
 ALWAYS = ["podman", "start", "--all", "--filter", "restart-policy=always"]
 BOTH = ["podman", "start", "--all", "--filter", "should-start-on-boot=true"]
 

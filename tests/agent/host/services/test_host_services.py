@@ -37,6 +37,7 @@ def test_unknown_name_is_refused_with_the_engine_that_can_not_be_read(
     assert "DOCKER_HOST" not in why.value.sentence
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_adopted_unit_that_does_not_run_has_the_reason_of_its_daemon(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -55,6 +56,7 @@ def test_adopted_unit_that_does_not_run_has_the_reason_of_its_daemon(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_failed_mount_is_listed_and_found_but_not_restarted(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -75,6 +77,7 @@ def test_failed_mount_is_listed_and_found_but_not_restarted(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_log_of_a_service_that_writes_to_a_file_says_so(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -133,6 +136,7 @@ def test_hidden_processes_are_said() -> None:
     assert unseen_notes(ProcessScan(0.0, {}, {}), {}) == [HIDDEN]
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_host_without_trouble_is_listed_and_counted_without_a_sample_of_cpu(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -150,6 +154,7 @@ def test_host_without_trouble_is_listed_and_counted_without_a_sample_of_cpu(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_every_list_keeps_its_units_while_the_bus_is_frozen_and_names_systemd(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch

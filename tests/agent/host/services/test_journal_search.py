@@ -11,6 +11,8 @@ import pytest
 
 from agent.host.services.journal_search import search_journal
 
+pytestmark = pytest.mark.real_time
+
 STAND_IN = """#!{python}
 import json, sys
 wanted = next(word.removeprefix("--grep=") for word in sys.argv if word.startswith("--grep="))

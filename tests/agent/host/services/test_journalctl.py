@@ -34,6 +34,7 @@ async def read(name: str) -> list[Any]:
     return [line.line async for line in read_journal(name, LogQuery(10, oldest=True), own=False)]
 
 
+@pytest.mark.real_time
 def test_long_messages_are_whole_and_one_beyond_the_limit_is_marked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,6 +74,7 @@ def test_closed_journal_is_noticed(
     assert asyncio.run(may_read_journal(own=own)) is may_read
 
 
+@pytest.mark.real_time
 def test_host_without_a_journal_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "journalctl"
     program.write_text("#!/bin/sh\n")
@@ -103,6 +105,7 @@ with open({log!r}, "a") as log:
 """
 
 
+@pytest.mark.real_time
 def test_page_of_a_journal_is_read_from_its_place_and_no_further(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,6 +159,7 @@ def test_reason_has_no_line_that_is_there_by_chance_and_no_words_that_hide_the_e
     )
 
 
+@pytest.mark.real_time
 def test_host_journal_covers_all_services_and_names_each_program(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

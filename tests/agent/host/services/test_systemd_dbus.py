@@ -4,9 +4,13 @@ import asyncio
 import os
 import signal
 
+import pytest
+
 from agent.host.services.systemd_dbus import find_buses, open_systemd
 from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
+
+pytestmark = pytest.mark.real_time
 
 
 @needs("dbus-daemon")

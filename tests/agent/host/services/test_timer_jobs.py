@@ -53,6 +53,7 @@ def test_run_that_did_not_begin_is_noticed(job: TimerJob, due_ms: int, missed: b
     assert job.missed(due_ms, NOW_MS) is missed
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_full_list_has_jobs_and_startable_units_with_their_state_after_a_boot(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -97,6 +98,7 @@ def test_full_list_has_jobs_and_startable_units_with_their_state_after_a_boot(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_units_that_no_list_shows_are_found_by_name_unless_they_have_gone(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch

@@ -19,7 +19,7 @@ from tests.agent.host.services.fake_systemd import FakeSystemd
 from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
-pytestmark = needs("dbus-daemon")
+pytestmark = [needs("dbus-daemon"), pytest.mark.real_time]
 JOB = "backup.service"
 TIMER = "backup.timer"
 DAY_S = 86_400

@@ -54,6 +54,7 @@ def test_program_that_prints_the_words_of_systemd_has_not_crashed() -> None:
     assert crash_reason([JournalLine(1, "Failed with result 'exit-code'.", "web", 0)]) is None
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
     socket_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -87,6 +88,7 @@ def test_restarted_unit_has_failed_for_a_minute_and_its_journal_is_read_once(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_unit_that_waits_for_its_restart_has_failed_only_if_it_crashed(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -99,6 +101,7 @@ def test_unit_that_waits_for_its_restart_has_failed_only_if_it_crashed(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_old_failure_is_read_again_only_after_a_unit_has_started_or_ended(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -120,6 +123,7 @@ def test_old_failure_is_read_again_only_after_a_unit_has_started_or_ended(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_restart_is_a_crash_while_the_journal_is_late(
     socket_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

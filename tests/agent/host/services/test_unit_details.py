@@ -35,6 +35,7 @@ def test_unmet_conditions_are_named_as_in_the_unit_file(conditions: list[Any], t
     assert condition_text(conditions) == text
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_start_names_the_condition_and_stop_names_what_starts_it_again(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -67,6 +68,7 @@ def test_start_names_the_condition_and_stop_names_what_starts_it_again(
     run_scenario(socket_folder, monkeypatch, scenario)
 
 
+@pytest.mark.real_time
 @needs("dbus-daemon")
 def test_unit_without_install_section_starts_with_the_host_only_if_what_wants_it_does(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch

@@ -19,7 +19,7 @@ from tests.agent.host.services.fake_systemd import FakeSystemd
 from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
-pytestmark = needs("dbus-daemon")
+pytestmark = [needs("dbus-daemon"), pytest.mark.real_time]
 APP = "app.service"
 EXITED = {APP: "exited unexpectedly with status 0"}
 SECOND_US = 1_000_000

@@ -7,6 +7,8 @@ import os
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from agent.chain.journal.usage_records import KEY
 from agent.host.services.largest_processes import Use
 from agent.host.services.usage_sampler import UsageSampler, used_ticks
@@ -18,6 +20,7 @@ def test_time_of_children_that_ended_counts_once_for_their_parent() -> None:
     assert used_ticks(before, now, {1: 0, 2: 1, 3: 2, 4: 0}) == {1: 26, 4: 2}
 
 
+@pytest.mark.real_time
 def test_service_that_worked_is_in_the_next_record_and_only_there() -> None:
     owners: Any = SimpleNamespace(
         service_of=lambda process: "mine" if process.pid == os.getpid() else "others"

@@ -58,6 +58,7 @@ def test_duplicate_is_found_after_any_number_of_former_members() -> None:
     assert len(reported) == 1
 
 
+@pytest.mark.real_time
 def test_copy_of_running_node_is_refused_until_rekeyed(tmp_path: Path) -> None:
     with Fleet(tmp_path / "home") as fleet:
         fleet.init()

@@ -20,7 +20,6 @@ from discovery.links import Limits
 from tests.agent.mesh.network.relay_nodes import answer_of, network
 from tests.discovery.links.loopback_links import bound
 from tests.discovery.links.test_slow_login import LATE_S, slow_way
-from tests.idle_clock import run_on_idle_clock
 from tests.raw_rpc import raw
 from tests.waiting import async_wait_until
 
@@ -264,7 +263,7 @@ def test_member_that_does_not_know_us_yet_is_tried_again(
             assert why.value.code == "login"
             await async_wait_until(lambda: target.listener.counters["login"] == 4)
 
-    run_on_idle_clock(run())
+    asyncio.run(run())
 
 
 def test_relayed_link_is_replaced_once_direct_route_works(

@@ -15,6 +15,8 @@ from agent.process.home import RunEntry
 from agent.process.home.hanging import end_and_start, hanging_text, hangs
 from discovery.errors import LocalError
 
+pytestmark = pytest.mark.real_time
+
 
 def entry(process: psutil.Process, port: int) -> RunEntry:
     return RunEntry(

@@ -63,6 +63,7 @@ def test_agent_of_another_user_is_found_where_it_hears_and_listens() -> None:
     assert agent_sockets(1000, sockets) == {7421: "10.0.0.1"}
 
 
+@pytest.mark.real_time
 def test_agent_of_another_home_is_named_with_the_option_that_reaches_it(tmp_path: Path) -> None:
     program = "import sys; print(flush=True); sys.stdin.read()"
     place = tmp_path / "home"
@@ -85,6 +86,7 @@ def test_agent_of_another_home_is_named_with_the_option_that_reaches_it(tmp_path
         process.communicate()
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("by_option", [True, False])
 def test_agent_that_is_not_written_down_yet_is_one_that_begins_and_no_others(
     tmp_path: Path, by_option: bool

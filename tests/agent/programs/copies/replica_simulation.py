@@ -24,33 +24,12 @@ from agent.programs.reconciler.tuning import EngineConfig
 from discovery.errors import Refused, Unreachable
 from discovery.links import Login
 from discovery.rpc import Method
+from tests.virtual_clock import virtual_clock
 from tests.waiting import async_wait_until
 
 HOP_S = 0.002
 BYTES_PER_S = 100e6
 HEALTH_EVERY_S = 5.0
-
-
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """Event loop whose time jumps to the next timer when it is idle.
-
-    Time always advances a little, because a task that wakes a rounding error too early sleeps once more.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._now_s = 0.0
-
-    def time(self) -> float:
-        return self._now_s
-
-    def _run_once(self) -> None:
-        if not self._ready and self._scheduled:  # type: ignore[attr-defined]
-            self._now_s = max(self._now_s + 1e-9, self._scheduled[0]._when)  # type: ignore[attr-defined]
-            if self._scheduled[0].cancelled():  # type: ignore[attr-defined]
-                # asyncio discards this timer, and would then wait for the next one in real time.
-                self.call_soon(lambda: None)
-        super()._run_once()  # type: ignore[misc]
 
 
 class _Caller:
@@ -237,5 +216,5 @@ class Sim:
 
 def in_virtual_time(work: Callable[[], Any]) -> Any:
     """Runs a coroutine function on a virtual loop."""
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with virtual_clock(), asyncio.Runner() as runner:
         return runner.run(work())

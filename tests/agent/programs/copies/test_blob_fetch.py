@@ -410,6 +410,7 @@ PULLER = """
 """
 
 
+@pytest.mark.real_time
 def test_killed_download_resumes_and_is_verified(tmp_path: Path) -> None:
     """A separate process downloads over a real link and is killed with SIGKILL in the middle."""
     data = random_bytes(12 * CHUNK_BYTES + 1, 4)

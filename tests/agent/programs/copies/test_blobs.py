@@ -58,6 +58,7 @@ def test_stored_artifact_survives_restart(tmp_path: Path) -> None:
     assert again.is_published(entry.hash)
 
 
+@pytest.mark.slow
 def test_entry_saved_by_two_threads_at_once_is_kept(tmp_path: Path) -> None:
     store = opened(tmp_path)
     filled(store, at_ms=0)
@@ -301,6 +302,7 @@ WRITER = """
 """
 
 
+@pytest.mark.real_time
 def test_killed_writer_leaves_partial_file_that_resumes(tmp_path: Path) -> None:
     data = random_bytes(8 * CHUNK_BYTES, 3)
     argv = [sys.executable, "-c", textwrap.dedent(WRITER), str(tmp_path), "5"]

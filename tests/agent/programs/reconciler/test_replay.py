@@ -397,6 +397,7 @@ def test_command_reads_standard_input(
     assert (status, out.splitlines()[0]) == (0, '{"at_ms":1,"actions":[]}')
 
 
+@pytest.mark.slow
 def test_replay_gives_the_same_bytes_in_any_process(tmp_path: Path) -> None:
     """Ids that are strings hash differently in each process; nothing that is shown may follow it."""
     path = tmp_path / "run.jsonl"

@@ -35,6 +35,7 @@ def test_cause_is_the_line_that_says_most_without_colours(tmp_path: Path) -> Non
     assert log.cause() == "error: cannot bind"
 
 
+@pytest.mark.real_time
 def test_log_of_stdout_and_stderr_has_each_line(tmp_path: Path) -> None:
     async def play() -> None:
         async with supervised(
@@ -51,6 +52,7 @@ def test_log_of_stdout_and_stderr_has_each_line(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
+@pytest.mark.real_time
 def test_follower_gets_last_lines_and_then_new_ones(tmp_path: Path) -> None:
     async def play() -> None:
         fifo = tmp_path / "fifo"
@@ -399,6 +401,7 @@ def test_log_lines_after_agent_kill_keep_their_time(tmp_path: Path) -> None:
         assert DaemonLog(path).tail(9) == [LogLine(None, "anew")], "the times were of what was there before"
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("change", ["deleted", "moved"])
 def test_log_file_moved_or_deleted_is_reported_and_still_read_and_rotated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str

@@ -19,6 +19,8 @@ from agent.programs.reconciler.actions import DispatchError
 from tests.agent.programs.supervisor.supervisor_fixture import pids_with_argument, sh, spec, supervised
 from tests.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time
+
 
 def elf(machine: int, loader: bytes = b"") -> bytes:
     """Returns the head of a 64-bit ELF program for a machine type, with the path of its loader."""

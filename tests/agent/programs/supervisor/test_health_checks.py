@@ -44,6 +44,7 @@ def test_worse_condition_in_any_order_is_the_same_and_keeps_its_reason() -> None
     assert worse(HEALTHY_CONDITION, HEALTHY_CONDITION) == HEALTHY_CONDITION
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("argv", "words"),
     [
@@ -111,6 +112,7 @@ def test_tcp_check_with_connection_succeeds() -> None:
     assert "can't check ftp" in check(http="ftp://x/")
 
 
+@pytest.mark.real_time
 def test_daemon_with_failed_checks_is_degraded_then_unhealthy_and_healthy_after_one_success(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,6 +140,7 @@ def test_daemon_with_failed_checks_is_degraded_then_unhealthy_and_healthy_after_
     asyncio.run(play())
 
 
+@pytest.mark.real_time
 def test_health_checks_slower_than_interval_never_overlap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,6 +162,7 @@ def test_health_checks_slower_than_interval_never_overlap(
     asyncio.run(play())
 
 
+@pytest.mark.real_time
 @needs("nats-server")
 def test_nats_server_with_http_check_becomes_healthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health_checks, "FIRST_CHECK_S", 0.05)

@@ -13,6 +13,8 @@ from tests.agent.programs.supervisor.supervisor_fixture import environment_of, s
 from tests.needs import needs
 from tests.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time
+
 
 def test_daemon_started_by_agent_inherits_no_descriptor_and_no_blocked_signal(tmp_path: Path) -> None:
     secret = tmp_path / "secret"

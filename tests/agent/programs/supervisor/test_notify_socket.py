@@ -29,9 +29,10 @@ from tests.agent.programs.supervisor.supervisor_fixture import (
     spec,
     supervised,
 )
-from tests.idle_clock import run_on_idle_clock
 from tests.needs import needs
 from tests.waiting import async_wait_until
+
+pytestmark = pytest.mark.real_time
 
 
 def test_notification_with_known_lines_is_parsed() -> None:
@@ -114,25 +115,25 @@ def test_daemon_that_exits_before_ready_is_reported_as_crash(tmp_path: Path) -> 
 def test_daemon_after_watchdog_timeout_is_unhealthy_and_killed(tmp_path: Path) -> None:
     async def play() -> None:
         async with supervised(
-            tmp_path, spec("sleep", "100", readiness="sd_notify", watchdog_s=0.25)
+            tmp_path, spec("sleep", "100", readiness="sd_notify", watchdog_s=2.5)
         ) as harness:
             await harness.supervisor.start("d")
             pid = harness.pid()
-            assert environment_of(pid)["WATCHDOG_USEC"] == "250000"
+            assert environment_of(pid)["WATCHDOG_USEC"] == "2500000"
             notify(pid, "READY=1")
             await harness.wait_for_event("started")
-            for _ in range(8):
-                await asyncio.sleep(0.05)
+            for _ in range(30):
+                await asyncio.sleep(0.1)
                 notify(pid, "WATCHDOG=1")
             assert harness.signals() == ["starting", "started"]
             event = await harness.wait_for_event("crashed")
-            assert event.reason == "watchdog: no message for 0.25 s"
+            assert event.reason == "watchdog: no message for 2.5 s"
             health = harness.last_event("health")
             assert health is not None and health.health is DaemonHealth.UNHEALTHY
             assert harness.signals() == ["starting", "started", "health", "crashed"]
             assert not is_alive(pid)
 
-    run_on_idle_clock(play())
+    asyncio.run(play())
 
 
 def test_watchdog_period_set_by_daemon_replaces_that_of_spec(tmp_path: Path) -> None:

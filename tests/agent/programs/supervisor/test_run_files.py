@@ -36,6 +36,8 @@ from tests.agent.programs.supervisor.supervisor_fixture import (
 )
 from tests.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time
+
 ROOT = Path(__file__).parents[4]
 ROUNDS = 20
 

@@ -33,6 +33,8 @@ from tests.agent.programs.supervisor.supervisor_fixture import (
 from tests.needs import needs
 from tests.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time
+
 
 def test_daemon_without_notifications_is_started_at_once_and_stops(tmp_path: Path) -> None:
     async def play() -> None:

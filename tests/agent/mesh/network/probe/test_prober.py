@@ -360,6 +360,7 @@ def test_ping_and_link_local_addresses_in_a_network_of_their_own() -> None:
     )
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("script", "result"),
     [

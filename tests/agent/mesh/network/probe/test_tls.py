@@ -137,6 +137,7 @@ def test_refused_certificate_is_named_with_its_cure(case: str, end: str, trusted
     )
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("case", ["private authority", "only the intermediate is trusted", "self-signed"])
 def test_contact_judges_the_same(case: str, trusted: Path) -> None:
     url, chain, root, accepted = CASES[case]
@@ -155,6 +156,7 @@ def test_contact_judges_the_same(case: str, trusted: Path) -> None:
     assert errors == b"" if accepted else b"certificate" in errors
 
 
+@pytest.mark.real_time
 @needs("curl")
 @pytest.mark.parametrize("case", CASES)
 def test_curl_judges_the_same(case: str, trusted: Path) -> None:
