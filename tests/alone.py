@@ -1,4 +1,4 @@
-"""The pytest plugin of `make alone`: finds tests that depend on what an earlier test did to a shared fixture.
+"""A pytest plugin, `-p tests.alone`, that finds tests that depend on what an earlier test did to a shared fixture.
 
 Selects the tests that use such a fixture, and tears all fixtures down after each one. Global variables are not reset.
 """

@@ -29,7 +29,7 @@ REAL_TIME_FOLDERS = ("tests/fleet/", "tests/hosts/", "tests/stored/")
 os.environ.setdefault("TEXTUAL_FPS", "20")
 
 # No deadline: the time of one example depends only on how busy the machine is. The examples are the same in every run, so
-# that a run fails only for what changed. `make soak` looks for new ones, 16 times as many.
+# that a run fails only for what changed. The profile `soak` looks for new ones, 16 times as many.
 ANY_SPEED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("quarterdeck", ANY_SPEED, max_examples=25, derandomize=True)
 settings.register_profile("soak", ANY_SPEED, max_examples=400, derandomize=False)
@@ -77,7 +77,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_sessionstart() -> None:
     """Keeps the constants of our source out of fixed examples. Hypothesis draws from those of all loaded modules, so any
-    new number anywhere would change the examples of every test. `make soak` uses them."""
+    new number anywhere would change the examples of every test. The profile `soak` uses them."""
     if settings().derandomize:
         none = providers.Constants()
         pytest.MonkeyPatch().setattr(providers, "_get_local_constants", lambda: none)
@@ -95,8 +95,8 @@ def clock(request: pytest.FixtureRequest) -> Iterator[virtual_clock.VirtualClock
 
 @pytest.fixture
 def rng(request: pytest.FixtureRequest) -> random.Random:
-    """Returns a random generator whose seed is chosen like that of Hypothesis: the same in every run, a new one in `make
-    soak`, or the one that `--hypothesis-seed` names."""
+    """Returns a random generator whose seed is chosen like that of Hypothesis: the same in every run, a new one with the
+    profile `soak`, or the one that `--hypothesis-seed` names."""
     seed = request.config.getoption("--hypothesis-seed")
     if seed is None:
         seed = 0 if settings().derandomize else random.SystemRandom().randrange(2**32)

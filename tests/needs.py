@@ -5,7 +5,7 @@
     with small_disk(tmp_path / "d", "4m"):  # a file system that can be filled
 
 If `CI` is set, a missing program fails the test instead, so that no test is skipped unnoticed. `python -m tests.needs`
-lists the packages that `make test` and `make hosts` lack.
+lists the packages that `make test-all` and the tests on hosts lack.
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ PACKAGES = {
     "systemd-notify": "systemd",
     "tmux": "tmux",
 }
-"""The Debian package of each program that `make test` can use."""
+"""The Debian package of each program that `make test-all` can use."""
 HOSTS_PACKAGES = {
     "debootstrap": "debootstrap",
     "findmnt": "util-linux",
     "nsenter": "util-linux",
     "systemd-nspawn": "systemd-container",
 }
-"""The Debian packages of the programs that only `make hosts` uses."""
+"""The Debian packages of the programs that only the tests on hosts use."""
 MACHINE_PACKAGES = {"qemu-system-x86_64": "qemu-system-x86", "qemu-img": "qemu-utils", "mke2fs": "e2fsprogs"}
-"""The Debian packages of the programs that only the test machine of `make drills` uses."""
+"""The Debian packages of the programs that only the test machine of the drills uses."""
 SOAK_PACKAGES = {"chromium": "chromium", "prometheus": "prometheus"}
-"""The Debian packages of the programs that only `make soak` uses."""
+"""The Debian packages of the programs that only soak tests use."""
 UNPACKAGED = {"micromamba": "install micromamba, from conda-forge"}
 """Programs that Debian doesn't have, and how to get them."""
 

@@ -1,4 +1,4 @@
-# The checks that need no root. `.ci/run` also runs the slow tests, the host tests and the drills.
+# The checks that need no root. `.ci/run` also runs the rest of `make test-all` and the journey on real hosts.
 name: CI
 
 on:
@@ -29,7 +29,7 @@ jobs:
 
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 20
     strategy:
       fail-fast: false
       matrix:

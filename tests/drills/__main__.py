@@ -1,6 +1,6 @@
 """Runs the drills, and prints a table. Exits with 1 if one has failed.
 
-python -m tests.drills [--ci | --machine [--record]] [--only HOSTS] [--verbose] [NAME or GROUP …]
+python -m tests.drills [--machine [--record]] [--only HOSTS] [--verbose] [NAME or GROUP …]
 """
 
 from __future__ import annotations
@@ -136,7 +136,6 @@ def print_table(chosen: list[Drill], outcomes: dict[tuple[str, str], Outcome]) -
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.drills")
     parser.add_argument("names", nargs="*", metavar="NAME", help="a drill or a group; default: all")
-    parser.add_argument("--ci", action="store_true", help="only the drills of CI, on calm hosts")
     parser.add_argument(
         "--machine", action="store_true", help="the drills of the test machine, and no others"
     )
@@ -144,7 +143,7 @@ def parse_arguments() -> argparse.Namespace:
         "--record", action="store_true", help="keep what its kernel shows, for the plain tests"
     )
     parser.add_argument("--only", choices=(*PACES, *SUITES), help="only on such hosts")
-    parser.add_argument("--at-once", type=int, help=f"drills at the same time; default: {AT_ONCE}, in CI all")
+    parser.add_argument("--at-once", type=int, help=f"drills at the same time; default: {AT_ONCE}")
     parser.add_argument("--verbose", action="store_true", help="show the messages of good drills, too")
     arguments = parser.parse_args()
     if unknown := set(arguments.names) - {*DRILLS, *GROUPS}:
@@ -154,8 +153,8 @@ def parse_arguments() -> argparse.Namespace:
 
 def is_chosen(group: str, drill: Drill, arguments: argparse.Namespace) -> bool:
     if arguments.names:
-        return bool({group, drill.name} & {*arguments.names}) and drill.in_ci >= arguments.ci
-    return drill.in_ci if arguments.ci else (drill.name in ON_MACHINE) == arguments.machine
+        return bool({group, drill.name} & {*arguments.names})
+    return (drill.name in ON_MACHINE) == arguments.machine
 
 
 def main() -> int:
@@ -178,18 +177,15 @@ def main() -> int:
         sys.exit(f"drills: {error}")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, exit_once)
-    only = "calm" if arguments.ci else arguments.only
     longest_first = sorted(chosen, key=lambda drill: -(drill.rings.bound_s if drill.rings else drill.quiet_s))
     playable = (drill for drill in longest_first if not drill.not_yet)
     runs = [
         (drill.name, pace)
         for drill in playable
         for pace in paces_of(drill)
-        if pace == (only or drill.usually_on or pace)
+        if pace == (arguments.only or drill.usually_on or pace)
     ]
-    at_once = arguments.at_once or (
-        len(runs) if arguments.ci else MACHINES_AT_ONCE if has_machine else AT_ONCE
-    )
+    at_once = arguments.at_once or (MACHINES_AT_ONCE if has_machine else AT_ONCE)
     outcomes = run_all(runs, min(at_once, len(runs)), arguments.verbose, arguments.record) if runs else {}
     print_table(chosen, outcomes)
     failed = sum(bool(outcome.faults) for outcome in outcomes.values())

@@ -85,7 +85,6 @@ class Drill:
     """Comes last, and fails if the drill hasn't played what it should."""
     by_mail: bool = False
     """True if the mails are judged, and not the phone."""
-    in_ci: bool = False
     systems: tuple[str, ...] = ()
     """For the test machine: the systems on which it runs, if not on all."""
     usually_on: str = ""

@@ -1,6 +1,6 @@
 """Tests that an adopted systemd unit outlives its agent, on this machine's own systemd.
 
-Needs root and a machine that was booted with systemd, so it runs only with `make soak`.
+Needs root and a machine that was booted with systemd, so it is a soak test.
 """
 
 from __future__ import annotations

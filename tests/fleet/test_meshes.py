@@ -1,5 +1,5 @@
 """Tests of several meshes in one home: each can be seen and commanded from any other. Each test runs with the gossip
-pool and with a NATS server; some of the latter only in `make soak`."""
+pool and with a NATS server; some of the latter are soak tests."""
 
 from __future__ import annotations
 

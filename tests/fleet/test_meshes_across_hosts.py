@@ -1,5 +1,5 @@
 """Tests of two meshes on simulated hosts: clocks an hour apart, an unplugged cable, and a host that only a gateway
-reaches. Each runs with the gossip pool, and in `make soak` also with a NATS server on its own host."""
+reaches. Each runs with the gossip pool, and as a soak test also with a NATS server on its own host."""
 
 from __future__ import annotations
 

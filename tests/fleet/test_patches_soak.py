@@ -1,4 +1,4 @@
-"""Patch day on five real hosts: once it goes well, and once a package breaks a service. Too long for `make hosts`."""
+"""Patch day on five real hosts: once it goes well, and once a package breaks a service."""
 
 from __future__ import annotations
 

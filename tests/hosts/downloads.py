@@ -15,7 +15,6 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from tomllib import loads
 
@@ -176,12 +175,6 @@ def dependency_wheels() -> Path:
 
 if __name__ == "__main__":
     with ThreadPoolExecutor() as pool:
-        downloads = (
-            dnf_packages,
-            venv_packages,
-            drill_programs,
-            partial(drill_programs, "trixie"),
-            dependency_wheels,
-            receiver_programs,
-        )
+        # Those of the journey. Other tests download what they need when they run.
+        downloads = (debian_template, agent_python, dependency_wheels, receiver_programs)
         list(pool.map(lambda download: download(), downloads))

@@ -1,6 +1,6 @@
 """Keeps what the test machine showed of its storage in the drills, and plays that to the readers.
 
-`make drills DRILL='--machine --record'` writes the files anew. Each step has only what has changed since the one before.
+`python -m tests.drills --machine --record` writes the files anew. Each step has only what has changed since the one before.
 """
 
 from __future__ import annotations
