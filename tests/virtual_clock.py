@@ -47,7 +47,8 @@ class VirtualClock:
         self._suspended_s = 0.0
         self._busy_turns = 0
         self._deadlines: dict[int, float] = {}
-        """The value of `elapsed_s` that each waiting thread waits for."""
+        """The value of `elapsed_s` that each waiting thread waits for. Each change replaces the dictionary."""
+        self._lock = threading.RLock()
         self.blocked_threads: set[int] = set()
         """The threads that wait for a program."""
 
@@ -82,20 +83,26 @@ class VirtualClock:
     def wait(self, timeout_s: float, poll: Callable[[float], Any]) -> Any:
         """Returns the first true result of `poll(real timeout)`, or None once `timeout_s` has passed on this clock."""
         thread = threading.get_ident()
-        deadline = self._deadlines[thread] = self.elapsed_s + max(timeout_s, TURN_S)
+        deadline = self.elapsed_s + max(timeout_s, TURN_S)
+        with self._lock:
+            self._deadlines = {**self._deadlines, thread: deadline}
         try:
             # A thread that outlives its test must not wait for a clock that has stopped.
             while self.elapsed_s < deadline and _current is self:
-                is_next = deadline <= min(list(self._deadlines.values()))
+                deadlines = self._deadlines
+                is_next = deadline <= min(deadlines.values())
                 can_jump = is_next and _other_threads_are_idle() and not self.blocked_threads
                 if result := poll(0 if can_jump else POLL_S):
                     return result
-                if can_jump:
-                    self.elapsed_s = max(self.elapsed_s, deadline)
-                    self._busy_turns = 0
+                with self._lock:
+                    # A thread that has begun or ended a wait since the check may have work, or an earlier deadline.
+                    if can_jump and self._deadlines is deadlines:
+                        self.elapsed_s = max(self.elapsed_s, deadline)
+                        self._busy_turns = 0
             return None
         finally:
-            del self._deadlines[thread]
+            with self._lock:
+                self._deadlines = {other: at for other, at in self._deadlines.items() if other != thread}
 
 
 def _other_threads_are_idle() -> bool:

@@ -51,11 +51,14 @@ class World:
         self.known: set[int] = set()
         ring: Any = SimpleNamespace(secrets=lambda: [b"new key".ljust(32), b"old key".ljust(32)])
         nobody: Any = SimpleNamespace(ssh_hellos=Topic(), members={})
+        self.mesh_role: str | None = None
+        """Role of the key as the identity of another mesh."""
+        meshes = SimpleNamespace(role_of=lambda *_: self.mesh_role)
         self.logins = LinkAuth(
             me,
             swim=nobody,
             connections=nobody,
-            federation=SimpleNamespace(knows=self.known.__contains__),  # type: ignore[arg-type]
+            federation=SimpleNamespace(knows=self.known.__contains__, authorized_meshes=meshes),  # type: ignore[arg-type]
             authority=Authority(Operators(self.home.operators_file), self._now),
             invitations=nobody,
             ssh_join=SshJoin(me, nobody, ring, Tasks("links")),
@@ -86,12 +89,12 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
 
 
 @asynccontextmanager
-async def logged_in(world: World) -> AsyncIterator[tuple[Link, Callable[[], Any]]]:
+async def logged_in(world: World, username: str = "op") -> AsyncIterator[tuple[Link, Callable[[], Any]]]:
     """An operator's link, and how to log in again."""
     async with listening(authorise=world.logins.authorise, on_link=world.logins.opened) as (_, addr):
 
         async def again() -> Link:
-            return await dial(addr, identity=[_key()], username="op", expect_pub=None)
+            return await dial(addr, identity=[_key()], username=username, expect_pub=None)
 
         link = await again()
         yield link, again
@@ -139,6 +142,21 @@ def test_link_ends_as_soon_as_its_key_may_no_longer_what_it_might(
             with pytest.raises(Refused) as why:
                 await again()
             assert why.value.code == code
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("role", [None, "observe"])
+def test_link_of_another_mesh_ends_when_its_role_is_removed_or_lowered(
+    world: World, role: str | None
+) -> None:
+    async def run() -> None:
+        world.mesh_role = "operate"
+        async with logged_in(world, "mesh") as (link, _):
+            await asyncio.sleep(1)
+            assert await link.call(raw("echo"), 1) == 1
+            world.mesh_role = role
+            await asyncio.wait_for(link.wait_closed(), 1)
 
     asyncio.run(run())
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from agent.views.locator import parse
 from agent.views.registry import VIEWS
 from agent.views.tabs import ON_DEMAND
 from discovery.errors import LocalError, Refused, Unreachable
@@ -517,5 +518,20 @@ def test_refused_key_comes_with_advice() -> None:
     async def main() -> None:
         async with console(clients=[Refused("login", "web-1 refuses the key")], settle=False) as here:
             await here.shows("web-1 refuses the key", "--operator-key")
+
+    asyncio.run(main())
+
+
+def test_tab_key_restores_the_users_filter_after_several_drill_downs() -> None:
+    async def main() -> None:
+        async with console() as here:
+            await here.press("2", "/", "=kind:gateway", "enter")
+            navigator = here.app.navigator
+            own = navigator.current.locator
+            for text in ("fleet state:dead", "fleet kind:broker"):
+                navigator.drill_down(navigator.view_name, parse(text, VIEWS))
+                assert navigator.current.locator.terms != own.terms
+            await here.press("2")
+            assert navigator.current.locator.terms == own.terms != ()
 
     asyncio.run(main())

@@ -12,7 +12,7 @@ import pytest
 
 from discovery.errors import Refused, Unreachable
 from tests.tui.console.console_fixture import WIDE, console
-from tests.tui.console.fake_client import FakeClient, delta, first_frame, mesh, row, send_refused
+from tests.tui.console.fake_client import FakeClient, delta, first_frame, fleet, mesh, row, send_refused
 from tui.model.blast import forecast
 
 
@@ -115,6 +115,27 @@ def test_update_of_several_says_how_it_goes_and_stops_at_the_first_that_does_not
             )
             assert len(here.client.ops) == 2
             assert f"{0x31AA90:016x}" not in {target for _, target, _ in here.client.ops}
+
+    asyncio.run(main())
+
+
+def test_rolling_update_reaches_the_attached_node_last() -> None:
+    async def send(client: FakeClient, verb: str, target: str, args: Any, on_stage: Any) -> dict[str, Any]:
+        client.ops.append((verb, target, args))
+        return {"result": "refused", "reason": "self-check failed"}
+
+    async def main() -> None:
+        attached, other, *_ = fleet()
+        frame = first_frame(
+            [attached | {"kind": "broker", "state": "degraded"}, other]
+        )  # the table lists a problem first
+        async with console(frame, send=send, size=WIDE) as here:
+            here.client.doc = {"node": {"state": "alive", "incarnation": 3}}
+            await here.press("*", "u")
+            await here.shows("Update 2 nodes", "alpha.console.31aa90 last")
+            await here.press("2", "enter")
+            await here.shows("update alpha.console.31aa90  refused: not tried")
+            assert [target for _, target, _ in here.client.ops] == [f"{0x4F1A77:016x}"]
 
     asyncio.run(main())
 

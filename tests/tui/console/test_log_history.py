@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 
-from agent.views.logs import GAP, LogSource
+from agent.views.logs import GAP, LogBuffer, LogSource
 from discovery.errors import Unreachable
-from tests.tui.console.console_fixture import Console, console
-from tests.tui.console.fake_client import WALL_MS, FakeClient, event
+from tests.tui.console.console_fixture import WIDE, Console, console
+from tests.tui.console.fake_client import WALL_MS, FakeClient, event, first_frame, fleet, row
 from tui.console import log_history, log_poll
 from tui.console.log_history import LineSearch, LogHistory
+from tui.console.log_poll import LogPoll
 
 LINES = 3_000
 STEP_MS = 20
@@ -234,6 +235,33 @@ def test_whole_log_is_saved(tmp_path: Path) -> None:
             head, *saved = (tmp_path / "quarterdeck-logs.log").read_text().splitlines()
             assert head.startswith("# logs of ") and "; saved 20" in head
             assert [line.split("  ", 1)[1] for line in saved] == [line for _, line in loud()]
+
+    asyncio.run(main())
+
+
+def test_reopened_stream_keeps_the_earlier_lines_and_repeats_none() -> None:
+    async def main() -> None:
+        async with console(size=WIDE) as here:
+            lines = here.client.long_logs["crasher"] = loud(5)
+            await here.press(":", "=logs from:alpha.broker.77b1e9/crasher", "enter")
+            await here.shows("request 4")
+            lines[:] = [*lines[3:], (WALL_MS, "after the break")]
+            here.client.logs["000000000077b1e9/crasher"].put_nowait(Unreachable("it has gone"))
+            await here.shows("after the break")
+            expected = [text for _, text in loud(5)] + ["after the break"]
+            assert [line for line in shown(here) if not line.startswith("--")] == expected
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("scope", "mesh"), [(None, "alpha"), ("beta", "beta")])
+def test_name_that_two_meshes_have_means_the_host_of_the_shown_mesh(scope: str | None, mesh: str) -> None:
+    frame = first_frame([*fleet(), row("web-1", 1, mesh="alpha"), row("web-1", 2, mesh="beta")])
+
+    async def main() -> None:
+        async with console(frame, mesh=scope) as here:
+            source = LogPoll(here.app.ctx, LogBuffer(), lambda: None).source("web-1/nginx")
+            assert source is not None and source.mesh == mesh
 
     asyncio.run(main())
 

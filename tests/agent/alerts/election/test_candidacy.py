@@ -43,6 +43,15 @@ async def test_standby_notifies_if_the_notifier_is_unfit(cluster, fault):
 
 
 @virtual_time
+async def test_standby_notifies_if_another_record_arrives_with_the_notifiers_death(cluster):
+    first, _, third = await cluster.start(DISK)
+    await first.die()
+    third.publish()
+    cluster.rows["disks"] = [disk(3)]
+    assert await cluster.routes(60) == ["n2 to a"]
+
+
+@virtual_time
 async def test_host_with_a_full_disk_ranks_behind_one_that_stepped_back_later(cluster):
     first, second = await cluster.start(DISK, size=2)
     first.chain.unwritable.add(ALERTS)

@@ -1,0 +1,20 @@
+"""A key that both the mesh and the host list. `tests/sim/test_access_histories.py` covers the roles."""
+
+import pytest
+
+from agent.core.ops.operators_file import parse_operators
+from agent.mesh.access.key_policy import AcceptedKeys
+from discovery.sshkey import blob_of
+from tests.agent.core.ops.operator_keys import KEY, NOW_MS
+
+
+def lines(role, *options):
+    text = ",".join([*options, f'environment="QD_ROLE={role}"'])
+    return parse_operators(f"{text} {KEY}")[0]
+
+
+@pytest.mark.parametrize(("mesh_role", "host_role"), [("admin", "observe"), ("observe", "admin")])
+def test_limits_of_the_hosts_line_apply_whichever_line_gives_the_role(mesh_role, host_role):
+    keys = AcceptedKeys(roster=lines(mesh_role), local=lines(host_role, "restrict"))
+    operator = keys.authorize(blob_of(KEY), None, NOW_MS)
+    assert (operator.role, operator.without) == ("admin", {"pty", "agent-forwarding"})
