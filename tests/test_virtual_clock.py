@@ -38,6 +38,16 @@ def test_no_timeout_expires_while_a_thread_works(work):
     assert asyncio.run(asyncio.wait_for(asyncio.to_thread(work), 0.001))
 
 
+def test_no_timeout_expires_while_a_thread_ends():
+    async def join_threads():
+        for _ in range(200):
+            thread = threading.Thread(target=time.sleep, args=(0.001,))
+            thread.start()
+            await asyncio.wait_for(asyncio.to_thread(thread.join), 1)
+
+    asyncio.run(join_threads())
+
+
 def test_timeout_expires_while_a_thread_hangs():
     released = threading.Event()
 

@@ -14,6 +14,7 @@ import functools
 import math
 import os
 import selectors
+import socket
 import subprocess
 import threading
 import time
@@ -36,6 +37,7 @@ NEEDS_REAL_TIME = "this test starts a process in the background, so it needs the
 
 _real_sleep = time.sleep
 _real_time = time.time
+_real_open_socket = socket.socket.__init__
 _RealSelector = selectors.DefaultSelector
 _current: VirtualClock | None = None
 
@@ -108,25 +110,29 @@ class VirtualClock:
 def _other_threads_are_idle() -> bool:
     """Returns True if all other threads sleep in the kernel. A thread that waits for Python's global lock sleeps too, but
     wakes when this thread reads a file. So the states are read twice, with the number of times that each thread ran."""
-    others = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
-    if not others:
+    if threading.active_count() == 1:
         return True
-    counts = [_switches_of_sleeping(thread) for thread in others]
-    if None in counts:
-        return False
-    return counts == [_switches_of_sleeping(thread) for thread in others]
+    counts = _switches_if_all_sleep()
+    return counts is not None and counts == _switches_if_all_sleep()
 
 
-def _switches_of_sleeping(thread: threading.Thread) -> bytes | None:
-    """Returns the kernel's counts of a sleeping thread's context switches, or None if the thread has work to do."""
-    if thread.native_id is None:  # still starting
-        return None
-    try:
-        with open(f"/proc/self/task/{thread.native_id}/status", "rb", buffering=0) as file:  # noqa: PTH123
-            status = file.read(8192)
-    except (FileNotFoundError, ProcessLookupError):
-        return b"ended"
-    return status.partition(b"\nvoluntary_ctxt_switches")[2] if b"\nState:\tS" in status else None
+def _switches_if_all_sleep() -> dict[str, bytes] | None:
+    """Returns the counts of context switches of each other thread, or None if one of them has work to do. The kernel's list
+    is used, because `threading` drops a thread before that thread has woken those that join it."""
+    own = str(threading.get_native_id())
+    counts = {}
+    for task in os.listdir("/proc/self/task"):  # noqa: PTH208 (pathlib would double the time of each jump)
+        if task == own:
+            continue
+        try:
+            with open(f"/proc/self/task/{task}/status", "rb", buffering=0) as file:  # noqa: PTH123
+                status = file.read(8192)
+        except (FileNotFoundError, ProcessLookupError):
+            return None
+        if b"\nState:\tS" not in status:
+            return None
+        counts[task] = status.partition(b"\nvoluntary_ctxt_switches")[2]
+    return counts
 
 
 class _Selector(_RealSelector):
@@ -141,6 +147,13 @@ class _Selector(_RealSelector):
             clock.count_turn()
             return ready
         return clock.wait(timeout, super().select) or []
+
+
+def _open_without_delay(sock: socket.socket, *args: Any, **options: Any) -> None:
+    """Opens a socket that sends at once. TCP would otherwise hold a second small write for 40 ms of real time."""
+    _real_open_socket(sock, *args, **options)
+    with contextlib.suppress(OSError):  # not a TCP socket
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 class InlineLoop(asyncio.SelectorEventLoop):
@@ -198,6 +211,7 @@ def virtual_clock(wall_s: float | None = None) -> Iterator[VirtualClock]:
     _current = VirtualClock(math.ceil(_real_time()) if wall_s is None else wall_s)
     try:
         with pytest.MonkeyPatch.context() as patches:
+            patches.setattr(socket.socket, "__init__", _open_without_delay)
             patches.setattr(ticker, "_BEGAN", 0.0)
             patches.setattr(ticker, "_is_calm", False)
             yield _current
