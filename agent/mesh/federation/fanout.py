@@ -77,7 +77,7 @@ class Fanout:
         """Returns a note for each host of this mesh that is dead or has left, if `mesh` and the ids in `nodes` include it.
         `lacks` says what this means for the answer."""
         inventory = self._federation.inventory
-        # Just after this node's start, an answer also lacks the hosts that it hasn't met again.
+        # Just after this node has started or joined, an answer also lacks absent hosts whose end isn't known yet.
         records = [entry.record for entry in (*inventory.away(), *inventory.awaited())]
         return [
             Note(record.name, f"away, so {lacks}", AWAY)

@@ -34,7 +34,9 @@ def act(what: str) -> list[str]:
 def reader(monkeypatch, tmp_path):
     source = Path(__file__).read_text().partition("@pytest.fixture")[0].splitlines()
     light = [
-        line for line in source if not line.startswith(("import asyncio", "import pytest", "from agent"))
+        line
+        for line in source
+        if not line.startswith(("import asyncio", "import pytest", "from agent", "pytestmark"))
     ]
     (tmp_path / "some_reader.py").write_text("\n".join(light))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

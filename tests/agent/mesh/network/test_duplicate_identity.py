@@ -80,7 +80,7 @@ def test_copy_of_running_node_is_refused_until_rekeyed(tmp_path: Path) -> None:
             copy.start().wait("node.ready")
 
 
-@pytest.mark.slow
+@pytest.mark.real_time
 def test_command_for_twins_is_refused_with_both_addresses_by_each_agent(tmp_path: Path) -> None:
     with Fleet(tmp_path / "home") as fleet, Fleet(tmp_path / "copy") as copied:
         fleet.init()

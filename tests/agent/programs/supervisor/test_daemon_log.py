@@ -177,6 +177,7 @@ def find_gaps(lines: Sequence[str | bytes]) -> list[tuple[str | bytes, str | byt
     return [(one, other) for one, other in pairwise(lines) if int(other) != int(one) + 1]
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("modes", [(COLLAPSE_RANGE, PUNCH_HOLE), (PUNCH_HOLE,)], ids=["as it can", "hole"])
 @pytest.mark.slow
 def test_log_of_constant_writer_has_each_line_once_after_rotations_and_agent_restarts(
