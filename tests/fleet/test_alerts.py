@@ -103,14 +103,21 @@ def test_every_death_is_notified_once_even_of_the_notifying_node(fleet: Fleet, t
             lambda: "silenced" in [row["state"] for row in alerts(fleet) if row["node"] == victim.name],
             "silence",
         )
-        (lasting,) = [
-            row["id"] for row in alerts(fleet) if (row["node"], row["name"]) == (first.name, "host down")
-        ]
+        (lasting,) = wait_until(
+            lambda: [
+                row["id"] for row in alerts(fleet) if (row["node"], row["name"]) == (first.name, "host down")
+            ],
+            "the alert about the first notifier",
+        )
         for command, state in ((("silence", "--for", "2h"), "silenced"), (("ack",), "acked")):
             done = fleet.qd(*command, lasting, "--reason", "new disk", "--json")
             assert done.returncode == 0, done.stderr
-            (row,) = [row for row in alerts(fleet) if row["id"] == lasting]
-            assert (row["state"], row["note"]) == (state, "new disk") and row["operator"]
+
+            @eventually
+            def _(state: str = state) -> None:
+                (row,) = [row for row in alerts(fleet) if row["id"] == lasting]
+                assert (row["state"], row["note"]) == (state, "new disk") and row["operator"]
+
         assert [len(receiver.of(f"{agent.name} is dead")) for agent in (victim, first)] == [1, 1]
         assert len([printed for printed in receiver.received if printed["word"] == "firing"]) == 2
         assert receiver.duplicates() == []

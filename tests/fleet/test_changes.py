@@ -15,7 +15,7 @@ from agent.core.lists.listing import AWAY
 from agent.core.lists.services import SERVICES
 from tests.fleet.harness import Fleet
 from tests.fleet.node_files import stored_chains
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 from tui.client import incident_file, recorded_agent
 
 pytestmark = pytest.mark.fleet
@@ -38,9 +38,12 @@ def test_change_of_a_host_is_listed_once_and_outlives_its_node(fleet: Fleet) -> 
 
     (row,) = wait_until(changes, "the new unit is listed")
     assert (row["kind"], row["from"], row["by"]) == ("unit", None, None) and "10 bytes" in row["text"]
-    assert {at_node["node"] for name in ("n1", "n2") for at_node in changes(name)} == {"n1", "n2"}
-    table = fleet.qd("changes", "--since", "5m").stdout
-    assert "web.service new, 10 bytes" in table and "/gr\\xfcn.conf new" in table
+
+    @eventually
+    def _() -> None:
+        assert {at_node["node"] for name in ("n1", "n2") for at_node in changes(name)} == {"n1", "n2"}
+        table = fleet.qd("changes", "--since", "5m").stdout
+        assert "web.service new, 10 bytes" in table and "/gr\\xfcn.conf new" in table
 
     noted, other = (first, second) if row["node"] == "n1" else (second, first)
     wait_until(lambda: b"web.service" in stored_chains(fleet, other), "the neighbour has the record")

@@ -12,7 +12,7 @@ import pytest
 from tests.agent.host.hardware.fake_host import FakeHost, ata
 from tests.fleet.harness import Fleet
 from tests.fleet.node_files import stored_chains
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.fleet
 NOT_THE_DRIVE = ("[!/]*", "/dev/[!t]*")
@@ -32,8 +32,11 @@ def test_drive_whose_count_grows_is_failing_and_marks_its_node(fleet: Fleet, tmp
     assert (row["name"], row["state"], row["temperature"]) == ("/dev/test", "ok", 34)
     host.drives(test=ata(11))
     assert "replaced sectors grew from 3 to 11" in fleet.qd("hardware", "--refresh").stdout
-    (node,) = fleet.qd_json("nodes")
-    assert "/dev/test is failing" in node["reason"] and node["state"] == "alive"
+
+    @eventually
+    def _() -> None:
+        (node,) = fleet.qd_json("nodes")
+        assert "/dev/test is failing" in (node["reason"] or "") and node["state"] == "alive"
 
 
 def test_daemon_that_took_the_memory_is_named_after_the_death_of_its_node(

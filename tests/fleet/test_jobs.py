@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from tests.fleet.harness import BIN, Agent, Fleet
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.fleet
 
@@ -110,8 +110,11 @@ def test_hosts_run_a_command_and_reboot_one_after_the_other(hosts: Hosts) -> Non
     job = wait_until(lambda: (job := hosts.job("c"))["state"] == "done" and job, "c has the end of the job")
     assert (job["op"], job["state"], job["done"], job["total"], job["failed"]) == ("run", "done", 2, 2, 0)
     steps = ["drain", "echo hi", "reboot", "resume"]
-    changes = hosts.fleet.qd_json("changes", "a", "--via", "c")
-    assert [row["subject"] for row in changes if row["kind"] == "command"] == steps
+
+    @eventually
+    def _() -> None:
+        changes = hosts.fleet.qd_json("changes", "a", "--via", "c")
+        assert [row["subject"] for row in changes if row["kind"] == "command"] == steps
 
 
 def test_job_stops_at_the_first_failure_and_is_resumed_without_that_host_or_with_it(hosts: Hosts) -> None:

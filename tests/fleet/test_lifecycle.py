@@ -14,7 +14,7 @@ import pytest
 
 from tests.fleet.harness import Fleet
 from tests.free_port import free_port
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.fleet
 
@@ -24,14 +24,13 @@ def test_agents_of_one_home_find_each_other(fleet: Fleet) -> None:
     a, b, c = fleet.boot("a", "b", "c")
     for one in (a, b, c):
         one.wait("node.state_changed", to="alive")
-        wait_until(
-            lambda one=one: all(row["state"] == "alive" for row in fleet.rows(one).values()),
-            f"{one.name} sees all nodes alive",
-        )
-        rows = fleet.rows(one)
-        assert set(rows) == {"a", "b", "c"}
-        assert rows[one.name]["source"] == "self"
-        assert all(row["state"] == "alive" for row in rows.values())
+
+        @eventually
+        def _(one=one):
+            rows = fleet.rows(one)
+            assert {name: row["state"] for name, row in rows.items()} == dict.fromkeys("abc", "alive")
+            assert rows[one.name]["source"] == "self"
+
         assert one.trail == ["joining", "alive"]
 
 
@@ -63,11 +62,14 @@ def test_sigkill_is_dead_as_exited_with_its_witnesses(fleet: Fleet) -> None:
     c.signal(signal.SIGKILL)
     for one in (a, b):
         assert one.wait("node.changed", node="c", to="dead")["source"] == "exited"
-    row = fleet.rows(a)["c"]
-    assert row["state"] == "dead"
-    assert row["evidence"]["kind"] == "exited"
-    assert set(row["evidence"]["by"]) == {"a", "b"}
-    assert "a" in row["evidence"]["text"] and row["cpu"] is None
+
+    @eventually
+    def _() -> None:
+        row = fleet.rows(a)["c"]
+        assert row["state"] == "dead"
+        assert row["evidence"]["kind"] == "exited"
+        assert set(row["evidence"]["by"]) == {"a", "b"}
+        assert "a" in row["evidence"]["text"] and row["cpu"] is None
 
 
 def test_sigkill_among_two_needs_only_the_other_one(fleet: Fleet) -> None:

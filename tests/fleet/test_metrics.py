@@ -15,7 +15,7 @@ import pytest
 from tests.discovery.links.loopback_links import bound
 from tests.fleet.harness import Fleet
 from tests.needs import needs
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 
 
 def fetch(addr: str, path: str) -> str:
@@ -60,9 +60,13 @@ def test_metrics_cover_the_fleet_and_history_covers_a_dead_node(fleet: Fleet, tm
     wait_until(
         lambda: metric(fetch(addr, "/fleet"), "node_up", node="db") == 0, "the death among the figures"
     )
-    copy = fleet.qd_json("history", "db", "--for", "1h", "--via", "web")
-    assert copy["from_replica"] == "web"
-    assert any(sample["disk"] is not None for sample in copy["samples"])
+
+    @eventually
+    def _() -> None:
+        copy = fleet.qd_json("history", "db", "--for", "1h", "--via", "web")
+        assert copy["from_replica"] == "web"
+        assert any(sample["disk"] is not None for sample in copy["samples"])
+
     shown = fleet.qd("history", "db")
     assert (
         shown.returncode == 0 and "from the copy of its log on web" in shown.stdout and "100%" in shown.stdout

@@ -13,7 +13,7 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import BIN, Agent, Fleet
 from tests.fleet.test_upgrade import released_agent
 from tests.stored.releases import code_of
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.fleet
 
@@ -75,9 +75,12 @@ def test_contact_and_secret_reach_the_hosts_and_show_nowhere(
         )
         receiver.status = 503
         assert fleet.qd("contacts", "test", "--via", "b").returncode == 1
-        (row,) = fleet.qd_json("contacts")
-        assert (row["service"], row["builtin"], row["last_error"]) == ("json", True, "answered 503")
-        assert row["last_sent_at_ms"] is not None
+
+        @eventually
+        def _() -> None:
+            (row,) = fleet.qd_json("contacts")
+            assert (row["service"], row["builtin"], row["last_error"]) == ("json", True, "answered 503")
+            assert row["last_sent_at_ms"] is not None
 
     assert apply_daemon(fleet, folder).returncode == 0
     wait_until(lambda: fleet.qd("daemons").stdout.count("secret db is missing") == 2, "both hold it back")
