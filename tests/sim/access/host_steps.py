@@ -112,6 +112,7 @@ def rebuild(scene: Scene) -> None:
             shutil.rmtree(home.mesh_dir(mesh.name))
     mesh.rosters.append(backup)
     mesh.granters.clear()
+    laptop.folders[mesh].local_admins = frozenset()
     _deploy_first_host(scene, laptop, mesh)
 
 
@@ -142,7 +143,7 @@ def deploy(scene: Scene) -> None:
         bundle = msgspec.structs.replace(
             bundle, operators=[line for line in lines if not line.startswith("#")]
         )
-    _install(scene, host, via.mesh, bundle, via.folder)
+    _install(scene, host, via.mesh, bundle, via.folder.for_new_host())
     scene.start(Node(host, via.mesh))
 
 
@@ -186,7 +187,7 @@ def join(scene: Scene) -> None:
         return
     result.json()
     invitation.is_used = True
-    scene.add_folder(machine, inviter.mesh, inviter.folder)
+    scene.add_folder(machine, inviter.mesh, inviter.folder.for_new_host())
     if not is_laptop:
         scene.start(Node(machine, inviter.mesh))
 

@@ -84,6 +84,13 @@ class MeshFolder:
     key: int
     backup: Roster
     """The operators of a mesh that is rebuilt from this folder."""
+    local_admins: frozenset[str] = frozenset()
+    """The admins that were added to the backup on this machine, since the mesh was created or rebuilt."""
+
+    def for_new_host(self) -> MeshFolder:
+        """Returns the copy that an agent with this folder gives to a new host."""
+        grants = {key: grant for key, grant in self.backup.grants.items() if key not in self.local_admins}
+        return MeshFolder(self.key, replace(self.backup, grants=grants))
 
 
 @dataclass(eq=False)
@@ -220,6 +227,7 @@ class Model:
         for key in keys:
             if key in folder.backup.grants and admin.key not in (key, *folder.backup.grants):
                 folder.backup = folder.backup.with_grant(admin.key, mesh.roster.grants[admin.key])
+                folder.local_admins |= {admin.key}
             folder.backup = folder.backup.without(key)
             mesh.rosters.append(mesh.roster.without(key))
 
