@@ -153,7 +153,7 @@ def _open_without_delay(sock: socket.socket, *args: Any, **options: Any) -> None
     """Opens a socket that sends at once. TCP would otherwise hold a second small write for 40 ms of real time."""
     _real_open_socket(sock, *args, **options)
     with contextlib.suppress(OSError):  # not a TCP socket
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        socket.SocketType.setsockopt(sock, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 class InlineLoop(asyncio.SelectorEventLoop):
