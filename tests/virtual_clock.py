@@ -250,6 +250,7 @@ def no_background_processes(clock: VirtualClock) -> Iterator[None]:
             (subprocess.Popen, "_execute_child"),
             (Nursery, "start"),
             (os, "fork"),
+            (os, "forkpty"),
             (os, "posix_spawn"),
         ):
             patches.setattr(owner, name, only_in_run(getattr(owner, name)))

@@ -21,7 +21,7 @@ from tests.tui.console.test_terminal import LEFT_ALTERNATE, terminal
 from tests.tui.fake_agent import home_with_meshes
 from tui.client.spawner import slot_in_home
 
-SHELL = """echo "SHELL $0 $*"; stty -echo raw; dd bs=1 count=3 2>/dev/null | od -An -tx1; printf '\\033[31mred'; exit 7"""
+SHELL = """stty -echo raw; echo "SHELL $0 $*"; dd bs=1 count=3 2>/dev/null | od -An -tx1; printf '\\033[31mred'; exit 7"""
 """A program in place of ssh: it reads three bytes as they are typed, and leaves the terminal in a bad state."""
 WITH_SHELL = f"""
 async def shell(client, row, words):
@@ -30,7 +30,7 @@ object.__setattr__(app.options, "shell_command", shell)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real_time
 def test_shell_has_the_terminal_for_itself_and_the_console_takes_it_back_whole() -> None:
     with terminal(WITH_SHELL) as here:
         here.until_shown(b"alpha.compute.9e02f1")

@@ -18,6 +18,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.real_time
+
 ROOT = Path(__file__).resolve().parents[3]
 LIMIT_S = 60.0
 CONSOLE = """
@@ -101,7 +103,6 @@ def terminal(more: str = "", shell: bool = False, **environment: str) -> Iterato
         os.close(fd)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_signal_restores_the_terminal(number: int, status: int) -> None:
     with terminal() as here:
@@ -126,7 +127,6 @@ app.actions.do_help = flood
 """Makes `?` write more than Textual's output queue holds, without returning to the event loop."""
 
 
-@pytest.mark.slow
 def test_output_to_a_closed_terminal_does_not_block() -> None:
     close_terminal = "main, side = os.openpty(); os.dup2(side, 2); os.close(main)"
     with terminal(FLOOD.format(timeout_s=600, first=close_terminal)) as here:
@@ -135,7 +135,6 @@ def test_output_to_a_closed_terminal_does_not_block() -> None:
         assert here.until_ended() == 7
 
 
-@pytest.mark.slow
 def test_sigterm_ends_a_console_that_is_blocked_on_its_output() -> None:
     stop_reading = "os.dup2(os.pipe()[1], 2); os.kill(os.getpid(), signal.SIGTERM)"
     with terminal(FLOOD.format(timeout_s=0.1, first=stop_reading)) as here:
@@ -144,7 +143,6 @@ def test_sigterm_ends_a_console_that_is_blocked_on_its_output() -> None:
         assert here.until_ended() == 143
 
 
-@pytest.mark.slow
 def test_q_leaves_with_status_zero_and_a_whole_terminal() -> None:
     with terminal() as here:
         here.until_shown(b"alpha.compute.9e02f1")
@@ -153,7 +151,6 @@ def test_q_leaves_with_status_zero_and_a_whole_terminal() -> None:
         assert LEFT_ALTERNATE in here.seen and SHOWS_CURSOR in here.seen
 
 
-@pytest.mark.slow
 def test_ctrl_z_goes_to_the_shell_that_started_it_and_fg_comes_back() -> None:
     with terminal(shell=True) as here:
         here.types(f'{sys.executable} -c "$CODE"\n'.encode())
@@ -171,7 +168,6 @@ def test_ctrl_z_goes_to_the_shell_that_started_it_and_fg_comes_back() -> None:
         assert here.until_ended() == 0
 
 
-@pytest.mark.slow
 def test_ctrl_z_without_a_shell_behind_it_says_so_and_goes_on() -> None:
     with terminal() as here:
         here.until_shown(b"alpha.compute.9e02f1")
@@ -184,7 +180,6 @@ def test_ctrl_z_without_a_shell_behind_it_says_so_and_goes_on() -> None:
 PAGE = b"Overview"
 
 
-@pytest.mark.slow
 def test_esc_and_a_key_in_one_burst_both_act_and_leave_no_input() -> None:
     with terminal() as here:
         here.until_shown(b"alpha.compute.9e02f1")
@@ -210,7 +205,6 @@ def test_esc_and_a_key_in_one_burst_both_act_and_leave_no_input() -> None:
         assert b"SENT 0" in here.seen
 
 
-@pytest.mark.slow
 def test_arrows_in_pieces_are_arrows() -> None:
     with terminal() as here:
         here.until_shown(b"alpha.compute.9e02f1")
@@ -235,7 +229,6 @@ def test_arrows_in_pieces_are_arrows() -> None:
         assert b"SENT 0" in here.seen
 
 
-@pytest.mark.slow
 def test_terminal_that_is_not_utf8_gets_plain_signs() -> None:
     with terminal(PYTHONIOENCODING="latin-1") as here:
         here.until_shown(b"alpha.compute.9e02f1")
@@ -246,7 +239,6 @@ def test_terminal_that_is_not_utf8_gets_plain_signs() -> None:
         assert b"\\u" not in here.seen
 
 
-@pytest.mark.slow
 def test_bug_in_the_console_ends_with_one_line_and_no_traceback() -> None:
     break_it = "app.chrome.title = lambda cells: 1 / 0"
     with terminal(break_it) as here:
