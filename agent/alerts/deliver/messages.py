@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -100,11 +100,14 @@ def _truncated(lines: list[str], foot: list[str], keep: int = 1) -> list[str]:
 
 
 def make_notification(
-    alert: Alert, kind: str, mesh: str, now_ms: int, more: Sequence[str] = ()
+    alert: Alert, kind: str, mesh: str, now_ms: int, more: Sequence[str] = (), escalation: Sequence[str] = ()
 ) -> Notification:
-    """Formats the notification for a firing, worsened or resolved alert. `more` has lines to insert after the first."""
+    """Formats the notification for a firing, worsened or resolved alert.
+
+    The lines of `escalation`, and then those of `more` about other alerts of the batch, follow the first line.
+    """
     is_resolved = kind == RESOLVED
-    lines = [_sentence(alert, kind), *more]
+    lines = [_sentence(alert, kind), *escalation, *more]
     footer = [f"(mesh {mesh}, alert {alert.id})"]
     if not is_resolved:
         if alert.checks:
@@ -137,7 +140,9 @@ def make_notification(
     return Notification(title, "\n".join([*phone_lines, *footer]), apprise_type, fields, is_unrecovered)
 
 
-def _make_shared(alerts: Sequence[Alert], kind: str, mesh: str, now_ms: int) -> Notification:
+def _make_shared(
+    alerts: Sequence[Alert], kind: str, mesh: str, now_ms: int, escalation: Sequence[str]
+) -> Notification:
     """Formats one notification for a batch of related alerts, such as several checks of one host."""
     names = [alert.title or alert.subject for alert in alerts]
     more = []
@@ -145,7 +150,8 @@ def _make_shared(alerts: Sequence[Alert], kind: str, mesh: str, now_ms: int) -> 
         plural = "meshes" if alerts[0].cause == MESH_LOST else "checks"
         more.append(f"{len(names)} {plural}: {', '.join(shorten(name, 40) for name in names)}")
     more += [_short_sentence(alert, kind) for alert in alerts[1:4]]
-    return make_notification(replace(alerts[0], title=some_names(names, 3)), kind, mesh, now_ms, more)
+    first = replace(alerts[0], title=some_names(names, 3))
+    return make_notification(first, kind, mesh, now_ms, more, escalation)
 
 
 def _urgency(alert: Alert, kind: str) -> tuple[bool, bool, bool, int]:
@@ -166,11 +172,25 @@ def _age(alert: Alert, kind: str, now_ms: int) -> str:
     return ago if kind == RESOLVED or alert.is_event else f"resolved {ago}"
 
 
-def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Notification:
-    """Combines (alert, notification kind) pairs into one notification. The structured fields describe the most urgent."""
+def _escalation_lines(escalations: Mapping[str, int] | None) -> list[str]:
+    """Returns the line that explains an escalation, with a command that acknowledges all escalated alerts."""
+    if not escalations:
+        return []
+    lasted = span_text(min(escalations.values()))
+    return [f"Escalated: not acknowledged for {lasted} (qd ack {' '.join(escalations)})"]
+
+
+def make_digest(
+    due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int, escalations: Mapping[str, int] | None = None
+) -> Notification:
+    """Combines (alert, notification kind) pairs into one notification. The structured fields describe the most urgent.
+
+    `escalations` has the time for which each escalated alert has gone unacknowledged, by alert id.
+    """
+    escalation = _escalation_lines(escalations)
     ordered = sorted(due, key=lambda each: _urgency(*each))
     first_alert, first_kind = ordered[0]
-    first = make_notification(first_alert, first_kind, mesh, now_ms)
+    first = make_notification(first_alert, first_kind, mesh, now_ms, escalation=escalation)
     if len(ordered) == 1:
         return first
     variants = {
@@ -178,17 +198,17 @@ def make_digest(due: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> Not
     }
     is_one_batch = len(variants) == 1 and bool(first_alert.batch_key)
     if is_one_batch and (first_alert.is_firing or first_kind == RESOLVED):
-        return _make_shared([alert for alert, _ in ordered], first_kind, mesh, now_ms)
+        return _make_shared([alert for alert, _ in ordered], first_kind, mesh, now_ms, escalation)
     suffix = f", and {len(ordered) - 1} more"
     title = _fitted(first.title, TITLE_CHARS - len(suffix)) + suffix
-    text = digest_text(ordered, mesh, now_ms)
+    text = digest_text(ordered, mesh, now_ms, escalation)
     return Notification(
         title, text, first.type, {**first.fields, "title": title, "text": text}, first.is_unrecovered
     )
 
 
-def digest_text(items: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> str:
-    """Lists each alert with a short explanation. If that is too long, lists only as many titles as fit."""
+def digest_text(items: Sequence[tuple[Alert, str]], mesh: str, now_ms: int, head: Sequence[str] = ()) -> str:
+    """Lists each alert with a short explanation, below `head`. If that is too long, lists only as many titles as fit."""
     headings = []
     paragraphs = []
     for alert, kind in items:
@@ -198,13 +218,13 @@ def digest_text(items: Sequence[tuple[Alert, str]], mesh: str, now_ms: int) -> s
     foot = f"More: qd alerts\n(mesh {mesh})"
     if any(alert.cause == MESH_LOST and alert.is_firing for alert, _ in items):
         foot = f"If a mesh is gone for good: qd meshes forget NAME\n{foot}"
-    text = "\n".join([*paragraphs, foot])
+    text = "\n".join([*head, *paragraphs, foot])
     shown = len(items)
     while not _fits(text):
         lines = headings[:shown]
         if shown < len(items):
             lines.append(f"and {counted(len(items) - shown, 'more alert')}")
-        text = "\n".join([*lines, foot])
+        text = "\n".join([*head, *lines, foot])
         shown = min(shown - 1, TEXT_CHARS // 8)
     return text
 

@@ -35,6 +35,11 @@ class Message(NamedTuple):
         return all(notice.is_summary for notice in self.notices)
 
     @property
+    def escalations(self) -> dict[str, int]:
+        """The time for which each escalated alert has gone unacknowledged, by alert id."""
+        return {each.alert.id: each.escalated_after_ms for each in self.notices if each.escalated_after_ms}
+
+    @property
     def missed_meshes(self) -> set[str]:
         """Names of the meshes that the message reports as unreachable.
 

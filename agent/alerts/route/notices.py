@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from agent.alerts.records.alert_record import LISTED_MAX, Alert
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED, WORSE
 from agent.alerts.route.receivers import Receiver
-from discovery.wording import span_text
 
 NAME_CHARS = 256
 
@@ -31,11 +30,7 @@ class Notice(NamedTuple):
     @property
     def digest_item(self) -> tuple[Alert, str]:
         """The alert and the kind of notification, in the form that `make_digest` takes."""
-        alert = self.alert
-        if self.escalated_after_ms:
-            line = f"Escalated: not acknowledged for {span_text(self.escalated_after_ms)} (qd ack {alert.id})"
-            alert = replace(alert, details=[line, *alert.details])
-        return alert, WORSE if self.is_worse else self.kind
+        return self.alert, WORSE if self.is_worse else self.kind
 
 
 def name_of(receiver: Receiver) -> str:

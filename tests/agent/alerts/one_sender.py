@@ -239,7 +239,7 @@ class Mesh:
         if message.is_summary:
             notification = make_summary([alert for alert, _ in due], "alpha", self.now.ms)
         else:
-            notification = make_digest(due, "alpha", self.now.ms)
+            notification = make_digest(due, "alpha", self.now.ms, message.escalations)
         self.arrived.append((name, notification))
         self.delivery.accepted(message, self.now)
 

@@ -146,3 +146,16 @@ def test_report_event_is_information_and_never_late():
     event = replace(ALERT, state=REPORT, is_event=True, over_ms=1000, text="\x1b[31mdone", details=[])
     found = make_notification(event, "firing", "alpha", 0)
     assert (found.type, found.fields["text"], found.fields["since_ms"]) == ("info", "done\nMore: qd logs", 0)
+
+
+@pytest.mark.parametrize("count", [1, 2, 30])
+@pytest.mark.parametrize("batch_key", ["", "shop"])
+def test_escalation_names_every_escalated_alert_however_long_the_message(count, batch_key):
+    ids = [f"alert{number:03}" for number in range(count)]
+    alert = replace(ALERT, subject="s" * 99, text="t" * 300, batch_key=batch_key)
+    due = [(replace(alert, id=each), "firing") for each in ids]
+    notification = make_digest(due, "alpha", 5000, dict.fromkeys(ids, 900_000))
+    line = f"Escalated: not acknowledged for 15 min (qd ack {' '.join(ids)})"
+    assert line in notification.text.splitlines()
+    assert line in notification.fields["text"].splitlines()
+    assert len(notification.text) <= 1900
