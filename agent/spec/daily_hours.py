@@ -11,6 +11,8 @@ import re
 from datetime import datetime
 from typing import NamedTuple
 
+from agent.spec.time_zones import load_zone
+
 logger = logging.getLogger(__name__)
 
 
@@ -57,9 +59,7 @@ def read_hours(text: str, timezone: str) -> DailyHours:
 
 def local_minute(at_ms: int, timezone: str) -> int:
     """Returns the minute of the day that a zone's clocks show."""
-    from zoneinfo import ZoneInfo  # late: most meshes have no hours
-
-    local = datetime.fromtimestamp(at_ms // 1000, ZoneInfo(timezone))
+    local = datetime.fromtimestamp(at_ms // 1000, load_zone(timezone))
     return local.hour * 60 + local.minute
 
 
@@ -71,7 +71,7 @@ def _read_minute(text: str) -> int:
 def _minutes_since_start(hours: DailyHours, unix_minute: int) -> int:
     try:
         return (local_minute(unix_minute * MINUTE_MS, hours.timezone) - hours.start) % DAY_MINUTES
-    except (KeyError, ValueError, OSError):
+    except (ValueError, OSError):
         # A notification at the wrong hour is better than none.
         logger.debug("can't get the time in zone %s; its hours count as open", hours.timezone)
         return 0

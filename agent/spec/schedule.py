@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import datetime, tzinfo
+from datetime import datetime
 from typing import TYPE_CHECKING
+
+from agent.spec.time_zones import load_zone
 
 if TYPE_CHECKING:
     from cronsim import CronSim
@@ -70,17 +72,15 @@ def has_seconds(schedule: str) -> bool:
 
 def times_a_day(schedule: str) -> int:
     """Returns how often a checked schedule is due on each of its days."""
-    fields = _iterate(schedule, datetime.fromtimestamp(0, _zone("UTC")))
+    fields = _iterate(schedule, datetime.fromtimestamp(0, load_zone("UTC")))
     return len(fields.hours) * len(fields.minutes) * len(fields.seconds)
 
 
 def check_timezone(name: str) -> None:
     """Raises ValueError(`why; what to do`) unless `name` is a zone of the IANA database."""
     try:
-        if name in ("localtime", "posixrules"):  # files that differ from host to host
-            raise KeyError(name)
-        _zone(name)
-    except (KeyError, ValueError, OSError) as error:
+        load_zone(name)
+    except (ValueError, OSError) as error:
         raise ValueError(f'unknown time zone {name[:64]!r}; write it as "Europe/Berlin" or "UTC"') from error
 
 
@@ -103,11 +103,13 @@ def last_time(schedule: str, timezone: str, until_ms: int) -> int | None:
 
 def local_text(at_ms: int, timezone: str) -> str:
     """Returns a time as the clocks of a zone show it: `Sun 2026-03-29 03:00 CEST`."""
-    return datetime.fromtimestamp(at_ms // 1000, _zone(timezone)).strftime("%a %Y-%m-%d %H:%M %Z")
+    return datetime.fromtimestamp(at_ms // 1000, load_zone(timezone)).strftime("%a %Y-%m-%d %H:%M %Z")
 
 
 def _times(schedule: str, timezone: str, from_ms: int, *, reverse: bool = False) -> Iterator[int]:
-    for time in _iterate(schedule, datetime.fromtimestamp(from_ms // 1000, _zone(timezone)), reverse=reverse):
+    for time in _iterate(
+        schedule, datetime.fromtimestamp(from_ms // 1000, load_zone(timezone)), reverse=reverse
+    ):
         yield round(time.timestamp()) * 1000
 
 
@@ -116,9 +118,3 @@ def _iterate(schedule: str, start: datetime, *, reverse: bool = False) -> CronSi
 
     plain = as_in_crontab(schedule)
     return CronSim(SHORT_FORMS.get(plain, plain), start, reverse)
-
-
-def _zone(name: str) -> tzinfo:
-    from zoneinfo import ZoneInfo
-
-    return ZoneInfo(name)

@@ -1,0 +1,26 @@
+"""Loads time zones from the `tzdata` package.
+
+The host's own database is never used. Its age differs between hosts, which would then disagree on when a window opens.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from datetime import tzinfo
+
+_NAME = re.compile(r"(?:posix/|right/)?([\w+-]+(?:/[\w+-]+)*)", re.ASCII)
+"""A zone's name. A spec that was stored by 0.6.0 or earlier may have one of the prefixes of a host's database."""
+
+
+@functools.lru_cache(maxsize=64)
+def load_zone(name: str) -> tzinfo:
+    """Returns a zone of the IANA database. Raises ValueError or OSError if there is no such zone."""
+    from importlib.resources import files  # late: most meshes have no schedule or hours
+    from zoneinfo import ZoneInfo
+
+    found = _NAME.fullmatch(name)
+    if found is None:
+        raise ValueError("not the name of a time zone")
+    with files("tzdata").joinpath("zoneinfo").joinpath(found[1]).open("rb") as file:
+        return ZoneInfo.from_file(file, key=name)
