@@ -50,6 +50,8 @@ HOST_FILTERS = 6
 """A node's filters know wildcards, lists of tag values, and the tags of a row's host."""
 HOST_JOURNAL = 6
 """A node serves the log `journal`."""
+SPEC_0_7 = 7
+"""A node reads the parts of a spec that are new in 0.7.0, such as a long URL in `[[route]]`."""
 LOCK_OUTS = 7
 """A node enforces lock-outs, lists the keys that it accepts, and has disabled the keys that earlier versions copied."""
 

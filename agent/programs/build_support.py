@@ -28,7 +28,6 @@ from discovery.levels import (
     REPORTS,
     ROLE_APPEND,
     SECRETS,
-    SPEC_0_6,
     UNDOING,
     supports,
     too_old,
@@ -70,10 +69,9 @@ class BuildSupport:
             records = (member.record for member in self._fanout.live_members())
             own = [record.name for record in records if record.name in old and not record.is_host]
             raise Refused("old_build", f"{why}, or a workstation with `qd update {own[0]}`" if own else why)
-        new_key = compat.key_since_0_6(content.decode(errors="replace"))
-        if new_key is not None:
-            # The level also reveals an old host that was too slow to respond.
-            _require(self._live_hosts(), SPEC_0_6, f"read {new_key}")
+        # The level also reveals an old host that was too slow to respond.
+        for level, new_key in compat.needed_levels(content.decode(errors="replace")):
+            _require(self._live_hosts(), level, f"read {new_key}")
 
     async def unable_to_read(self, content: bytes) -> list[str]:
         """Returns the names of the live nodes that can't read a spec which this node reads."""

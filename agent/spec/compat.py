@@ -9,6 +9,7 @@ from typing import Any
 
 from agent.core.quantities import with_short_unit
 from agent.spec.selector import read_selector
+from discovery.levels import SPEC_0_6, SPEC_0_7
 
 TABLES: Mapping[str, frozenset[str]] = {
     "daemon": frozenset(
@@ -45,6 +46,7 @@ INNER: Mapping[str, frozenset[str]] = {
 
 TABLES_SINCE_0_6 = ("host", "route", "silence")
 KEYS_SINCE_0_6 = {"alert": ("severity",), "check": ("command", "user", "enabled", "severity", "tls_name")}
+ROUTE_URL_CHARS_0_6 = 64
 
 OLD_AGE = re.compile(r"[0-9]{1,15}(ms|s|m|h|d)")
 
@@ -58,13 +60,25 @@ def unsupported_keys(text: str) -> str | None:
     return next(_unsupported(tables), None)
 
 
-def key_since_0_6(text: str) -> str | None:
-    """Returns the first table or key of a spec that needs version 0.6.0, even if it has its default value."""
+def needed_levels(text: str) -> Iterator[tuple[int, str]]:
+    """Yields (level, description) for each part of a valid spec that needs version 0.6.0 or later.
+
+    A key counts even if it has its default value.
+    """
     try:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError:
-        return None  # validating the spec reports this
-    return next(_keys_since_0_6(tables), None)
+        return  # validating the spec reports this
+    yield from ((SPEC_0_7, key) for key in _keys_since_0_7(tables))
+    yield from ((SPEC_0_6, key) for key in _keys_since_0_6(tables))
+
+
+def _keys_since_0_7(tables: Mapping[str, Any]) -> Iterator[str]:
+    routes = (route for table, entries in tables.items() if table.lower() == "route" for route in entries)
+    for route in routes:
+        receivers = next((value for key, value in route.items() if key.lower() == "to"), ())
+        if any(len(to) > ROUTE_URL_CHARS_0_6 for to in receivers):
+            yield f"a URL of more than {ROUTE_URL_CHARS_0_6} characters in [[route]]"
 
 
 def _keys_since_0_6(tables: Mapping[str, Any]) -> Iterator[str]:
@@ -89,6 +103,7 @@ def _has_status_range(check: Mapping[str, Any]) -> bool:
 
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
+    yield from _keys_since_0_7(tables)
     yield from _keys_since_0_6(tables)
     yield from (f"[[{table}]]" for table in ("patch", "check") if table in tables)
     for alert in tables.get("alert", ()):  # early, because 0.3.0 reads other alerts

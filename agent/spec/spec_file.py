@@ -21,6 +21,7 @@ Text = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*\Z")]
 Replicas = Annotated[int, Meta(ge=1, le=64)]
 Severity = Literal["critical", "warning"]
 Patterns = Annotated[list[Annotated[str, Meta(min_length=1, max_length=4096)]], Meta(max_length=256)]
+ContactOrUrl = Annotated[str, Meta(min_length=1, max_length=2048)]
 Names = Annotated[list[Annotated[str, Meta(min_length=1, max_length=64)]], Meta(min_length=1, max_length=64)]
 
 
@@ -212,9 +213,7 @@ class AlertSpec(
     """A view with a filter, as in the console. Each row that it shows is one alert. Optional for a built-in alert."""
     for_: str | int | float | None = None
     """How long a row must match before the alert fires: `"30s"`, or seconds; at most a week. Default: 0."""
-    to: Annotated[list[Annotated[str, Meta(min_length=1, max_length=2048)]], Meta(max_length=16)] | None = (
-        None
-    )
+    to: Annotated[list[ContactOrUrl], Meta(max_length=16)] | None = None
     """Contacts to notify, by name, and URLs without a login. `[]` shows the alert and sends nothing."""
     run: Annotated[list[Argument], Meta(max_length=64)] | None = None
     """A program to run on the sending node, with its arguments. It reads the alert as one line of JSON."""
@@ -357,8 +356,8 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 class RouteSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One `[[route]]`: the alerts that some contacts get, and when. All of its matchers must hold."""
 
-    to: Names
-    """The contacts to notify, by name."""
+    to: Annotated[list[ContactOrUrl], Meta(min_length=1, max_length=64)]
+    """Contacts to notify, by name, and URLs without a login."""
     on: str = ""
     """Only alerts about these hosts, as a selector: `tag.role=db`."""
     alerts: Names | None = None

@@ -15,7 +15,7 @@ import msgspec
 
 from agent.core.api.specs import SPEC, SpecReach, SpecRequest, SpecResponse, UnconfirmedChange
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import SPEC_0_6, STAYING_DAEMONS, supports, too_old
+from discovery.levels import STAYING_DAEMONS, supports, too_old
 from discovery.rpc import Empty
 from discovery.wording import some_names
 from tui.ops.condition import Condition, with_condition
@@ -403,12 +403,12 @@ def blank_apply(goal: SpecTarget, now: CurrentSpec, sent: OpResult | None = None
 
 def _why_too_old(goal: SpecTarget, text: str) -> str:
     """Returns why the target node can't read a valid spec, or an empty string. It takes a new key for a typo itself."""
-    from agent.spec.compat import key_since_0_6
+    from agent.spec.compat import needed_levels
 
     node = next((row for row in goal.rows if row["id"] == goal.target), None)
-    if node is None or supports(node, SPEC_0_6):
+    if node is None:
         return ""
-    key = key_since_0_6(text)
+    key = next((key for level, key in needed_levels(text) if not supports(node, level)), None)
     return too_old(node["name"], to=f"read {key}") if key else ""
 
 

@@ -10,7 +10,7 @@ from agent.checks.probers import Host
 from agent.process.masking import Source, mask
 from agent.spec.check_rules import every_ms, grace_ms, http_statuses, period_ms, timeout_ms
 from agent.spec.check_warnings import check_warnings
-from agent.spec.compat import key_since_0_6, unsupported_keys
+from agent.spec.compat import needed_levels, unsupported_keys
 from agent.spec.compat_0_4 import newer_parts
 from agent.spec.parser import read_spec
 from agent.spec.slips import find_slips
@@ -206,7 +206,7 @@ def test_older_versions_are_asked_about_a_spec_with_checks() -> None:
 def test_status_range_is_expanded_and_needs_0_6() -> None:
     text = f'[[check]]\nname = "a"\n{URL}status = ["200-202", 401]'
     assert http_statuses(read_spec(text).check[0]) == (200, 201, 202, 401)
-    assert key_since_0_6(text) == "a range in `status` of a [[check]]"
+    assert list(needed_levels(text)) == [(6, "a range in `status` of a [[check]]")]
 
 
 @pytest.mark.parametrize(
