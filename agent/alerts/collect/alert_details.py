@@ -25,7 +25,7 @@ from agent.alerts.collect.detail_lines import (
 from agent.alerts.records.alert_record import DETAILS_MAX, LISTED_MAX, Alert
 from agent.core.api.node_page import LastSeen
 from agent.core.lists.changes import CHANGES
-from agent.core.lists.checks import CHECKS, UP, ports_of
+from agent.core.lists.checks import CHECKS, DOWN, UP, ports_of
 from agent.core.lists.disks import DISKS, DU, FILLING, FULL, STATE_WORDS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
@@ -145,6 +145,8 @@ class _Lookups:
     async def _failure_began_ms(self) -> int:
         """Returns when the problem began. A crash loop or a failing health check starts well before its alert."""
         alert = self._alert
+        if alert.state == DOWN:
+            return alert.began_ms - await self._check_delay_ms()
         if not is_about_service(alert):
             return alert.began_ms
         service = await self._service()
@@ -152,6 +154,13 @@ class _Lookups:
             # `qd failures` dates an unhealthy container from its start.
             return min(alert.began_ms, self._now_ms - (service.unhealthy_ms or 0))
         return service_failed_ms(alert.subject, await self._context_rows(FAILURES), alert.began_ms)
+
+    async def _check_delay_ms(self) -> int:
+        """Returns the time from a check's first failed probe to the probe that made the check `down`."""
+        for check in CHECKS.parse(await self._check_rows()):
+            if check.name == self._alert.subject and check.every_ms:
+                return check.every_ms * ((check.failures or 1) - 1)
+        return 0
 
     async def _service(self) -> ListedService | None:
         rows = SERVICES.parse(await self._context_rows(SERVICES))

@@ -158,6 +158,22 @@ def test_slow_list_delays_no_other_panel_and_never_looks_healthy():
     asyncio.run(main())
 
 
+def test_dead_host_blames_no_change_that_cannot_be_the_cause():
+    class ChangedHost(SampleClient):
+        async def node(self, node_id):
+            changes = [
+                {"kind": "command", "op": "tag", "text": "tag rack=3", "before_ms": 2000},
+                {"kind": "command", "op": "run", "text": "nft flush", "before_ms": 9000},
+            ]
+            return await super().node(node_id) | {"changes": changes}
+
+    async def main():
+        async with host_page(host="web-3", client=ChangedHost()) as here:
+            await here.shows("Changed: command `nft flush`")
+
+    asyncio.run(main())
+
+
 def test_dead_host_shows_its_last_report_and_its_services_take_no_commands():
     async def main():
         async with host_page(NORMAL, "web-3") as here:

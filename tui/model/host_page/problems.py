@@ -20,12 +20,11 @@ from agent.views.daemons import resources_text
 from agent.views.fleet_columns import node_detail
 from agent.views.node_causes import DAEMON_CODES
 from agent.views.node_row import node_marks
-from agent.views.spans import Line, fit_pieces, justify, line_text, line_width
+from agent.views.spans import Line, fit_pieces, justify, line_width
 from discovery.lifecycle import CauseCode
 from tui.model import node_sections
 from tui.model.host_page.content import HostState, PanelContent, PanelRow, with_load_state
 from tui.model.host_page.report import HOST_LISTS, PAGE, PROBLEM_SOURCES
-from tui.model.host_sections import changes_before
 from tui.model.line_layout import clip
 from tui.model.page_parts import without_margin
 from tui.model.problem_items import ProblemItem, problem_lines
@@ -139,7 +138,15 @@ def _item(host: HostState, problem: Problem, source: str, newest_ms: float) -> P
 
 def _likely_change(host: HostState, problem: Problem, newest_ms: float) -> str:
     """Returns the change that may have broken a service. Changes are dated from the newest problem, `newest_ms` ago."""
-    if not problem.daemons or host.report.page is None:
+    if not problem.daemons:
+        return ""
+    began_ms = round(newest_ms - (problem.since_ms or newest_ms))
+    return _change_hint(host, began_ms, problem.subject, problem.reason or "")
+
+
+def _change_hint(host: HostState, began_ms: int = 0, service: str = "", error: str = "") -> str:
+    """Returns the `Changed:` line for a problem. `began_ms` counts from the start of the host's newest problem."""
+    if host.report.page is None:
         return ""
     changes = (decode_row(RelatedChange, row) for row in mappings(host.report.page.get("changes")))
     dated = [
@@ -147,8 +154,7 @@ def _likely_change(host: HostState, problem: Problem, newest_ms: float) -> str:
         for change in changes
         if change.kind not in ("", "boot")
     ]
-    began_ms = round(newest_ms - (problem.since_ms or newest_ms))
-    hint = likely_cause(dated, began_ms, problem.subject, problem.reason or "")
+    hint = likely_cause(dated, began_ms, service, error)
     return f"Changed: {clean(hint)}" if hint else ""
 
 
@@ -162,10 +168,7 @@ def _state_items(host: HostState, *, has_listed_problems: bool) -> list[ProblemI
         return []
     if row.state == "alive":
         return [ProblemItem("", "", detail=reason, count=0)]
-    hint = ""
-    if row.state == "dead" and host.report.page is not None:
-        changes = changes_before(host.report.page, 1000)
-        hint = f"Changed:{line_text(changes[0])}" if changes else ""
+    hint = _change_hint(host) if row.state == "dead" else ""
     title = "Host down" if row.state == "dead" else row.label.capitalize()
     count = 1 if row.state in ("dead", "degraded") and not row.is_degraded_by_load else 0
     return [

@@ -210,3 +210,17 @@ async def test_full_disk_names_a_container_instead_of_its_id():
     }
     alert = await with_details(replace(SERVICE, cause="", subject="/", state="full"), sources(du=[entry]))
     assert alert.details[0].endswith("(mostly container chatty)")
+
+
+@pytest.mark.parametrize(("failures", "lines"), [(1, ["libc6, 10 s"]), (2, ["libssl3, 5 s"]), (3, [])])
+@virtual_time
+async def test_change_after_the_first_failed_probe_is_not_the_cause(failures, lines):
+    down_ms = wall_ms()
+    changes = [
+        {"at_ms": down_ms - before_ms, "kind": "package", "subject": name, "text": name}
+        for name, before_ms in (("libssl3", 35_000), ("libc6", 10_000))
+    ]
+    checks = [check("down", hosts=on(2), every_ms=30_000, failures=failures)]
+    alert = replace(SERVICE, cause="", subject="shop", state="down", began_ms=down_ms, details=[])
+    found = await with_details(alert, sources(checks=checks, changes=changes))
+    assert found.details == [f"Changed: {line} before" for line in lines]

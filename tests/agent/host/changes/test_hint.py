@@ -29,10 +29,16 @@ def test_hint_names_hosts_with_the_same_change_and_their_state() -> None:
     )
 
 
-def change(subject: str, before_s: int, kind: str = "file") -> RelatedChange:
+def change(subject: str, before_s: float, kind: str = "file", op: str | None = None) -> RelatedChange:
     return decode_row(
         RelatedChange,
-        {"at_ms": 1_000_000 - before_s * 1000, "kind": kind, "subject": subject, "text": subject},
+        {
+            "at_ms": 1_000_000 - round(before_s * 1000),
+            "kind": kind,
+            "subject": subject,
+            "text": subject,
+            "op": op,
+        },
     )
 
 
@@ -55,6 +61,20 @@ def change(subject: str, before_s: int, kind: str = "file") -> RelatedChange:
         ("shop.service", "lost connection", change("/etc/profile.d/alias.sh", 5), False),
         ("dump.service", "No space left on device", change("/etc/nginx/conf.d/x.conf", 5), False),
         ("nginx.service", "", change("billing.service", 2, "unit"), False),
+        ("", "web-1 is dead", change("billing.service", 2, "unit"), False),
+        ("", "shop is down: refused", change("shop.service", 30, "unit"), True),
+        ("shop.service", "", change("shop-backup.service", 2, "unit"), False),
+        ("shop.service", "", change("shop.socket", 600, "unit"), True),
+        ("db@main.service", "", change("db@.service", 600, "unit"), True),
+        ("shop.service", "dependency db.service failed", change("db.service", 600, "unit"), True),
+        ("shop.service", "", change("tag role=shop", 5, "command", "tag"), False),
+        ("", "web-1 is dead", change("cordon", 5, "command", "cordon"), False),
+        ("", "web-1 is dead", change("tag --all", 5, "command", "run"), True),
+        ("shop.service", "", change("restart unit:shop.service", -2, "command", "restart"), False),
+        ("shop.service", "", change("/etc/hosts", -0.4), False),
+        ("shop.service", "", change("/etc/shop.conf", -0.9), False),
+        ("shop.service", "", change("/etc/shop.conf", -0.4), True),
+        ("shop.service", "", change("shop", -3, "package"), True),
         ("nginx.service", "", change("quarterdeck 0.5.0", 40, "agent"), False),
         ("nginx.service", "", change("/etc/hosts", -3), False),
         ("nginx.service", "", change("/etc/nginx/nginx.conf", -3), False),
