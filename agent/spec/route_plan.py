@@ -1,4 +1,7 @@
-"""Previews a change of routes for `qd apply`: what each contact would lose, and the hours that nobody covers. Pure."""
+"""Previews the effect of routes without a real alert. Pure.
+
+`qd apply` shows what each contact would lose and the hours that nobody covers. `qd alerts --test` skips contacts.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +63,37 @@ def route_warnings(old: FleetSpec, new: FleetSpec, mesh: MeshFacts) -> list[str]
             affected[finding, where].append(rule.name)
     lines = [f"{finding}: {', '.join(rules)}{where}" for (finding, where), rules in sorted(affected.items())]
     return [*lines, *_ineffective_routes(new, new_rules, mesh)]
+
+
+def contacts_not_due(
+    rule: AlertRule, hosts: Sequence[Matched], checks: Sequence[str], now_ms: int
+) -> dict[str, str]:
+    """Returns the contacts that no alert of the rule would reach if it fired now, each with the reason."""
+    if rule.routing is None:
+        return {}
+    host_subjects = _host_subjects(rule.routing.routes, hosts)
+    # Only a probe shows which host a check belongs to, so every host counts, and so does none.
+    check_subjects = [each._replace(check=check) for check in checks for each in (*host_subjects, _Subject())]
+    timings: dict[str, set[Timing]] = defaultdict(set)
+    is_event = rule.name in EVENT_ALERTS
+    for subject in _subjects_of(rule, host_subjects, check_subjects):
+        for contact, found in timings_by_contact(
+            rule, subject.hosts, subject.check, is_event=is_event
+        ).items():
+            timings[contact].update(found)
+    reasons = {contact: _why_not_due(timings[contact], now_ms) for contact in rule.to}
+    return {contact: reason for contact, reason in reasons.items() if reason}
+
+
+def _why_not_due(timings: Collection[Timing], now_ms: int) -> str:
+    if not timings:
+        return "none of its routes matches this alert"
+    immediate = [timing for timing in timings if not timing.after_ms]
+    if not immediate:
+        return f"it gets this alert only by escalation after {span_text(_delay_ms(timings))}"
+    if not _is_any_open(_hours_of(immediate), now_ms):
+        return "the time is outside its hours"
+    return ""
 
 
 def _rules_by_name(spec: FleetSpec, mesh: MeshFacts) -> dict[str, AlertRule]:

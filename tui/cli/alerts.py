@@ -37,7 +37,10 @@ TEST_S = 80.0
 
 @click.command(cls=QdCommand)
 @click.option(
-    "--test", "name", metavar="NAME", help="Send a test notification for alert NAME to all its contacts."
+    "--test",
+    "name",
+    metavar="NAME",
+    help="Send a test notification for alert NAME to the contacts that would get it now.",
 )
 @click.option("--rules", is_flag=True, help="Print the active rules as TOML, including the built-in ones.")
 @scoped()
@@ -102,12 +105,16 @@ async def _test(scope: Scope, name: str) -> int:
         response = await client.call(TEST_ALERT, AlertTestRequest(name=name), TEST_S)
     failed = response.get("failed")
     errors = dict(failed) if isinstance(failed, dict) else {}
+    skipped = response.get("skipped") or {}
     by = response.get("node")
     if scope.json:
         about = {"id": "test", "name": name, "mesh": client.mesh, "subject": "test", "state": "firing"}
-        document([ALERTS.complete({**about, "by": by, "failed": errors})])
+        document([ALERTS.complete({**about, "by": by, "failed": errors, "skipped": skipped})])
     elif not errors:
-        out(f"{name}: test sent to all contacts by {by}")
+        contacts = (", ".join(response.get("sent", ())) or "no contact") if skipped else "all contacts"
+        out(f"{name}: test sent to {contacts} by {by}")
+    for contact, reason in skipped.items():
+        say(f"{contact}: not tested, because {reason}")
     for receiver, reason in errors.items():
         say(f"{receiver}: {by} could not send the test: {reason}")
     return FAILED if errors else OK
@@ -241,7 +248,7 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
                 target = alert.silence or target
             say(f"silence: {alert.name}: {alert.subject}" + ("" if for_ms else f": ends {target}"))
         elif for_ms and locator.view in ("fleet", "map"):
-            say(f"silence: selects {await _covered(client, mesh, locator) or 'no node at the moment'}")
+            say(f"silence: selects {await _selection(scope, client, mesh, text, locator)}")
         if alert is None and for_ms:
             await _check_spelling(scope, client, mesh, locator)
         question = f"mute alerts about {text} in mesh {mesh} for {lasting}?"
@@ -311,6 +318,25 @@ async def _alert_of(
             f"silence {text}: this check has no firing alert; to mute future alerts, use `checks name={text}`",
         )
     return None
+
+
+async def _selection(scope: Scope, client: Client, mesh: str, text: str, locator: Locator) -> str:
+    """Names the nodes that a silence selects now, and the alerts whose name or subject has its words."""
+    from agent.alerts.silence.silence_matcher import search_words
+    from tui.ops.alert_rules import fetch_rules
+
+    nodes = await _covered(client, mesh, locator)
+    words = search_words(text)
+    found = set()
+    if words:
+        for row in (await all_alerts(scope, client)).typed_rows():
+            if row.mesh == mesh and row.state != "over" and words.matches(row.name, str(row.subject)):
+                found.add(row.name if words.matches(row.name, "") else f"{row.name}: {row.subject}")
+        if mesh == client.mesh:
+            with contextlib.suppress(Refused):  # An old agent can't list its rules.
+                found.update(rule.name for rule in await fetch_rules(client) if words.matches(rule.name, ""))
+    alerts = f"the alerts {some_names(sorted(map(repr, found)))}" if found else ""
+    return ", and ".join(filter(None, (nodes, alerts))) or "no node at the moment"
 
 
 async def _covered(client: Client, mesh: str, locator: Locator) -> str:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.evaluate.matchers import FLEET_VIEWS
@@ -11,12 +11,32 @@ from agent.alerts.silence.alert_silence import silenced_alert
 from agent.chain.admin.admin_state import Silence
 from agent.spec.alert_rules import with_view
 from agent.views.alerts import AlertRow
-from agent.views.locator import FindHost, Locator, Predicate, Term, parse
+from agent.views.locator import FindHost, Locator, Predicate, parse
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 from agent.views.row_filter import compile_filter
 from discovery.levels import HOST_FILTERS
 
 CLOCK_BACK_MS = 24 * 3_600_000
+
+
+class SearchWords(NamedTuple):
+    """The plain words of a silence, such as `disk full`. They match an alert's name and subject, as well as nodes."""
+
+    text: str
+
+    def matches(self, name: str, subject: str) -> bool:
+        return self.text in f"{name} {subject}".lower()
+
+
+def search_words(locator: str) -> SearchWords | None:
+    """Returns the words of a filter for the fleet, or None if the filter has any other kind of term."""
+    try:
+        terms = parse(with_view(locator), VIEWS).terms  # `disk > 90` may be an alert's name, too
+    except LocatorError:
+        return None
+    if not terms or any(term.kind != "word" or term.negated for term in terms):
+        return None
+    return SearchWords(" ".join(term.value.lower() for term in terms))
 
 
 class SilenceMatcher:
@@ -28,16 +48,13 @@ class SilenceMatcher:
         self.alert_id = silenced_alert(silence.locator)
         """The id of the single alert that the silence targets, or None for a general filter."""
         self._tests: dict[str, Predicate[ViewRow]] = {}
-        self._words = ""
+        self._words: SearchWords | None = None
         if self.alert_id is not None:
             return
         try:
             locator = parse_locator(with_view(silence.locator))
         except LocatorError:
             return  # written by a later build, or invalid
-        words: tuple[Term, ...] = ()
-        with contextlib.suppress(LocatorError):
-            words = parse(with_view(silence.locator), VIEWS).terms  # `disk > 90` may be an alert's name, too
         # An upgrade must not widen a stored silence.
         is_legacy = silence.level < HOST_FILTERS
         bare = Locator(None, locator.terms, mesh=locator.mesh, find_host=find_host, is_legacy=is_legacy)
@@ -48,9 +65,8 @@ class SilenceMatcher:
         except LocatorError:
             return  # committed by a node that couldn't read the filter
         self._tests[view] = test if test is not None else lambda row, now: True
-        # Plain search words also match an alert's name and subject.
-        if view == "fleet" and words and all(t.kind == "word" and not t.negated for t in words):
-            self._words = " ".join(term.value.lower() for term in words)
+        if view == "fleet":
+            self._words = search_words(silence.locator)
 
     def tests_rows_of(self, view: str) -> bool:
         return view in self._tests
@@ -69,7 +85,7 @@ class SilenceMatcher:
         """
         if self.alert_id is not None:
             return self.alert_id == alert_id
-        if self._words and self._words in f"{name} {subject}".lower():
+        if self._words and self._words.matches(name, subject):
             return True
         of_alert = self._tests.get("alerts")
         if of_alert is not None:

@@ -31,6 +31,7 @@ from agent.chain.hlc import Position, parse_stamp
 from agent.chain.replication import feed_server
 from agent.chain.replication.feed_server import ALERTS, Peer
 from agent.context.node_context import NodeContext
+from agent.core.api.alerts import AlertTestResponse
 from agent.core.api.doctor import DoctorCheck
 from agent.core.api.lists import Row
 from agent.core.api.watch import AckedAlert, ActiveSilence
@@ -584,13 +585,13 @@ class AlertManager:
             results += check_coverage(self._fleet_spec.alert, self.start_timeouts_s)
         return results
 
-    async def send_test(self, name: str) -> dict[str, str]:
-        """Sends a test notification to this alert's receivers. Returns the reason of each failure by receiver."""
-        from agent.alerts.deliver.dispatch import dispatch_to_all  # late: loads agent.views
-        from agent.alerts.deliver.messages import make_test_notification
+    async def send_test(self, name: str) -> AlertTestResponse:
+        """Sends a test notification to the receivers that an alert of this rule would reach now."""
+        from agent.alerts.deliver.trial_send import send_rule_test  # late: loads agent.views
 
-        notification = make_test_notification(name, self._context.name, self._context.mesh)
-        return await dispatch_to_all(self.contacts, self.spec[name], notification)
+        nodes = () if self._loop is None else self._loop.tracker.views["fleet"].rows.values()
+        checks = [check.name for check in self._fleet_spec.check]
+        return await send_rule_test(self._context, self.contacts, self.spec[name], nodes, checks)
 
     def emit(self, kind: str, alert: Alert, reason: str | None = None) -> None:
         """Emits an event of this node about an alert."""

@@ -287,8 +287,7 @@ class AlertMethods:
     async def test(self, link: Link, request: AlertTestRequest) -> AlertTestResponse:
         """Sends a test notification to the receivers of the alert `name`, from the node that would notify them.
 
-        Returns `{"node", "failed"}`, with the reason of each failure by receiver. Raises Refused `unknown` if the
-        spec has no such alert, or `nobody` if the notifying node doesn't respond.
+        Raises Refused `unknown` if the spec has no such alert, or `nobody` if the notifying node doesn't respond.
         """
         name = request["name"]
         alerts = self._alerts
@@ -299,7 +298,7 @@ class AlertMethods:
             )
         notifier = alerts.notifiers(name)[0] if alerts.notifiers(name) else self._context.id
         if notifier == self._context.id or link.login.kind == MEMBER:
-            return {"node": self._context.name, "failed": await alerts.send_test(name)}
+            return await alerts.send_test(name)
         members = [member for member in self._fanout.live_members() if member.id == notifier]
         responses = await self._fanout.ask(
             members, TEST_ALERT, AlertTestRequest(name=name), TEST_RELAY_S, needs=None

@@ -24,6 +24,10 @@ class AlertTestResponse(TypedDict):
     """The node that sent the test."""
     failed: dict[str, str]
     """The reason of each failure, by receiver."""
+    sent: NotRequired[list[str]]
+    """The contacts, URLs and program that the test was sent to, successfully or not."""
+    skipped: NotRequired[dict[str, str]]
+    """The reason why the routes leave a contact out, by contact."""
 
 
 TEST_ALERT = Method("test_alert", AlertTestRequest, AlertTestResponse)

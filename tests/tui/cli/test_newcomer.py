@@ -48,3 +48,39 @@ def test_ack_and_silence_take_the_name_of_what_fails(home: Home, qd: Qd) -> None
         assert qd("silence", "backup", "--for", "1h") == 0 and "check failed: backup" in qd.err
         assert qd("silence", "blog", "--for", "1h") == 2 and "`checks name=blog`" in qd.err
         assert qd("silence", "alpha.gateway", "--for", "1h") == 0 and "selects alpha.gateway" in qd.err
+
+
+def test_silence_by_words_names_the_alerts_that_it_selects(home: Home, qd: Qd) -> None:
+    async def alerts(link: Any, params) -> Any:
+        yield {
+            "rows": [{"id": "k3", "name": "full", "mesh": "alpha", "subject": "/srv/db", "state": "firing"}]
+        }
+
+    async def rules(link: Any, params) -> Any:
+        return {"rules": [{"name": name, "when": "fleet"} for name in ("disk full", "host down")]}
+
+    agent = CannedAgent(home, "alpha.gateway.aaaaaa")
+    agent.more_methods = {"alerts": alerts, "alert_rules": rules}
+    with agent:
+        for words, selected in (
+            ("disk full", "the alerts 'disk full'"),
+            ("srv", "the alerts 'full: /srv/db'"),
+            ("disk ful!", "no node at the moment"),
+        ):
+            assert qd("silence", words, "--for", "1h") == 0
+            assert f"silence: selects {selected}\n" in qd.err
+
+
+def test_alert_test_says_whom_the_routes_leave_out(home: Home, qd: Qd) -> None:
+    skipped = {"boss": "the time is outside its hours"}
+
+    async def test_alert(link: Any, params) -> Any:
+        return {"node": "web-1", "failed": {}, "sent": ["phone"], "skipped": skipped}
+
+    agent = CannedAgent(home, "alpha.gateway.aaaaaa")
+    agent.more_methods = {"test_alert": test_alert}
+    with agent:
+        assert qd("alerts", "--test", "disk full") == 0
+        assert qd.out == "disk full: test sent to phone by web-1\n"
+        assert "boss: not tested, because the time is outside its hours" in qd.err
+        assert qd.json("alerts", "--test", "disk full")[0]["skipped"] == skipped

@@ -19,6 +19,7 @@ from agent.process.event_log import wall_ms
 from discovery.errors import Refused
 from tests.agent.alerts.fake_cluster import MEMBER_LINK, OPERATOR_LINK, Host, contact
 from tests.agent.alerts.one_sender import NO_ROUTE, rule
+from tests.agent.alerts.route.test_timetable import SHOP, route
 from tests.agent.alerts.test_disk_alerts import disk
 from tests.agent.alerts.virtual_time import virtual_time
 
@@ -121,6 +122,32 @@ async def test_test_notification_is_sent_by_the_notifier(cluster, methods, name)
         assert refusal.value.code == code
 
 
+@pytest.mark.parametrize(
+    ("name", "keys", "reason"),
+    [
+        ("disk full", {"on": "node=n2"}, None),
+        ("disk full", {"hours": (-1, 2)}, None),
+        ("check failed", {"checks": ["shop"], "on": "node=n2"}, None),
+        ("disk full", {"on": "node=n9"}, "none of its routes matches"),
+        ("disk full", {"severity": "warning"}, "none of its routes matches"),
+        ("disk full", {"checks": ["shop"]}, "none of its routes matches"),
+        ("disk full", {"after": "15m"}, "only by escalation after 15 min"),
+        ("disk full", {"hours": (3, 4)}, "outside its hours"),
+    ],
+)
+@virtual_time
+async def test_test_notification_skips_a_contact_that_no_alert_would_reach_now(cluster, name, keys, reason):
+    if "hours" in keys:
+        start, end = ((wall_ms() // 3_600_000 + offset) % 24 for offset in keys["hours"])
+        keys = {"hours": f"{start}:00-{end}:00", "timezone": "UTC"}
+    spec = SHOP + route("b", **keys)
+    _, _, third = await cluster.start(spec, a=contact("a", True), b=contact("b", True))
+    response = await third.methods.test(OPERATOR_LINK, {"name": name})
+    assert response["sent"] == (["a"] if reason else ["a", "b"])
+    assert sorted(await cluster.routes(0)) == [f"n1 to {to}" for to in response["sent"]]
+    assert reason in response["skipped"]["b"] if reason else not response["skipped"]
+
+
 @virtual_time
 async def test_contact_shows_the_last_success_and_the_last_error_of_any_host(cluster):
     first, second, third = await cluster.start(DISK, a=contact("a"))
@@ -129,7 +156,7 @@ async def test_contact_shows_the_last_success_and_the_last_error_of_any_host(clu
     cluster.failures["a"] = NO_ROUTE
     for host in (second, first):
         await asyncio.sleep(5)
-        assert await host.alerts.send_test("disk") == {"a": "no route"}
+        assert (await host.alerts.send_test("disk"))["failed"] == {"a": "no route"}
         [row] = (await third.contact_methods.contacts(Query())).rows
         assert row["last_error"] == "no route"
         assert row["last_sent_at_ms"] == pytest.approx(sent_ms, abs=5)
@@ -229,7 +256,8 @@ async def test_only_a_silent_notifier_is_missed_and_a_relayed_test_is_not_relaye
     _, _, third = await cluster.start(DISK)
     cluster.silent = {"n1", "n2"}
     assert (await third.methods.alerts(Query())).missing.silent == {"n1"}
-    assert await third.methods.test(MEMBER_LINK, {"name": "disk"}) == {"node": "n3", "failed": {}}
+    response = await third.methods.test(MEMBER_LINK, {"name": "disk"})
+    assert (response["node"], response["failed"]) == ("n3", {})
 
 
 @virtual_time
