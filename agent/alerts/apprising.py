@@ -1,7 +1,7 @@
 """Sends one notification through Apprise, in a process of its own (`python -m agent.alerts.apprising`).
 
 Reads a `SendRequest` as JSON from stdin. If sending fails, the last line on stderr gives the reason, without the URL, which
-may hold a password.
+may hold a password. An earlier line may have the service's store, which the agent passes in again with the next message.
 
 Incident services such as PagerDuty get the alert's id as their key, so that its end closes the incident that its start
 opened. All others get plain text, whatever markup they know, and no more than they take.
@@ -19,31 +19,37 @@ import contextlib
 import html
 import importlib
 import json
-import logging
 import os
 import re
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
-from typing import Any, NoReturn
-from urllib.parse import quote, urlencode
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 import requests
 
+from agent.alerts.deliver.incidents import (
+    CLOSED_BY_ALIAS,
+    close_by_alias,
+    incident_key,
+    incident_url,
+    with_defaults,
+)
 from agent.alerts.deliver.send_targets import SendTargets
 from agent.alerts.deliver.send_watch import SendWatch, failure_of_error, failure_of_response
-from agent.alerts.records.send_attempt import SendFailure, SendRequest
+from agent.alerts.deliver.sessions import STORE_MAX_CHARS, STORE_PREFIX
+from agent.alerts.records.send_attempt import TEST_ID, SendFailure, SendRequest
 from agent.process.system.root_certificates import trust_host_and_mozilla
-from agent.secrets.contact_url import PING_SCHEMES, scheme_of
+from agent.secrets.contact_url import PING_SCHEMES, scheme_of, url_problem
 
-INCIDENT_KEYS = ("dedup", "alias", "entity_id")
-"""Names that Apprise's incident services have for the key of an incident."""
-CLOSED_BY_ALIAS = ("opsgenie", "jira")
-"""Services whose incidents Apprise can close only in the process that opened them."""
+if TYPE_CHECKING:
+    from agent.alerts.deliver.apprise_store import AppriseStore
+
 MARKDOWN_CHATS = ("discord", "guilded", "fluxer", "mmost", "mattermost", "zulip", "ryver", "nctalk")
 """Services that read every text as Markdown, though Apprise sends them plain text."""
 MODULES = {
@@ -57,6 +63,8 @@ SENDER = "Quarterdeck"
 CONNECT_S = 10.0
 RESPONSE_TIMEOUT_S = 30.0
 PING_S = 8.0
+TEST_OPEN_S = 5.0
+"""Time for which the incident of a test stays open. Services open incidents asynchronously, and ignore an early close."""
 ALL_TARGETS_S = 45
 """Time after which a partial delivery is reported, so that the result isn't lost when the agent kills this process."""
 NTFY_BYTES = 3900
@@ -82,6 +90,7 @@ MARKUP_CHARS = 16
 def main() -> int:
     request = msgspec.json.decode(sys.stdin.read(), type=SendRequest)
     targets = SendTargets(request.done)
+    store: AppriseStore | None = None
 
     def report(failure: SendFailure) -> None:
         failure = targets.with_targets(failure)
@@ -91,6 +100,10 @@ def main() -> int:
     def give_up(failure: SendFailure) -> NoReturn:
         report(failure)
         os._exit(1)
+
+    def give_up_when_busy(failure: SendFailure) -> NoReturn:
+        _return_store(store, targets.with_targets(failure))
+        give_up(failure)
 
     def give_up_the_rest(*_: object) -> None:
         late = SendFailure("no response in time", unreached=True)
@@ -103,13 +116,36 @@ def main() -> int:
     if request.action == "connect":
         exit_when_connected()
     try:
-        watch = SendWatch(request.url, give_up)
-        failure = ping(request.url) if request.action == "ping" else by_apprise(request, watch, targets)
+        if request.action == "ping":
+            failure = ping(request.url)
+        else:
+            store = _open_store(request)
+            failure = by_apprise(request, SendWatch(request.url, give_up_when_busy), targets, store)
+            _return_store(store, failure and targets.with_targets(failure))
     except Exception as error:  # Reported to the agent by type only, because the message may quote the URL.
         failure = SendFailure(f"sending failed with {type(error).__name__}")
     if failure is not None:
         report(failure)
     return 0 if failure is None else 1
+
+
+def _open_store(request: SendRequest) -> AppriseStore | None:
+    """Returns the store that the agent has sent, or None if the agent keeps no store."""
+    from agent.alerts.deliver.apprise_store import AppriseStore  # late: a ping doesn't need Apprise
+
+    return None if request.store is None else AppriseStore(request.store)
+
+
+def _return_store(store: AppriseStore | None, failure: SendFailure | None) -> None:
+    """Prints the store for the agent, unless the failure may come from an entry such as a revoked token."""
+    if store is None:
+        return
+    saved = store.dump()
+    is_session_good = failure is None or bool(failure.done) or failure.is_transient
+    if not is_session_good or len(saved) > STORE_MAX_CHARS:
+        store.end_session()
+    elif saved:
+        print(f"\n{STORE_PREFIX}{saved}", file=sys.stderr, flush=True)
 
 
 def exit_when_connected() -> None:
@@ -146,7 +182,9 @@ def ping(url: str) -> SendFailure | None:
         return failure_of_error(error, url)
 
 
-def by_apprise(request: SendRequest, watch: SendWatch, targets: SendTargets) -> SendFailure | None:
+def by_apprise(
+    request: SendRequest, watch: SendWatch, targets: SendTargets, store: AppriseStore | None
+) -> SendFailure | None:
     """Sends a notification through Apprise, or only validates the URL. Returns the failure, or None on success."""
     import apprise  # noqa: F401  # late, because a ping doesn't need it, but before `watch` takes over Apprise's logger
 
@@ -155,9 +193,14 @@ def by_apprise(request: SendRequest, watch: SendWatch, targets: SendTargets) -> 
         if service is None:
             return SendFailure(why_unusable(request.url), bad_url=True)
         if request.action == "check":
-            return None
-        send = _send_incident if incident_key(service) else _send_message
-        is_sent = send(request, service, targets)
+            problem = url_problem(request.url)
+            return SendFailure(problem, bad_url=True) if problem else None
+        if incident_key(service):
+            is_sent = _send_incident(request, service, targets)
+        else:
+            if store is not None and service.persistent_storage:  # False for `?store=no`.
+                store.install()
+            is_sent = _send_message(request, service, targets)
     return None if is_sent else watch.failure("the service rejected it")
 
 
@@ -185,13 +228,24 @@ def _send_incident(request: SendRequest, service: Any, targets: SendTargets) -> 
     """Opens or closes the alert's incident at a service such as PagerDuty. Returns True on success."""
     scheme = scheme_of(service.url())
     # The sender keeps Apprise's default name, which is part of some services' incident keys.
-    url = with_incident(request.url, service, incident_key(service), request.id)
-    service = _configured_service(url) or service
+    service = _configured_service(incident_url(request, service, scheme)) or service
     body = _fitted_body(request, service, scheme, str)
-    if request.type == "success" and scheme in CLOSED_BY_ALIAS:
-        return close_by_alias(service, scheme, body)
-    kind = "failure" if request.type == "info" else request.type  # A test must open an incident too.
-    return _notify(service, targets, request.title, body, kind)
+
+    def close() -> bool:
+        if scheme in CLOSED_BY_ALIAS:
+            return close_by_alias(service, scheme, body)
+        return _notify(service, targets, request.title, body, "success")
+
+    if request.type == "success":
+        return close()
+    # Apprise's type "info" would open no incident, so tests and events get the type of their severity too.
+    kind = "warning" if request.severity == "warning" else "failure"
+    is_open = _notify(service, targets, request.title, body, kind)
+    can_close = service.action == "map"  # With an action of the user's, closing would repeat that action.
+    if is_open and request.id == TEST_ID and can_close:
+        time.sleep(TEST_OPEN_S)
+        return close()
+    return is_open
 
 
 def _send_message(request: SendRequest, service: Any, targets: SendTargets) -> bool:
@@ -301,48 +355,6 @@ def fitted(body: str, fit: Callable[[str], bool]) -> str:
         return body
     length = bisect.bisect(range(len(body)), False, key=lambda chars: not fit(body[:chars] + CUT))
     return body[: max(0, length - 1)] + CUT
-
-
-def incident_key(service: Any) -> str:
-    """Returns the name of the parameter with the key of an incident; empty for services without incidents."""
-    arguments = service.template_args
-    if "map" not in arguments.get("action", {}).get("values", ()):
-        return ""
-    return next((name for name in INCIDENT_KEYS if name in arguments), "")
-
-
-def with_incident(url: str, service: Any, key: str, alert: str) -> str:
-    """Returns the URL with a key for this alert's incident, and the action that opens or closes it."""
-    shared = getattr(service, key, None)
-    own = urlencode({key: f"{shared}/{alert}" if shared else alert})
-    return with_defaults(f"{url}{'&' if '?' in url else '?'}{own}", {"action": "map"})
-
-
-def with_defaults(url: str, parameters: Mapping[str, str]) -> str:
-    """Returns the URL with the given query parameters added, unless the URL already sets them."""
-    more = {key: value for key, value in parameters.items() if f"{key}=" not in url.partition("?")[2].lower()}
-    return f"{url}{'&' if '?' in url else '?'}{urlencode(more)}" if more else url
-
-
-def close_by_alias(service: Any, schema: str, note: str) -> bool:
-    """Closes an alert of Opsgenie or Jira Service Management, which both have the same interface."""
-    from apprise.plugins.jira import JIRA_API_LOOKUP
-    from apprise.plugins.opsgenie import OPSGENIE_API_LOOKUP
-
-    api = (OPSGENIE_API_LOOKUP if schema == "opsgenie" else JIRA_API_LOOKUP)[service.region_name]
-    try:
-        response = requests.post(
-            f"{api}/{quote(service.alias, safe='')}/close",
-            params={"identifierType": "alias"},
-            data=json.dumps({"source": service.app_desc, "note": note}),
-            headers={"Authorization": f"GenieKey {service.apikey}", "Content-Type": "application/json"},
-            verify=service.verify_certificate,
-            timeout=RESPONSE_TIMEOUT_S,
-        )
-    except requests.RequestException:
-        logging.getLogger("apprise").warning("no connection")  # `SendWatch` reads the error
-        return False
-    return response.status_code in (200, 202)
 
 
 def escaped(text: str) -> str:

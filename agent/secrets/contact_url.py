@@ -1,9 +1,9 @@
-"""Finds the mistakes in the URL of a contact that need no knowledge of its service. No sentence quotes the URL. Pure."""
+"""Finds the mistakes in the URL of a contact that show without loading Apprise. No sentence quotes the URL. Pure."""
 
 from __future__ import annotations
 
 import re
-from urllib.parse import urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 _URL = re.compile(r"(?P<scheme>[A-Za-z0-9]{1,32})://(?P<authority>[^/?#]*)(?P<rest>.*)", re.DOTALL)
 _PORT = re.compile(r":[0-9]*\Z")
@@ -44,6 +44,11 @@ def url_problem(url: str, *, ping: bool = False) -> str:
         return f"the user or password in the URL has a character that must be escaped; write {escapes}"
     if (ping or is_plain_json(url)) and not _has_host(url):
         return f"its URL is invalid; write it as {scheme}://HOST:PORT/PATH"
+    if scheme == "tgram" and not _has_chat(found["rest"]):
+        return (
+            "the Telegram URL has no chat id, so notifications go to whoever wrote to the bot last, or to nobody; "
+            "write it as tgram://BOT_TOKEN/CHAT_ID"
+        )
     return ""
 
 
@@ -66,6 +71,13 @@ def _unescaped(scheme: str, authority: str, rest: str) -> list[str]:
     if "@" in rest and scheme not in _COLON_IN_TOKEN and (has_bad_port or (not at and host.endswith(":"))):
         login = authority + rest.partition("@")[0]
     return [mark for mark in ESCAPES if mark in login]
+
+
+def _has_chat(rest: str) -> bool:
+    """Returns True if the part of a Telegram URL after the token names a chat, in the path or with `to`."""
+    path, _, query = rest.partition("?")
+    has_to = any(name.lower() == "to" for name in parse_qs(query))
+    return has_to or bool(path.strip("/, "))
 
 
 def _has_host(url: str) -> bool:

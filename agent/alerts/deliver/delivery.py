@@ -99,13 +99,17 @@ class Delivery:
         self.next_s = min(self.next_s, routing.next_s)
         return Plan(self._put(routing.changed), messages + self._due_partial_retries(owned_rules, now))
 
+    def severity(self, alert: Alert) -> str:
+        """Returns the alert's severity, which may depend on its checks."""
+        rule = self._tracker.rule(alert.name) or AlertRule(name=alert.name, when="")
+        return severity_of(rule, (scope.check for scope in scopes_of(self._tracker, alert)))
+
     def routing_fields(self, alert: Alert) -> dict[str, object]:
         """Returns the `qd alerts` fields that depend on the alert's hosts and checks: who is notified, and when."""
         rule = self._tracker.rule(alert.name)
         if rule is None:
             return {}
-        checks = (scope.check for scope in scopes_of(self._tracker, alert))
-        fields: dict[str, object] = {"severity": severity_of(rule, checks)}
+        fields: dict[str, object] = {"severity": self.severity(alert)}
         timetable = self._new_router().timetable(alert)
         if timetable is not None:
             upcoming = sorted(self._upcoming.get(alert.id, ()), key=lambda each: each.at_ms)

@@ -11,6 +11,7 @@ from agent.alerts.deliver.summary_lines import summary_lines
 from agent.alerts.evaluate.row_matches import lasted_text
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED
+from agent.alerts.records.send_attempt import TEST_ID
 from agent.core.lists.problem import CUT_OFF, DEAD, MESH_LOST, REPORT
 from agent.core.safe_text import clean, elide, shorten
 from agent.process.masking import Masked, Source, mask
@@ -234,7 +235,7 @@ def make_test_notification(name: str, node: str, mesh: str) -> Notification:
     title = title_of("test", name)
     text = f"test of alert {name}, sent by {node}: nothing is wrong"
     fields = {
-        "id": "test",
+        "id": TEST_ID,
         "name": name,
         "mesh": mesh,
         "node": None,

@@ -17,21 +17,25 @@ import string
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 import h11
 import msgspec
 
+from agent.alerts.deliver.sessions import STORE_PREFIX, Sessions
 from agent.alerts.records.send_attempt import (
     BUSY_STATUSES,
     REASON_CHARS_MAX,
+    TEST_ID,
     SendFailure,
     SendRequest,
     retry_after_s,
     without_url,
 )
 from agent.alerts.route.receivers import Receiver, ReceiverProblem, Receivers
+from agent.core.lists.alerts import CRITICAL
 from agent.process.masking import Source, mask
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end, status_of
@@ -54,6 +58,7 @@ APPRISE_TYPES = {"firing": "failure", "over": "success", "test": "info"}
 Connected = Callable[[], Awaitable[object]]
 """Runs when the receiver has taken a connection, before anything is sent; for a program, before its start. May raise
 ReceiverProblem."""
+_sessions = Sessions()
 
 
 class Notification(msgspec.Struct, frozen=True):
@@ -65,12 +70,14 @@ class Notification(msgspec.Struct, frozen=True):
     fields: Mapping[str, Any]
     is_unrecovered: bool = False
     """True if an alert resolved without a recovery. Incidents are closed, but people see no success icon."""
+    severity: str = CRITICAL
+    """The severity of the first alert. Only incident services get it, and their messages have one alert each."""
 
 
 def contact_test(name: str, node: str, mesh: str) -> Notification:
     """Returns the test notification for a contact."""
     text = f"This is a test of the contact {name} of mesh {mesh}, sent by {node}. Nothing is wrong."
-    return Notification(f"test from Quarterdeck on {node}"[:80], text, APPRISE_TYPES["test"], {"id": "test"})
+    return Notification(f"test from Quarterdeck on {node}"[:80], text, APPRISE_TYPES["test"], {"id": TEST_ID})
 
 
 def as_receiver_problem(error: Exception) -> ReceiverProblem:
@@ -127,11 +134,26 @@ async def notify(receiver: Receiver, notification: Notification, connected: Conn
             kind,
             notification.fields["id"],
             done=receiver.done,
+            severity=notification.severity,
+            host=notification.fields.get("node") or "",
         )
         if connected is not None:
             await _by_apprise(msgspec.structs.replace(request, action="connect"))
             await connected()
-        await _by_apprise(request)
+        await _send_in_session(request)
+
+
+async def _send_in_session(request: SendRequest) -> None:
+    """Sends through Apprise with the URL's store, and again without the store if its login is no longer valid."""
+    store = _sessions.take(request.url)
+    try:
+        await _by_apprise(msgspec.structs.replace(request, store=store))
+    except ReceiverProblem as error:
+        is_logged_out = bool(store) and error.status == HTTPStatus.UNAUTHORIZED and not error.failure.done
+        if not is_logged_out:
+            raise
+        logger.debug("a service has ended its session; logging in again")
+        await _by_apprise(msgspec.structs.replace(request, store=""))
 
 
 async def check_url(receiver: Receiver) -> None:
@@ -258,9 +280,9 @@ async def _retry_after_s(reader: asyncio.StreamReader) -> float | None:
 
 async def _run(program: tuple[str, ...], notification: Notification) -> None:
     line = msgspec.json.encode(notification.fields) + b"\n"
-    status, output = await _process(program, line, PROGRAM_S)
+    status, lines = await _process(program, line, PROGRAM_S)
     if status != 0:
-        error = mask(Source.ALERT_PROGRAM, output, max_chars=REASON_CHARS_MAX)
+        error = mask(Source.ALERT_PROGRAM, lines[-1] if lines else "", max_chars=REASON_CHARS_MAX)
         raise ReceiverProblem(f"{program[0]} exited with {status}" + (f": {error}" if error else ""))
 
 
@@ -268,11 +290,17 @@ async def _by_apprise(request: SendRequest, timeout_s: float = RESPONSE_TIMEOUT_
     argv = (sys.executable, "-P", "-m", "agent.alerts.apprising")
     given = msgspec.json.encode(msgspec.structs.replace(request, as_json=True))
     try:
-        status, output = await _process(argv, given, timeout_s)
+        status, lines = await _process(argv, given, timeout_s)
     except ReceiverProblem as error:
         if isinstance(error.__cause__, TimeoutError):
             raise ReceiverProblem(SendFailure("no response in time", unreached=True)) from None
         raise
+    output = ""
+    for line in lines:
+        if line.startswith(STORE_PREFIX):
+            _sessions.put(request.url, line.removeprefix(STORE_PREFIX))
+        else:
+            output = line
     if status == 0:
         return
     try:
@@ -282,8 +310,8 @@ async def _by_apprise(request: SendRequest, timeout_s: float = RESPONSE_TIMEOUT_
     raise ReceiverProblem(failure)
 
 
-async def _process(argv: tuple[str, ...], given: bytes, timeout_s: float) -> tuple[int, str]:
-    """Runs a program with this input. Returns its exit status and last line on stderr.
+async def _process(argv: tuple[str, ...], given: bytes, timeout_s: float) -> tuple[int, list[str]]:
+    """Runs a program with this input. Returns its exit status and its lines on stderr.
 
     Raises ReceiverProblem if the program can't start or takes too long.
     """
@@ -294,5 +322,4 @@ async def _process(argv: tuple[str, ...], given: bytes, timeout_s: float) -> tup
         raise ReceiverProblem(f"{argv[0]}: took longer than {timeout_s:.0f} s") from error
     except START_ERRORS as error:
         raise ReceiverProblem(await start_error(program, error)) from error
-    lines = [line.strip() for line in errors.splitlines() if line.strip()]
-    return status_of(end), lines[-1] if lines else ""
+    return status_of(end), [line.strip() for line in errors.splitlines() if line.strip()]

@@ -13,9 +13,6 @@ from msgspec.structs import replace
 from agent.alerts.records.send_attempt import SendFailure
 from discovery.wording import some_names
 
-TRANSIENT_STATUSES = (408, 429)
-"""HTTP 4xx statuses that are worth retrying."""
-
 
 class SendTargets:
     """Records which recipients accept a message. `done` has hashes of recipients to skip after an earlier attempt."""
@@ -88,8 +85,7 @@ class SendTargets:
         """Adds the per-recipient results to a failure, if at least one recipient has the message."""
         if not self._accepted and not self._done:
             return failure
-        status = failure.status or 0
-        is_refusal = 400 <= status < 500 and status not in TRANSIENT_STATUSES
+        is_refusal = (failure.status or 0) >= 400 and not failure.is_transient
         return replace(
             failure,
             done=tuple(sorted({*self._done, *self._accepted, *self._refused})),

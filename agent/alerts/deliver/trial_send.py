@@ -14,7 +14,7 @@ from agent.alerts.route.receivers import Receivers
 from agent.context.node_context import NodeContext
 from agent.core.api.alerts import AlertTestResponse
 from agent.process.event_log import wall_ms
-from agent.spec.alert_rules import AlertRule
+from agent.spec.alert_rules import AlertRule, severity_of
 from agent.spec.route_plan import contacts_not_due
 from agent.spec.selector import Selector
 from agent.views.node_row import NodeRow
@@ -35,5 +35,6 @@ async def send_rule_test(
     logger.debug("test of %s: routes leave out %d of %d contacts", rule.name, len(skipped), len(rule.to))
     due = [to for to in rule.to if to not in skipped]
     notification = make_test_notification(rule.name, context.name, context.mesh)
+    notification = replace(notification, severity=severity_of(rule))
     failed = await dispatch_to_all(contacts, replace(rule, to=due), notification)
     return {"node": context.name, "failed": failed, "sent": [*due, *rule.run[:1]], "skipped": skipped}

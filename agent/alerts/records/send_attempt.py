@@ -12,6 +12,10 @@ import msgspec
 REASON_CHARS_MAX = 200
 RETRY_AFTER_MAX_S = 24 * 3600.0
 BUSY_STATUSES = (429, 503)
+TRANSIENT_STATUSES = (408, 429)
+"""HTTP 4xx statuses that are worth retrying."""
+TEST_ID = "test"
+"""The alert id of a test notification."""
 _SHORTEST_PART = 3
 _DELIMITERS = re.compile(r"[:/@?&=#,\s]+")
 
@@ -30,6 +34,11 @@ class SendRequest(msgspec.Struct, frozen=True):
     """True if a failure is printed as a `SendFailure`, and not as its reason alone."""
     done: tuple[str, ...] = ()
     """Hashes of the recipients to skip, from the previous attempt's `SendFailure.done`."""
+    severity: str = ""
+    host: str = ""
+    """The name of the host that the alert is about, if any."""
+    store: str | None = None
+    """The store that the previous process returned for this URL, or empty. None if the agent keeps no stores."""
 
 
 class SendFailure(msgspec.Struct, frozen=True):
@@ -55,6 +64,12 @@ class SendFailure(msgspec.Struct, frozen=True):
     """
     is_final: bool = False
     """True if all remaining recipients have permanently rejected the message, so a retry is pointless."""
+
+    @property
+    def is_transient(self) -> bool:
+        """True if the receiver was unreachable, busy or broken, and so has found no fault with the request."""
+        status = self.status or 0
+        return self.unreached or status in TRANSIENT_STATUSES or status >= 500
 
     @property
     def text(self) -> str:

@@ -232,8 +232,13 @@ class Receivers:
         return ContactResult() if self._results is None else self._results.of(contact.sha256)
 
     def bad_lines(self) -> list[str]:
-        """Returns a sentence for each line of a contact file whose URL can't work."""
+        """Returns a sentence for each stored contact and each line of a contact file whose URL can't work."""
         found = []
+        for name in sorted(self._stored.keys() - self._files()):
+            with contextlib.suppress(ReceiverProblem):
+                # An earlier version may have accepted the URL.
+                if why := url_problem(self.urls(name)[0]):
+                    found.append(f"contact {name}: {why}, and run `qd contacts add {name} URL`")
         for name in self._files():
             with contextlib.suppress(ReceiverProblem):
                 problems = ((number, url_problem(url)) for number, url in self._lines(name))

@@ -287,7 +287,8 @@ class AlertLoop:
             return make_summary([notice.alert for notice in message.notices], self._mesh, wall_ms())
         items = [notice.digest_item for notice in message.notices]
         prepared = [(self._prepare_text(alert, kind, message.receiver), kind) for alert, kind in items]
-        return make_digest(prepared, self._mesh, wall_ms(), message.escalations)
+        notification = make_digest(prepared, self._mesh, wall_ms(), message.escalations)
+        return replace(notification, severity=self.delivery.severity(message.notices[0].alert))
 
     async def _send(self, message: Message) -> None:
         alerts = self._alerts

@@ -30,6 +30,7 @@ from discovery.errors import Refused
 from discovery.levels import SECRETS, supports
 from discovery.links import Handler, Link
 from discovery.member import Member
+from discovery.wording import some_names
 
 TEST_S = 75.0
 TESTS_AT_ONCE = 4
@@ -75,8 +76,8 @@ class ContactMethods:
         )
 
     async def own_contacts(self, query: Query) -> Report[ListedContact]:
-        """Returns the contacts whose URL this node holds, with its own results, and a note on each line of its contact
-        files that can't work."""
+        """Returns the contacts whose URL this node holds, with its own results, and a note on each URL that can't
+        work."""
         held = [name for name, each in self._store.contacts.items() if self._store.has(each)]
         clock: OwnExtras = {CLOCK: None if self._alerts.has_wrong_clock else wall_ms()}
         return Report([self._row(name) for name in held], self._alerts.contacts.bad_lines(), more=clock)
@@ -96,15 +97,19 @@ class ContactMethods:
         return listing
 
     async def doctor_checks(self) -> list[DoctorCheck]:
-        """Returns the `qd doctor` results for alert rules, invalid contact files, failed deliveries and missing
+        """Returns the `qd doctor` results for alert rules, invalid contact URLs, failed deliveries and missing
         senders.
 
         Delivery errors aren't quoted, because reading them needs the role `operate`.
         """
         listing = await self.contacts(Query())
-        notes = (note for note in listing.notes if note.code is None)
+        nodes_by_problem: dict[str, list[str]] = {}  # Every host reports a stored contact.
+        for note in listing.notes:
+            if note.code is None:
+                nodes_by_problem.setdefault(note.text, []).append(str(note.node))
         found = [
-            DoctorCheck(what="contacts", ok=False, text=f"on {note.node}, {note.text}") for note in notes
+            DoctorCheck(what="contacts", ok=False, text=f"on {some_names(sorted(nodes))}, {problem}")
+            for problem, nodes in nodes_by_problem.items()
         ]
         for name in (row.name for row in CONTACTS.typed_rows(listing.rows) if row.last_error):
             text = f"{name}: the last attempt failed; `qd contacts` says why, and `qd contacts test {name}` tries again"

@@ -11,6 +11,7 @@ import json
 import smtplib
 import socket
 import sys
+import time
 from typing import Any, NoReturn
 
 import requests
@@ -53,6 +54,9 @@ def main() -> None:
     socket.getaddrinfo = socket.create_connection = refuse
     requests.Session.request = request  # type: ignore[assignment,method-assign]
     smtplib.SMTP = Mail  # type: ignore[assignment,misc]
+    time.sleep = lambda _: (
+        None
+    )  # Apprise throttles requests, and the incident of a test stays open for a while.
     found = []
     for asked in json.load(sys.stdin):
         sent.clear()

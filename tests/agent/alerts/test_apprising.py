@@ -35,9 +35,9 @@ SHOWN = {
 """URL → the text in the request that this service shows as TEXT."""
 
 
-def requests_for(*asked: tuple[str, str]) -> list[list[Any]]:
+def requests_for(*asked: tuple[str, str], **fields: str) -> list[list[Any]]:
     """Returns the requests for (URL, type of notification)."""
-    common = {"title": "host down: web-1", "body": TEXT, "id": "k3f9a2"}
+    common = {"title": "host down: web-1", "body": TEXT, "id": "k3f9a2", **fields}
     given = json.dumps([{**common, "url": url, "type": kind} for url, kind in asked])
     argv = [sys.executable, "-W", "ignore", "-m", "tests.agent.alerts.sent_requests"]
     done = subprocess.run(argv, input=given, capture_output=True, text=True, timeout=60, check=False)
@@ -68,6 +68,44 @@ def test_opsgenie_alert_is_closed_by_its_alias() -> None:
 
 
 @pytest.mark.slow
+def test_incident_has_the_severity_and_the_host_unless_the_url_sets_them() -> None:
+    labels = {"host": "db-1", "severity": "warning"}
+    expected = {
+        f"pagerduty://{KEY}@{KEY}": {"severity": "warning", "source": "db-1", "custom_details": labels},
+        f"pagerduty://{KEY}@{KEY}/rack?severity=error": {"severity": "error", "source": "rack"},
+        f"opsgenie://{UUID}": {"priority": "P3", "details": {**labels, "type": "warning"}},
+        f"jira://{UUID}?priority=5": {"priority": "P5", "details": {**labels, "type": "warning"}},
+        f"splunk://db@{KEY}": {"message_type": "WARNING"},
+        f"goalerts://127.0.0.1/{UUID}?+host=rack": {"meta": {**labels, "host": "rack"}},
+        f"ilert://{KEY}": {"labels": labels},
+        f"firehydrant://{KEY}": {"level": "WARN", "annotations": labels},
+        f"squadcast://{KEY}": {"tags": labels},
+        f"opsimate://{KEY}@127.0.0.1": {"severity": "warning"},
+        f"incidentio://{KEY}/{KEY}": {"metadata": labels},
+        f"pagertree://int_{KEY[:11]}": {"meta": labels},
+    }
+    found = requests_for(*((url, "failure") for url in expected), **labels)
+    for (url, fields), ((_, _, body, _),) in zip(expected.items(), found, strict=True):
+        sent = json.loads(body)
+        sent = sent.get("payload", sent)
+        assert {name: sent.get(name) for name in fields} == fields, url
+
+
+@pytest.mark.slow
+def test_incident_of_a_test_is_closed_again() -> None:
+    pagerduty = f"pagerduty://{KEY}@{KEY}"
+    urls = (pagerduty, f"{pagerduty}?action=trigger", f"opsgenie://{UUID}", *INCIDENTS, f"signl4://{KEY}")
+    mapped, fixed, opsgenie, *others = requests_for(
+        *((url, "info") for url in urls), id="test", severity="critical"
+    )
+    assert [json.loads(body)["event_action"] for _, _, body, _ in mapped] == ["trigger", "resolve"]
+    assert len(fixed) == 1
+    assert json.loads(opsgenie[0][2])["priority"] == "P1"
+    assert opsgenie[1][0].endswith("/test/close")
+    assert all(opened != closed for opened, closed in others)
+
+
+@pytest.mark.slow
 def test_webhook_of_discord_keeps_its_thread() -> None:
     hook = f"https://discord.com/api/webhooks/4174216298/{KEY}"
     urls = (
@@ -82,7 +120,7 @@ def test_webhook_of_discord_keeps_its_thread() -> None:
 def test_every_service_with_incidents_is_known_as_one() -> None:
     from apprise.plugins import N_MGR
 
-    from agent.alerts.apprising import incident_key
+    from agent.alerts.deliver.incidents import incident_key
     from agent.secrets.contact_url import INCIDENT_SERVICES
 
     schemes = [scheme for each in N_MGR.plugins() if incident_key(each) for scheme in each.schemas(each)]
@@ -189,6 +227,11 @@ def test_incident_counts_as_closed_only_after_a_successful_response(monkeypatch,
 
     monkeypatch.setattr(apprising.requests, "post", post)
     service = SimpleNamespace(
-        region_name="eu", alias="team/x", app_desc="", apikey="key", verify_certificate=True
+        region_name="eu",
+        alias="team/x",
+        app_desc="",
+        apikey="key",
+        verify_certificate=True,
+        request_timeout=30,
     )
     assert apprising.close_by_alias(service, "opsgenie", "note") == is_closed

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.alerts.deliver import notifiers
+from agent.alerts.deliver.sessions import STORE_PREFIX
 from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.route.receivers import Receiver, ReceiverProblem, Receivers
 from agent.spec.alert_rules import AlertRule, needs_of
@@ -73,7 +74,7 @@ async def test_connection_that_hangs_is_known_to_have_sent_nothing(monkeypatch):
 )
 @virtual_time
 async def test_failure_of_the_sending_process_is_reported_without_the_url(monkeypatch, output, failure):
-    monkeypatch.setattr(notifiers, "_process", AsyncMock(return_value=(1, output)))
+    monkeypatch.setattr(notifiers, "_process", AsyncMock(return_value=(1, [output, f"{STORE_PREFIX}token"])))
     assert await attempt(CHAT) == failure
 
 
@@ -174,3 +175,12 @@ async def test_killed_program_has_failed_with_its_last_line(monkeypatch):
     monkeypatch.setattr(notifiers, "run_to_end", AsyncMock(return_value=(None, "first\n last \n\n")))
     monkeypatch.setattr(notifiers, "status_of", lambda end: -9)
     assert await attempt(Receiver("run", program=("page",))) == SendFailure("page exited with -9: last")
+
+
+@virtual_time
+async def test_sending_process_gets_the_severity_and_the_host(monkeypatch):
+    send = AsyncMock()
+    monkeypatch.setattr(notifiers, "_by_apprise", send)
+    await attempt(CHAT, replace(NOTIFICATION, severity="warning", fields={"id": "x", "node": "db-1"}))
+    [request] = send.call_args.args
+    assert (request.severity, request.host) == ("warning", "db-1")

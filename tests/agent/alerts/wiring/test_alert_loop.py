@@ -277,3 +277,11 @@ async def test_notifier_that_loses_its_role_while_storing_an_alert_does_not_send
     cluster.rows["disks"] = [disk(1)]
     assert await cluster.routes() == []
     assert host.events == ["alert.firing"]
+
+
+@virtual_time
+async def test_notification_has_the_severity_of_its_rule(cluster):
+    await cluster.start(rule("disk", "disks state:full", severity="warning"))
+    cluster.rows["disks"] = [disk(2)]
+    [(_, notification)] = await cluster.notifications()
+    assert (notification.severity, notification.fields["node"]) == ("warning", "n2")

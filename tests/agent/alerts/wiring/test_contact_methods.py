@@ -36,6 +36,19 @@ async def test_doctor_fails_for_an_invalid_contact_file_but_not_for_an_absent_ho
 
 
 @virtual_time
+async def test_doctor_names_a_stored_telegram_contact_without_a_chat_once(cluster, hosts):
+    for host in hosts:
+        host.secrets.value = lambda each: b"tgram://123:secret" + (b"/45" if each.sha256 == "a" else b"")
+    reports = [await host.contact_methods.own_contacts(Query()) for host in hosts]
+    listing = Listing([])
+    listing.notes = [Note(f"n{at}", text) for at, report in enumerate(reports, 1) for text in report.notes]
+    hosts[0].contact_methods.contacts = AsyncMock(return_value=listing)
+    [failure] = (row["text"] for row in await hosts[0].contact_methods.doctor_checks() if row["ok"] is False)
+    assert failure.startswith("on n1, n2, n3, contact b: the Telegram URL has no chat id")
+    assert "secret" not in failure
+
+
+@virtual_time
 async def test_contact_is_in_error_if_no_responding_host_has_its_current_url(cluster, hosts):
     hosts[0].secrets.has = lambda each: each.sha256 == "b"
     hosts[1].secrets.contacts = {"a": replace(contact("a"), at_ms=1)}
