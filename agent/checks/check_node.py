@@ -20,7 +20,7 @@ from agent.checks.outbox import VIEW, Item, Outbox, Update
 from agent.checks.own_probes import OwnProbes
 from agent.checks.probers import Host, Owners, Roster, Target
 from agent.checks.reports import HostView, Runs
-from agent.core.lists.checks import DOWN, ListedCheck
+from agent.core.lists.checks import DOWN, UNKNOWN, ListedCheck
 from agent.core.lists.listing import Query
 from agent.spec.check_rules import COUNT, every_ms
 from agent.spec.spec_file import CheckSpec
@@ -56,6 +56,7 @@ class Stored(msgspec.Struct, omit_defaults=True):
     histories: dict[str, History] = {}
     runs: dict[str, dict[str, Runs]] = {}
     views: dict[str, HostView] = {}
+    down_commands: frozenset[str] = frozenset()
 
 
 class Work(NamedTuple):
@@ -84,6 +85,9 @@ class CheckNode:
         self.own = OwnProbes()
         self.commands: OwnCommands | None = None
         """None until this host has a command check to run."""
+        self._down_commands = frozenset[str]()
+        """Names of the command checks whose last run on this host was down, not counting possible crashes. Saved to
+        disk, so that a restart doesn't turn a crash into a recovery."""
         self.views: dict[str, HostView] = {}
         self.is_aggregator = False
         self.has_wrong_clock = False
@@ -109,6 +113,7 @@ class CheckNode:
 
     def set_checks(self, checks: Iterable[CheckSpec], now: Now) -> None:
         self.aggregator.set_checks(checks, now)
+        self._down_commands = self._down_commands.intersection(self.aggregator.statuses)
         self._outboxes.clear()  # resend all: peers may have dropped data that arrived before their spec
         self._prune_due_s = now.s + SWEEP_S
         self._plan_again(now.s)
@@ -240,12 +245,23 @@ class CheckNode:
     def finish_command(self, check: CheckSpec, outcome: Outcome | None, now_s: float) -> None:
         """Records a command's run, and queues the result for the aggregators. An unchanged state is batched."""
         assert self.commands is not None
+        if outcome is not None and outcome.may_have_crashed and check.name in self._down_commands:
+            # As a warning, this run would resolve the alert without any evidence of a recovery.
+            logger.debug("check %s: a possible crash after `down` counts as unknown", check.name)
+            outcome = outcome._replace(state=UNKNOWN)
         result = self.commands.finish(check.name, outcome, now_s)
-        if result is None:
+        if outcome is None or result is None:
             return
+        if not outcome.may_have_crashed:
+            self._remember_down(check.name, is_down=outcome.state == DOWN)
         self.aggregator.put_command_result(check.name, self._me, result, now_s)
         wait_s = min(SEND_WITHIN_S, every_ms(check) / 1000 / 4) if result.since_ms else 0.0
         self._queue_for_aggregators(("command", check.name, ""), now_s + wait_s)
+
+    def _remember_down(self, name: str, *, is_down: bool) -> None:
+        before = self._down_commands
+        self._down_commands = before | {name} if is_down else before - {name}
+        self.has_unsaved_runs |= self._down_commands != before
 
     def _queue_for_aggregators(self, item: Item, due_s: float) -> None:
         for outbox in self._outboxes.values():
@@ -474,6 +490,7 @@ class CheckNode:
             for host, runs in by_host.items():
                 self.aggregator.put_runs(name, host, runs, first_hand=False)
         self.views = stored.views | self.views
+        self._down_commands = stored.down_commands
 
     def stored(self, *, whole: bool, now: Now) -> Stored:
         """Returns the data to save: everything if `whole`, else the job runs and the histories changed since the last
@@ -486,7 +503,7 @@ class CheckNode:
         for name, history in aggregator.removed.histories.items():
             if whole or name in aggregator.unsaved:
                 histories[name] = history
-        return Stored(histories, aggregator.runs, self.views if whole else {})
+        return Stored(histories, aggregator.runs, self.views if whole else {}, self._down_commands)
 
 
 def _needed_hosts(status: CheckStatus) -> tuple[str, ...]:

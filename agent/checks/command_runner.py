@@ -17,7 +17,7 @@ from agent.checks.own_commands import Outcome
 from agent.core.lists.checks import DOWN, UNKNOWN, UP, WARNING
 from agent.core.quantities import duration_text
 from agent.process.host_text import host_text
-from agent.process.masking import Source
+from agent.process.masking import Source, without_first_line
 from agent.process.process_id import ProcessEnd, any_of_groups, end_of
 from agent.process.program import Account, Program
 from agent.process.run_program import START_ERRORS, Child, start_program
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_USER = "nobody"
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-HEAD_BYTES = 4096
+KEPT_BYTES = 4096
 CHUNK_BYTES = 64 * 1024
 BURST_BYTES = 1024 * 1024
 READ_PAUSE_S = 0.01
@@ -74,6 +74,9 @@ class CommandRunner:
             lifeline.attach(child.pid)
             end = await _wait_and_kill(child, timeout_ms(check) / 1000)
             took_ms = round((time.monotonic() - started_s) * 1000, 1)
+            if end is not None and end.status == 1 and stdout.is_blank() and not stderr.is_blank():
+                # An interpreter prints its error last, after the stack trace.
+                return Outcome(WARNING, stderr.last_line(), took_ms, may_have_crashed=True)
             line = stdout.first_line() or stderr.first_line()
 
         if end is not None and end.status in _STATES:
@@ -103,11 +106,13 @@ class _Lifeline:
 
 
 class _OutputPipe:
-    """A pipe that keeps the start of a command's output, and discards the rest at a limited rate."""
+    """A pipe that keeps the start and the end of a command's output, and discards the rest at a limited rate."""
 
     def __init__(self, account: Account | None) -> None:
         self._loop = asyncio.get_running_loop()
         self._head = b""
+        self._tail = b""
+        self._total_bytes = 0
         self._pause: asyncio.TimerHandle | None = None
         self._read_fd, self.write_fd = os.pipe()
         os.set_blocking(self._read_fd, False)
@@ -123,7 +128,7 @@ class _OutputPipe:
 
     def _on_readable(self) -> None:
         self._read()
-        if len(self._head) == HEAD_BYTES:
+        if len(self._head) == KEPT_BYTES:
             with contextlib.suppress(OSError):  # A larger pipe lets a verbose command finish in time.
                 fcntl.fcntl(self._read_fd, fcntl.F_SETPIPE_SZ, BURST_BYTES)
         self._loop.remove_reader(self._read_fd)
@@ -135,16 +140,30 @@ class _OutputPipe:
                 chunk = os.read(self._read_fd, CHUNK_BYTES)
             except BlockingIOError:
                 return
-            self._head += chunk[: HEAD_BYTES - len(self._head)]
+            self._head += chunk[: KEPT_BYTES - len(self._head)]
+            self._tail = (self._tail + chunk)[-KEPT_BYTES:]
+            self._total_bytes += len(chunk)
+
+    def is_blank(self) -> bool:
+        self._read()
+        return not self._head.strip() and not self._tail.strip()
 
     def first_line(self) -> str:
         """Returns the first line that isn't blank, without performance data and secrets."""
         self._read()
         line, newline, _ = self._head.lstrip().partition(b"\n")
-        is_truncated = not newline and len(self._head) == HEAD_BYTES
+        is_truncated = not newline and len(self._head) == KEPT_BYTES
         # A secret may have a vertical bar, so the performance data is removed last.
         quoted = quote_line(Source.COMMAND_CHECK, host_text(line), is_truncated=is_truncated)
         return quoted.partition("|")[0].rstrip()
+
+    def last_line(self) -> str:
+        """Returns the last line that isn't blank, without secrets; the first line if the last one is too long."""
+        self._read()
+        is_truncated = self._total_bytes > len(self._tail)
+        whole_lines = without_first_line(self._tail) if is_truncated else self._tail
+        line = whole_lines.rstrip().rpartition(b"\n")[2].lstrip()
+        return quote_line(Source.COMMAND_CHECK, host_text(line)) or self.first_line()
 
     def close(self) -> None:
         if self._pause is not None:

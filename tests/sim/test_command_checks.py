@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
@@ -17,6 +19,7 @@ from tests.sim.checks.world import World
 
 QUEUE = CheckSpec(name="queue", command=["check_mailq"], on="node=n2,n3", every="10s")
 SHOP = CheckSpec(name="shop", url="http://10.0.0.9/", every="10s")
+CRASH = Outcome("warning", "KeyError: 'size'", may_have_crashed=True)
 
 
 class Watched:
@@ -41,7 +44,8 @@ class Watched:
         return [title.removeprefix("a: ") for title in titles]
 
     def exits(self, **states: str) -> None:
-        self.world.outcomes |= {host: Outcome(state, state.upper()) for host, state in states.items()}
+        for host, state in states.items():
+            self.world.outcomes[host] = CRASH if state == "crash" else Outcome(state, state.upper())
 
 
 @pytest.mark.parametrize(
@@ -89,6 +93,69 @@ def test_each_host_notifies_separately_and_a_warning_does_not() -> None:
     watched.exits(n3="up")
     assert watched.titles() == ["over: check failed: queue on n3"]
     assert watched.world.probed == {("n2", "queue"), ("n3", "queue")}
+
+
+def test_crash_of_a_failing_command_is_unknown_and_sends_no_recovery() -> None:
+    watched = Watched()
+    watched.exits(n2="down", n3="crash")
+    assert watched.titles(40) == ["check failed: queue on n2"]
+    watched.exits(n2="crash")
+    assert watched.titles(40) == []
+    results = watched.world.rows()["queue"].results
+    assert [(each.state, each.detail) for each in results] == [
+        ("unknown", CRASH.detail),
+        ("warning", CRASH.detail),
+    ]
+    watched.exits(n2="warning")
+    assert watched.titles(40) == ["over: check failed: queue on n2"]
+
+
+def play(seed: int) -> None:
+    """Plays random results, restarts and edits. The state and the notifications must follow the manual's table."""
+    rng = random.Random(seed)
+    watched = Watched(replace(QUEUE, failures=rng.choice((1, 2))))
+    world = watched.world
+    last_other_result = "up"
+    is_firing = False
+    log = []
+    for _ in range(8):
+        result = rng.choice(("down", "down", "crash", "crash", "crash", "up", "warning", "unknown"))
+        event = rng.choice(("nothing", "restart", "edit"))
+        log.append((event, result))
+        watched.exits(n2=result)
+        if event == "restart":
+            for host in rng.sample(list(world.machines), rng.randint(1, 3)):
+                world.kill(host)
+                world.start(host)
+        elif event == "edit":
+            world.apply(replace(world.checks[0], command=["check_mailq", str(len(log))]))
+        titles = watched.titles(70)
+
+        if result == "crash":
+            state = "unknown" if last_other_result == "down" else "warning"
+        else:
+            state = last_other_result = result
+        assert world.rows()["queue"].state == state, (seed, log)
+        expected = []
+        if state == "down" and not is_firing:
+            expected = ["check failed: queue on n2"]
+            is_firing = True
+        elif state in ("up", "warning") and is_firing:
+            expected = ["over: check failed: queue on n2"]
+            is_firing = False
+        assert titles == expected, (seed, log)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_notifications_follow_results_through_crashes_restarts_and_edits(seed: int) -> None:
+    play(seed)
+
+
+@pytest.mark.soak
+def test_notifications_follow_results_in_many_more_histories(rng: random.Random) -> None:
+    for _ in range(100):
+        play(rng.getrandbits(32))
 
 
 @pytest.mark.slow

@@ -50,6 +50,23 @@ def test_exit_status_and_first_line_give_the_outcome(script: str, state: str, de
     assert run("sh", "-c", script)[:2] == (state, detail)
 
 
+@pytest.mark.parametrize(
+    ("script", "may_have_crashed", "detail"),
+    [
+        (r"printf 'Traceback\n  line 1\nTypeError: a | b\n\n' >&2; exit 1", True, "TypeError: a | b"),
+        ("echo; seq 5000 >&2; echo password=hunter2 >&2; exit 1", True, "password=•••"),
+        ("echo first >&2; printf %09000d 1 >&2; exit 1", True, "first"),
+        ("echo '| n=3'; echo noise >&2; exit 1", False, "noise"),
+        ("exit 1", False, "exit status 1"),
+    ],
+)
+def test_exit_1_with_only_stderr_is_a_warning_with_the_last_line(
+    script: str, may_have_crashed: bool, detail: str
+) -> None:
+    outcome = run("sh", "-c", script)
+    assert (outcome.state, outcome.may_have_crashed, outcome.detail) == ("warning", may_have_crashed, detail)
+
+
 def test_binary_output_is_short_and_printable() -> None:
     detail = run("sh", "-c", r"printf 'a\377\000'; printf %09000d 1").detail
     assert detail.isprintable() and len(detail) == 200
