@@ -10,15 +10,17 @@ import os
 import pwd
 import signal
 import time
+from collections.abc import Collection
 from functools import partial
 
 from agent.checks.heartbeat_runs import quote_line
 from agent.checks.own_commands import Outcome
 from agent.core.lists.checks import DOWN, UNKNOWN, UP, WARNING
 from agent.core.quantities import duration_text
+from agent.process.descendants import MARK, is_running
 from agent.process.host_text import host_text
 from agent.process.masking import Source, without_first_line
-from agent.process.process_id import ProcessEnd, any_of_groups, end_of
+from agent.process.process_id import ProcessEnd, ProcessId, end_of
 from agent.process.program import Account, Program
 from agent.process.run_program import START_ERRORS, Child, start_program
 from agent.process.system.path_calls import call_on_path
@@ -35,31 +37,30 @@ BURST_BYTES = 1024 * 1024
 READ_PAUSE_S = 0.01
 """Pause after reading up to BURST_BYTES, so that a flood of output blocks the command and not the agent."""
 KILL_WAITS_S = (0.05, 0.25, 1.0)
-"""Delays between the tests of whether a killed process group has ended."""
+"""Delays between the tests of whether killed processes have ended."""
 _STATES: dict[int | None, str] = {0: UP, 1: WARNING, 2: DOWN, 3: UNKNOWN}
 
 
 class CommandRunner:
-    """Runs commands so that no process of a run's group outlives the run."""
+    """Runs commands so that no process of a run outlives the run."""
 
     def __init__(self) -> None:
-        self._stuck_groups: dict[str, int] = {}
-        """Process groups that survived SIGKILL, as on a hung network mount, by check name."""
+        self._killed: dict[str, set[ProcessId]] = {}
+        """Processes of the last run that timed out, by check name. They survive SIGKILL on a hung network mount."""
 
     async def run(self, check: CheckSpec) -> Outcome:
         """Runs a check's command once. Cancellation kills the command."""
-        stuck_group = self._stuck_groups.get(check.name)
-        if stuck_group is not None and not await _has_group_ended(stuck_group):
-            logger.debug("check %s: skipped, because process group %s still exists", check.name, stuck_group)
-            return Outcome(
-                DOWN, f"an earlier run timed out and can't be killed (process group {stuck_group})"
-            )
-        self._stuck_groups.pop(check.name, None)
+        survivor = await _find_survivor(self._killed.get(check.name, ()))
+        if survivor is not None:
+            logger.debug("check %s: skipped, because process %s still exists", check.name, survivor.pid)
+            return Outcome(DOWN, f"an earlier run timed out and can't be killed (pid {survivor.pid})")
+        self._killed.pop(check.name, None)
 
+        mark = os.urandom(8).hex()
         with contextlib.ExitStack() as stack:
             try:
                 # Looking up a user may block on a directory server.
-                program = await call_on_path("/etc/passwd", partial(_program, check))
+                program = await call_on_path("/etc/passwd", partial(_program, check, mark))
                 stdout = stack.enter_context(contextlib.closing(_OutputPipe(program.account)))
                 stderr = stack.enter_context(contextlib.closing(_OutputPipe(program.account)))
                 lifeline = stack.enter_context(contextlib.closing(_Lifeline()))
@@ -72,8 +73,11 @@ class CommandRunner:
                 logger.debug("check %s: can't start: %s", check.name, type(error).__name__)
                 return Outcome(DOWN, quote_line(Source.COMMAND_CHECK, _start_failure(check, error)))
             lifeline.attach(child.pid)
-            end = await _wait_and_kill(child, timeout_ms(check) / 1000)
-            took_ms = round((time.monotonic() - started_s) * 1000, 1)
+            try:
+                end = await _wait_for_end(child, timeout_ms(check) / 1000)
+                took_ms = round((time.monotonic() - started_s) * 1000, 1)
+            finally:
+                killed = await child.kill_with_descendants(mark)
             if end is not None and end.status == 1 and stdout.is_blank() and not stderr.is_blank():
                 # An interpreter prints its error last, after the stack trace.
                 return Outcome(WARNING, stderr.last_line(), took_ms, may_have_crashed=True)
@@ -81,8 +85,8 @@ class CommandRunner:
 
         if end is not None and end.status in _STATES:
             return Outcome(_STATES[end.status], line or end.words(), took_ms)
-        if end is None and not await _has_group_ended(child.pid):
-            self._stuck_groups[check.name] = child.pid
+        if end is None:
+            self._killed[check.name] = killed
         cause = f"timed out after {duration_text(timeout_ms(check))}" if end is None else end.words()
         logger.debug("check %s: %s", check.name, cause)
         return Outcome(DOWN, f"{cause}: {line}" if line else cause, took_ms)
@@ -173,32 +177,34 @@ class _OutputPipe:
         os.close(self.write_fd)
 
 
-async def _wait_and_kill(child: Child, timeout_s: float) -> ProcessEnd | None:
-    """Waits for a process, then kills what remains of its group. Returns None after a timeout."""
+async def _wait_for_end(child: Child, timeout_s: float) -> ProcessEnd | None:
+    """Waits for a process without reaping it. Returns None after a timeout."""
+    loop = asyncio.get_running_loop()
     ended = asyncio.Event()
-    asyncio.get_running_loop().add_reader(child.pidfd, ended.set)
+    loop.add_reader(child.pidfd, ended.set)
     try:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await ended.wait()
-        # If only the agent was stalled, the process has ended by now, and its result counts.
-        return end_of(child.pidfd, reap=False)
     finally:
-        child.kill()
+        loop.remove_reader(child.pidfd)
+    # If only the agent was stalled, the process has ended by now, and its result counts.
+    return end_of(child.pidfd, reap=False)
 
 
-async def _has_group_ended(group: int) -> bool:
+async def _find_survivor(killed: Collection[ProcessId]) -> ProcessId | None:
+    """Returns a killed process that still runs after a short wait, or None."""
     for delay_s in KILL_WAITS_S:
+        if not any(map(is_running, killed)):
+            return None
         await asyncio.sleep(delay_s)
-        if not await asyncio.to_thread(any_of_groups, [group]):
-            return True
-    return False
+    return next(filter(is_running, killed), None)
 
 
-def _program(check: CheckSpec) -> Program:
+def _program(check: CheckSpec, mark: str) -> Program:
     """Returns a check's command with its user and a minimal environment. Blocks; raises ValueError for a bad user."""
     user = _find_user(check.user or DEFAULT_USER)
-    env = {"PATH": os.environ.get("PATH", DEFAULT_PATH), "LANG": "C.UTF-8"}
+    env = {"PATH": os.environ.get("PATH", DEFAULT_PATH), "LANG": "C.UTF-8", MARK: mark}
     inherited = ["TZ"]
     account = None
     if user is None or user.pw_uid == os.geteuid():

@@ -15,9 +15,10 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from agent.process.descendants import kill_descendants
 from agent.process.host_text import host_text
 from agent.process.machine import machine
-from agent.process.process_id import ProcessEnd, end_of, signal_group
+from agent.process.process_id import ProcessEnd, ProcessId, end_of, signal_group
 from agent.process.program import Program
 from agent.process.system.path_calls import call_on_path
 
@@ -43,6 +44,13 @@ class Child(NamedTuple):
         """Kills the process with its whole group, and releases it."""
         signal_group(self.pidfd, self.pid, "", signal.SIGKILL)
         release_process(asyncio.get_running_loop(), self.pidfd)
+
+    async def kill_with_descendants(self, mark: str | None = None) -> set[ProcessId]:
+        """Like `kill`, but also kills the processes that left the group. Returns all processes that still ran."""
+        try:
+            return await asyncio.to_thread(kill_descendants, self.pid, mark)
+        finally:
+            self.kill()
 
 
 async def start_program(
@@ -132,8 +140,8 @@ async def run_to_end(
 ) -> tuple[ProcessEnd, str]:
     """Runs a program with the input `given`. Returns its end, and the last `keep_bytes` of its output with its errors.
 
-    Raises one of START_ERRORS, or TimeoutError. After a timeout or a cancellation its whole process group is
-    killed; with `end_group` also after its normal end."""
+    Raises one of START_ERRORS, or TimeoutError. A timeout kills the program with its descendants. A cancellation
+    kills its process group; with `end_group` so does its normal end."""
     loop = asyncio.get_running_loop()
     output = bytearray()
     with contextlib.ExitStack() as ours:
@@ -153,6 +161,10 @@ async def run_to_end(
         try:
             async with asyncio.timeout(timeout_s):
                 await ended.wait()
+        except TimeoutError:
+            logger.debug("killing program %s after its timeout", program.words[0])
+            await child.kill_with_descendants()
+            raise
         except BaseException as error:
             logger.debug("killing program %s after %s", program.words[0], type(error).__name__)
             child.kill()

@@ -103,10 +103,17 @@ def test_background_child_neither_delays_nor_outlives_the_run() -> None:
     wait_until(lambda: not any_of_groups([group]), "the group has ended")
 
 
-def test_cancellation_kills_the_group(tmp_path: Path) -> None:
+def test_child_in_a_new_session_does_not_outlive_the_run() -> None:
+    group = int(run("sh", "-c", "echo $(setsid sh -c 'sleep 600 >&2 & echo $$')").detail)
+    wait_until(lambda: not any_of_groups([group]), "the new session has ended")
+
+
+@pytest.mark.parametrize("prefix", ["", "setsid", "env -i setsid"])
+def test_cancellation_kills_the_children(tmp_path: Path, prefix: str) -> None:
     file = tmp_path / "pid"
     file.touch()
-    check = spec("sh", "-c", f"trap '' TERM; sleep 600 & echo $$ >{file}; wait")
+    child = f"sleep 600 & cut -d ' ' -f 5 /proc/self/stat >{file}; wait"
+    check = spec("sh", "-c", f"trap '' TERM; {prefix} sh -c \"{child}\" & wait")
 
     async def start_and_cancel() -> None:
         task = asyncio.create_task(CommandRunner().run(check))
@@ -117,6 +124,19 @@ def test_cancellation_kills_the_group(tmp_path: Path) -> None:
     asyncio.run(start_and_cancel())
 
 
+def test_timeout_kills_children_outside_the_group_but_no_other_run() -> None:
+    script = "setsid sleep 600 & a=$!; env -i timeout 600 sleep 600 & echo $a $!; wait"
+
+    async def run_both() -> None:
+        other = asyncio.create_task(CommandRunner().run(spec("sleep", "600")))
+        outcome = await CommandRunner().run(spec("sh", "-c", script, timeout="1s"))
+        groups = [int(word) for word in outcome.detail.split()[-2:]]
+        await async_wait_until(lambda: not any_of_groups(groups), "the children have ended")
+        assert not other.done()
+
+    asyncio.run(run_both())
+
+
 def test_command_dies_with_its_agent() -> None:
     script = """
 import os
@@ -124,7 +144,7 @@ from tests.agent.checks.test_command_runner import command_runner, run
 async def crash(child, timeout_s):
     print(child.pid, flush=True)
     os._exit(0)
-command_runner._wait_and_kill = crash
+command_runner._wait_for_end = crash
 run("sleep", "600")
 """
     group = int(subprocess.check_output([sys.executable, "-c", script], cwd=Path(__file__).parents[3]))
@@ -134,10 +154,10 @@ run("sleep", "600")
 def test_unkillable_run_blocks_the_next_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     runner = CommandRunner()
     monkeypatch.setattr(command_runner, "KILL_WAITS_S", (0,))
-    monkeypatch.setattr(command_runner, "any_of_groups", lambda groups: True)
+    monkeypatch.setattr(command_runner, "is_running", lambda process: True)
     asyncio.run(runner.run(spec("sleep", "600", timeout="100ms")))
     assert "can't be killed" in asyncio.run(runner.run(spec("true"))).detail
-    monkeypatch.setattr(command_runner, "any_of_groups", lambda groups: False)
+    monkeypatch.setattr(command_runner, "is_running", lambda process: False)
     assert asyncio.run(runner.run(spec("true"))).state == "up"
 
 

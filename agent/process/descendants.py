@@ -1,0 +1,71 @@
+"""Kills the processes that a program has started, including those that left its process group.
+
+`timeout`, `sudo` and `setsid` all start their child in a new group or session, which a signal to the group misses.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+
+from agent.process.process_id import ProcessId, boot_id, environment_of, pidfd_of, pids, signal_one, stat_of
+
+logger = logging.getLogger(__name__)
+
+MARK = "QD_CHECK_RUN"
+"""Environment variable that identifies the processes of one run, even after their parent has exited."""
+SCANS_MAX = 5
+"""Limits the repeated scans for processes that were forked between a scan and the kill."""
+
+
+def kill_descendants(leader: int, mark: str | None = None) -> set[ProcessId]:
+    """Kills a session's processes, those whose MARK is `mark`, and the descendants of both. Returns them. Blocks.
+
+    `leader` leads the session. The caller must not have reaped that process, so that its pid can't have been reused."""
+    killed: set[ProcessId] = set()
+    for _ in range(SCANS_MAX):
+        found = _find_descendants(leader, mark) - killed
+        if not found:
+            break
+        logger.debug("killing %d processes of the program with pid %d", len(found), leader)
+        for process in found:
+            _kill(process)
+        killed |= found
+    return killed
+
+
+def is_running(process: ProcessId) -> bool:
+    """Returns True if a process exists and is no zombie."""
+    stat = stat_of(process.pid)
+    return stat is not None and stat.start == process.start and stat.state != "Z"
+
+
+def _find_descendants(leader: int, mark: str | None) -> set[ProcessId]:
+    leader_stat = stat_of(leader)
+    if leader_stat is None:
+        return set()
+    children: dict[int, list[ProcessId]] = {}
+    waiting = []
+    for pid in pids():
+        stat = stat_of(pid)
+        # An older process is no descendant, so its environment needn't be read.
+        if stat is None or stat.state == "Z" or stat.start < leader_stat.start:
+            continue
+        process = ProcessId(pid, stat.start, boot_id())
+        children.setdefault(stat.parent, []).append(process)
+        if stat.session == leader or (mark is not None and environment_of(pid).get(MARK) == mark):
+            waiting.append(process)
+    found = set()
+    while waiting:
+        process = waiting.pop()
+        found.add(process)
+        waiting += children.pop(process.pid, ())
+    return found
+
+
+def _kill(process: ProcessId) -> None:
+    pidfd = pidfd_of(process)
+    if pidfd is not None:
+        signal_one(pidfd, signal.SIGKILL)
+        os.close(pidfd)
