@@ -192,7 +192,7 @@ class RemoteCommand:
         """Waits until the command has ended."""
         pause_s, began = POLL_MIN_S, time.monotonic()
         while self.ending is None:
-            lives = self._monitor_pid() is not None  # first: a monitor writes the end before its own
+            lives = self.monitor_pid() is not None  # first: a monitor writes the end before its own
             self.ending = self._read_ending()
             if self.ending is None and not lives:
                 self.ending = Ending(None, False, wall_ms(), _monitor_error(self.folder))
@@ -229,14 +229,14 @@ class RemoteCommand:
     def terminate(self) -> None:
         """Ends the command with its whole process group, at the latest after `monitor.TERMINATE_TIMEOUT_S`. After a normal
         end background processes are left alone."""
-        if self.ending is None and (pid := self._monitor_pid()) is not None:
+        if self.ending is None and (pid := self.monitor_pid()) is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)
 
     def delete(self) -> None:
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def _monitor_pid(self) -> int | None:
+    def monitor_pid(self) -> int | None:
         """Returns the pid of the monitor, which locks its file while it lives; None if it has ended."""
         try:
             with (self.folder / monitor.MONITOR).open("rb") as file:

@@ -32,6 +32,7 @@ from discovery.links import Link
 if TYPE_CHECKING:  # loaded when it is first needed
     from agent.exec.remote_command import Ending, RemoteCommand
 
+FOLDER = "commands"
 RUNNING_MAX = 64
 ENDED_MAX = 64
 KEPT_S = 60.0
@@ -48,7 +49,7 @@ class RunningCommands:
         self._context = context
         self._processor = processor
         self._life = life
-        self._folder = context.place.path / "commands"
+        self._folder = context.place.path / FOLDER
         self._spare_folder = context.spare_folder
         self._tasks = Tasks("commands", expected=(Refused,))
         self._commands: dict[str, RemoteCommand] = {}
@@ -60,8 +61,7 @@ class RunningCommands:
 
     def adopt(self) -> None:
         """Finds the commands that an earlier agent started, and deletes what is left of others."""
-        spare = self._spare_folder.glob("*") if self._spare_folder else ()
-        for folder in sorted([*self._folder.glob("*"), *spare]):
+        for folder in command_folders(self._context):
             with contained("commands"):
                 from agent.exec.remote_command import RemoteCommand
 
@@ -193,6 +193,12 @@ class RunningCommands:
         self._ends.pop(op_id, None)
         self._abandoned.discard(op_id)
         self._detached.discard(op_id)
+
+
+def command_folders(context: NodeContext) -> list[Path]:
+    """Returns the folder of each command that operators have started on this node and that is still kept. Blocks."""
+    spare = context.spare_folder.glob("*") if context.spare_folder else ()
+    return sorted([*(context.place.path / FOLDER).glob("*"), *spare])
 
 
 def keep_last_lines(context: NodeContext, command: RemoteCommand) -> None:

@@ -243,7 +243,7 @@ class HostTurn:
         stops_daemons = args.drain and bool(self._engine.daemons.names())
         if args.patch is not None or stops_daemons:
             # An upgrade or a drain can stop the database that a backup is reading.
-            await self._wait_for_blockers(RunningTasks().blockers, "not started")
+            await self._wait_for_blockers(RunningTasks(self._context).blockers, "not started")
         await self._wait_for_earlier_hosts(job)
         # A retry keeps the first attempt's baseline, so that damage from that attempt still counts.
         has_baseline = self.state.services is not None
@@ -376,7 +376,7 @@ class HostTurn:
         if patch is not None and job.args.reboot != "never":
             await self._wait(patch.scan_stale_units, CHECK_S)
             if patch.restartable:
-                await self._wait_for_blockers(RunningTasks().blockers, "services not restarted")
+                await self._wait_for_blockers(RunningTasks(self._context).blockers, "services not restarted")
             await patch.restart_units(self.save)
         return "check"
 
@@ -474,7 +474,7 @@ class HostTurn:
         raise failure
 
     async def _wait_until_safe_to_reboot(self) -> None:
-        tasks = RunningTasks()
+        tasks = RunningTasks(self._context)
 
         async def find_blockers() -> list[str]:
             return [*await reboot_blockers(), *await tasks.blockers()]

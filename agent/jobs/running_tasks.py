@@ -1,4 +1,5 @@
-"""Finds the running tasks that a job could break: oneshot units, services of timers, and jobs of cron and at.
+"""Finds the running tasks that a job could break: oneshot units, services of timers, jobs of cron and at, and commands
+that were started over ssh or by `qd run`.
 
 Timers and cron also start daemons. These never finish, so a reboot must not wait for them.
 """
@@ -13,6 +14,9 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from agent.context.node_context import NodeContext
+from agent.exec.remote_command import RemoteCommand
+from agent.exec.running_commands import command_folders
 from agent.host.services.process_table import (
     Process,
     age_ms,
@@ -24,6 +28,7 @@ from agent.host.services.process_table import (
 )
 from agent.host.services.systemd_dbus import SystemdConnection, UnitRow, find_buses, open_systemd
 from agent.host.services.unit_details import is_repeating
+from agent.jobs.ssh_commands import SshCommands
 from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
@@ -48,7 +53,7 @@ Processes = Mapping[int, Process]
 
 
 class Task(NamedTuple):
-    """One run of a unit or cron job."""
+    """One run of a unit, cron job or command."""
 
     key: str
     """Identifies the task across runs: the unit's name, or the command line."""
@@ -59,16 +64,18 @@ class Task(NamedTuple):
 
 
 class RunningTasks:
-    """Tracks the cron jobs and oneshot units that must finish before an upgrade or reboot. Only the first observed
-    run of each task counts: a task that runs back to back would otherwise block every reboot."""
+    """Tracks the tasks that must finish before an upgrade or reboot. Only the first observed run of each task counts:
+    a task that runs back to back would otherwise block every reboot."""
 
-    def __init__(self) -> None:
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._ssh_commands = SshCommands()
         self._first_runs: dict[str, set[int]] = {}
 
     async def blockers(self) -> list[str]:
         """Returns a label for each task that has yet to finish."""
         processes = await asyncio.to_thread(scan_processes)
-        tasks = await asyncio.to_thread(cron_tasks, processes)
+        tasks = await asyncio.to_thread(self._process_tasks, processes)
         try:
             tasks += await unit_tasks(processes)
         except Unreachable as error:
@@ -77,6 +84,25 @@ class RunningTasks:
         for task in tasks:
             self._first_runs.setdefault(task.key, {other.run for other in tasks if other.key == task.key})
         return [task.label for task in tasks if task.run in self._first_runs[task.key]]
+
+    def _process_tasks(self, processes: Processes) -> list[Task]:
+        """Returns the tasks that are no units. Blocks."""
+        names = {pid: program_name(pid) for pid in processes}
+        origins = {job: f"{names[job.parent]} job" for job in _cron_jobs(processes, names)}
+        origins |= dict.fromkeys(self._ssh_commands.working(processes, names), "ssh command")
+        origins |= dict.fromkeys(_operator_commands(self._context, processes), "qd run")
+        tasks = []
+        for process, origin in origins.items():
+            tree = process_tree(processes, process.pid)
+            if _is_daemon_by_age(process) or _waits_for_reboot(tree):
+                logger.debug("process %d (%s) wouldn't finish before a reboot", process.pid, origin)
+                continue
+            programs = (names[each.pid] for each in tree if names[each.pid] not in ("sh", "bash"))
+            program = next(programs, names[process.pid])
+            tasks.append(
+                Task(command_of(process.pid), process.pid, f"{program} ({origin}, pid {process.pid})")
+            )
+        return tasks
 
 
 async def unit_tasks(processes: Processes) -> list[Task]:
@@ -138,10 +164,9 @@ async def _repeats(manager: SystemdConnection, timer: str) -> bool:
     return is_repeating(calendar, monotonic)
 
 
-def cron_tasks(processes: Processes) -> list[Task]:
-    """Returns the running jobs of cron, anacron and at, outside containers. Blocks."""
-    names = {pid: program_name(pid) for pid in processes}
-    tasks = []
+def _cron_jobs(processes: Processes, names: Mapping[int, str]) -> list[Process]:
+    """Returns the first process of each job of cron, anacron and at, outside containers."""
+    jobs = []
     for process in processes.values():
         is_job = names.get(process.parent) in SCHEDULERS and names[process.pid] not in SCHEDULERS
         if not is_job or process.container is not None:
@@ -150,17 +175,18 @@ def cron_tasks(processes: Processes) -> list[Task]:
         is_zombie = process.private + process.shared == 0
         if is_zombie or names[process.pid] == "sendmail":
             continue
-        if _is_daemon_by_age(process) or _is_reboot_entry(process, processes, names):
+        if _is_reboot_entry(process, processes, names):
             logger.debug("process %d of cron counts as a daemon", process.pid)
             continue
-        tree = process_tree(processes, process.pid)
-        if _waits_for_reboot(tree):
-            continue
-        programs = (names[each.pid] for each in tree if names[each.pid] not in ("sh", "bash"))
-        program = next(programs, names[process.pid])
-        label = f"{program} ({names[process.parent]} job, pid {process.pid})"
-        tasks.append(Task(command_of(process.pid), process.pid, label))
-    return tasks
+        jobs.append(process)
+    return jobs
+
+
+def _operator_commands(context: NodeContext, processes: Processes) -> list[Process]:
+    """Returns the first process of each running command of `qd run` and `qd copy --then`. Blocks."""
+    commands = filter(None, map(RemoteCommand.find, command_folders(context)))
+    monitors = {command.monitor_pid() for command in commands}
+    return [process for process in processes.values() if process.parent in monitors]
 
 
 def program_name(pid: int) -> str:

@@ -1,17 +1,20 @@
-"""Tests which units and cron jobs a reboot waits for."""
+"""Tests which units, cron jobs and commands a reboot waits for."""
 
 import asyncio
 import contextlib
 import os
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace as Fake
 
+import psutil
 import pytest
 
 from agent.host.services.process_table import Process
 from agent.host.services.systemd_dbus import Bus, UnitRow
-from agent.jobs import running_tasks
+from agent.jobs import running_tasks, ssh_commands
 from agent.jobs.running_tasks import RunningTasks, program_name
+from agent.jobs.ssh_commands import has_terminal, written_bytes
 from discovery.errors import Refused, Unreachable
 
 AGENT_PID = 999
@@ -45,7 +48,10 @@ class System:
         self.processes = {}
         self.commands = {}
         self.error = None
-        self.tasks = RunningTasks()
+        self.monitors = []
+        self.terminals = set()
+        self.written = {}
+        self.tasks = RunningTasks(None)
         self.spawn(1, 0, "systemd", HOUR_S)
         self.spawn(2, 1, "cron", HOUR_S - 20)
 
@@ -82,14 +88,19 @@ def system(monkeypatch):
         "scan_processes": lambda: made.processes,
         "command_of": made.commands.get,
         "command_matches": lambda pid, pattern: bool(pattern.search(made.commands[pid])),
-        "program_name": lambda pid: made.commands[pid].split()[0],
+        "program_name": lambda pid: made.commands[pid].split()[0].rstrip(":"),
         "age_ms": lambda start: -start * 1000,
         "find_buses": made.buses,
         "open_systemd": lambda bus: contextlib.nullcontext(made),
         "os": Fake(getpid=lambda: AGENT_PID),
+        "command_folders": lambda context: made.monitors,
+        "RemoteCommand": Fake(find=lambda pid: Fake(monitor_pid=lambda: pid)),
     }
     for name, fake in fakes.items():
         monkeypatch.setattr(running_tasks, name, fake)
+    monkeypatch.setattr(ssh_commands, "command_matches", fakes["command_matches"])
+    monkeypatch.setattr(ssh_commands, "has_terminal", made.terminals.__contains__)
+    monkeypatch.setattr(ssh_commands, "written_bytes", lambda tree: made.written.get(tree[0].pid, 0))
     return made
 
 
@@ -211,4 +222,73 @@ def test_script_does_not_block_while_its_child_runs_the_rollout(system):
     system.spawn(5, 4, "qd patches")
     assert system.blockers() == ["qd (cron job, pid 4)", "nightly.service (still running)"]
     system.spawn(5, 4, "qd patch")
+    assert system.blockers() == []
+
+
+def log_in(system, command, server="sshd", **fields):
+    system.spawn(10, 1, "sshd: listener")
+    system.spawn(11, 10, f"{server}: backup@notty")
+    system.spawn(12, 11, command, **fields)
+
+
+@pytest.mark.parametrize("server", ["sshd", "sshd-session", "dropbear"])
+def test_backup_that_is_pulled_over_ssh_blocks_unless_it_has_a_terminal(system, server):
+    log_in(system, "bash -c rsync --server --sender", server)
+    system.spawn(13, 12, "rsync --server --sender", session=12)
+    assert system.blockers() == ["rsync (ssh command, pid 12)"]
+    system.terminals.add(12)
+    assert system.blockers() == []
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        {"age_s": 24 * HOUR_S},
+        {"container": "abc"},
+        {"command": "qd reboot web-1"},
+        {"command": "run-parts /etc/update-motd.d", "session": 11},
+    ],
+)
+def test_ssh_command_that_is_no_task_does_not_block(system, command):
+    log_in(system, **{"command": "rsync"} | command)
+    assert system.blockers() == []
+
+
+@pytest.mark.parametrize("command", ["bash", "cat", "sftp-server", "sshd: backup@internal-sftp"])
+@pytest.mark.parametrize(("written", "blocks"), [(200, False), (10**6, True), (None, True)])
+def test_ssh_command_that_waits_for_its_client_blocks_only_once_it_is_used(system, command, written, blocks):
+    log_in(system, command)
+    system.written[12] = written
+    assert bool(system.blockers()) == blocks
+
+
+@pytest.mark.parametrize(
+    ("written", "used_s", "blocks"), [(100, 0.01, False), (10**5, 0, True), (0, 2, True)]
+)
+def test_ssh_command_blocks_until_it_has_been_idle_for_five_minutes(system, clock, written, used_s, blocks):
+    for minute in range(10):
+        log_in(system, "tar", used_s=minute * used_s)
+        system.written[12] = minute * written
+        assert bool(system.blockers()) == (blocks or minute < 5)
+        clock.advance(61)
+
+
+def test_terminal_and_output_of_a_process_are_read_from_proc():
+    pid = int(subprocess.run(["sh", "-c", "echo $$"], capture_output=True, check=True).stdout)
+    own = Process(os.getpid(), *[0] * 7, None, None)
+    before = written_bytes([own, own._replace(pid=pid)])
+    subprocess.run(["head", "-c", "100000", "/dev/zero"], stdout=subprocess.DEVNULL, check=True)
+    assert written_bytes([own]) >= before + 100_000
+    assert has_terminal(os.getpid()) == (psutil.Process().terminal() is not None)
+    assert not has_terminal(pid)
+
+
+def test_command_of_qd_run_blocks_unless_it_runs_the_rollout(system):
+    system.monitors = [20, None]
+    system.spawn(20, 1, "python command_monitor.py")
+    system.spawn(21, 20, "pg_dump --password secret")
+    system.spawn(30, 1, "python command_monitor.py")
+    system.spawn(31, 30, "command of no operator")
+    assert system.blockers() == ["pg_dump (qd run, pid 21)"]
+    system.spawn(21, 20, "qd reboot web-1")
     assert system.blockers() == []
