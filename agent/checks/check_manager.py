@@ -42,6 +42,7 @@ from discovery.swim import Swim
 if TYPE_CHECKING:
     from agent.checks.check_methods import CheckMethods
     from agent.checks.heartbeat_inbox import HeartbeatInbox
+    from agent.checks.own_commands import OwnCommands
     from agent.checks.ping_inbox import PingInbox
     from agent.checks.reports import Runs
 
@@ -232,6 +233,23 @@ class CheckManager:
     async def probe_again(self, names: Collection[str]) -> dict[str, str]:
         """Probes the named checks immediately. Returns the error of each failed check, by name."""
         return {} if self._running is None or not names else await self._running.probe_again(names)
+
+    def passing_commands(self) -> list[str]:
+        """Returns the names of the command checks whose last run on this host was up or a warning."""
+        commands = self._own_commands()
+        return [] if commands is None else commands.passing()
+
+    def failing_commands(self, names: Collection[str]) -> dict[str, str]:
+        """Returns the output of the named command checks that are down or unknown on this host, by name."""
+        commands = self._own_commands()
+        return {} if commands is None else commands.failing(names)
+
+    async def run_commands_again(self, names: Collection[str]) -> dict[str, str]:
+        """Runs the named command checks on this host immediately. Returns the output of each failed run, by name."""
+        return {} if self._running is None or not names else await self._running.run_commands_again(names)
+
+    def _own_commands(self) -> OwnCommands | None:
+        return None if self._running is None else self._running.loop.node.commands
 
     # --- methods
 

@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 AGGREGATOR_TIMEOUT_S = 3.0
 """Timeout of a request to an aggregator, which may first test whether some hosts are alive."""
 RESPONSE_TIMEOUT_S = 5.0
+COMMAND_POLL_S = 0.1
 _decode_update = msgspec.msgpack.Decoder(Update).decode
 
 
@@ -160,6 +161,20 @@ class CheckMethods:
             if not row.get("ok"):
                 errors[str(row.get("name"))] = f"from {host}: {row.get('detail')}"
         return errors
+
+    async def run_commands_again(self, names: Collection[str]) -> dict[str, str]:
+        """Runs the named command checks on this host immediately. Returns the output of each failed run, by name.
+
+        The check's own schedule starts the run, so that runs never overlap and each result counts."""
+        self.loop.turn()  # just after a boot, the commands may not have been assigned yet
+        commands = self.loop.node.commands
+        if commands is None:
+            return {}
+        deadline_s = now().s + commands.request_runs(names, now().s) + RESPONSE_TIMEOUT_S
+        self.loop.turn()
+        while not commands.have_outcomes(names) and now().s < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(COMMAND_POLL_S)
+        return commands.failed_runs(names)
 
     async def _current_probers(self, names: Collection[str]) -> set[str]:
         """Returns the ids of the hosts whose results currently decide the state of the named checks."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import zlib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from math import inf
 from typing import NamedTuple
 
@@ -22,6 +22,8 @@ RUNNING_MAX = 32
 START_SPACING_S = 0.1
 """Delay between the first runs of new checks, so that they don't all start at once."""
 _WORST_FIRST = (DOWN, UNKNOWN, WARNING, UP)
+_PASSING = (UP, WARNING)
+"""The states that pass the health gate of a job."""
 
 
 class Outcome(NamedTuple):
@@ -47,6 +49,11 @@ class _Assignment:
         self.check = check
         self.stamp = command_stamp(check)
         self.due_s = due_s
+        self.started_s = -inf
+        self.outcome: Outcome | None = None
+        """The outcome of the latest run; None before the first, and while a requested run hasn't ended."""
+        self.requested_s = -inf
+        """Time of the latest request for an immediate run."""
         self._state = PENDING
         self._since_s = due_s
         self._streaks = Counter[str]()
@@ -54,6 +61,8 @@ class _Assignment:
 
     def count(self, outcome: Outcome, now_s: float) -> CommandResult:
         """Adds a run. The state improves at once, but worsens only after `failures` consecutive runs."""
+        if self.started_s >= self.requested_s:
+            self.outcome = outcome
         for state in _WORST_FIRST:
             if _WORST_FIRST.index(outcome.state) <= _WORST_FIRST.index(state):
                 self._streaks[state] += 1
@@ -114,6 +123,7 @@ class OwnCommands:
         due = sorted((each for each in idle if each.due_s <= now_s), key=lambda each: each.due_s)
         starting = due[: RUNNING_MAX - len(self._running)]
         for assignment in starting:
+            assignment.started_s = now_s
             assignment.due_s = now_s + every_ms(assignment.check) / 1000
             self._running[assignment.check.name] = assignment
         return [assignment.check for assignment in starting]
@@ -130,3 +140,42 @@ class OwnCommands:
         result = assignment.count(outcome, now_s)
         self.results[name] = (result, now_s)
         return result
+
+    # --- for the health gate of a job
+
+    def passing(self) -> list[str]:
+        """Returns the names of the checks whose latest run was up or a warning."""
+        outcomes = {name: each.outcome for name, each in self._assignments.items()}
+        return [name for name, outcome in outcomes.items() if outcome and outcome.state in _PASSING]
+
+    def failing(self, names: Collection[str]) -> dict[str, str]:
+        """Returns the output of the named checks that are down or unknown, with their `failures` threshold applied."""
+        results = {name: self.results[name][0] for name in names if name in self.results}
+        return {name: result.detail for name, result in results.items() if result.state in (DOWN, UNKNOWN)}
+
+    def request_runs(self, names: Collection[str], now_s: float) -> float:
+        """Makes the named checks due. Returns the seconds that they may need, including a run that is under way."""
+        longest_s = 0.0
+        for assignment in self._named(names).values():
+            assignment.due_s = now_s
+            assignment.requested_s = now_s
+            assignment.outcome = None
+            longest_s = max(longest_s, 2 * timeout_ms(assignment.check) / 1000)
+        return longest_s
+
+    def have_outcomes(self, names: Collection[str]) -> bool:
+        return all(each.outcome is not None for each in self._named(names).values())
+
+    def failed_runs(self, names: Collection[str]) -> dict[str, str]:
+        """Returns the output of the named checks whose latest run failed or hasn't ended."""
+        failed = {}
+        for name, assignment in self._named(names).items():
+            if assignment.outcome is None:
+                failed[name] = "no result yet"
+            elif assignment.outcome.state not in _PASSING:
+                failed[name] = assignment.outcome.detail
+        return failed
+
+    def _named(self, names: Collection[str]) -> dict[str, _Assignment]:
+        """Returns the assignments of the named checks, except for checks that this host no longer runs."""
+        return {name: self._assignments[name] for name in names if name in self._assignments}

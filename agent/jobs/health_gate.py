@@ -17,6 +17,7 @@ from agent.host.services.failing import STABLE_RUN_MS
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import Service
 from agent.host.services.unit_lifetime import Lifetime
+from agent.jobs.failed_baseline import add_failed_baseline
 from agent.jobs.gate_conditions import (
     HEALTHY_VALUES,
     NAMES_MAX,
@@ -87,10 +88,14 @@ class HealthGate:
         copies_elsewhere = _count_daemons(responses, 0, None, STABLE_RUN_MS)
         state.daemons = {name: copies_elsewhere[name] for name in daemons}
         state.checks = checks
+        state.commands = self._checks.passing_commands()
         # Manually started services, which a reboot won't start again.
         state.by_hand = sorted(service.name for service in seen if service.by_hand)
-        state.support_units = [name for name in support_units if not self._is_ignored_unit(name)]
+        state.support_units = support_units
         _record_services(state, active, lifetimes)
+        if state.failed_turn is not None:
+            add_failed_baseline(state, state.failed_turn, seen)
+        state.support_units = [name for name in state.support_units if not self._is_ignored_unit(name)]
         return []
 
     def _is_ignored_unit(self, name: str) -> bool:
@@ -100,6 +105,11 @@ class HealthGate:
         """Returns the services and daemons of this host that are in a worse state than before the job."""
         seen, unread = await scan_services(self._services, state.services or ())
         return unread or await _compare_with_baseline(state, seen, settle_ms)
+
+    async def unmet_since_turn(self, state: TurnState, settle_ms: int) -> list[UnmetCondition]:
+        """Returns the regressions of this host after its turn. Command checks run only on their own schedule."""
+        failing = _failing_checks(self._checks.failing_commands(state.commands))
+        return await self.unmet_locally(state, settle_ms) + failing
 
     async def unmet(self, state: TurnState, settle_ms: int, batch: Collection[str]) -> list[UnmetCondition]:
         """Returns the local services that the job left worse, and the daemons with fewer healthy copies in the
@@ -130,9 +140,10 @@ class HealthGate:
         return self._services.adopted_units()
 
     async def failing_checks(self, state: TurnState) -> list[UnmetCondition]:
-        """Probes the checks that were up before the job again, and returns the failing checks."""
-        failed = await self._checks.probe_again(state.checks)
-        return [UnmetCondition(f"check {name}", f"failing ({why})") for name, why in failed.items()]
+        """Probes or runs the checks that passed before the job again, and returns the failing checks."""
+        errors = await self._checks.probe_again(state.checks)
+        errors |= await self._checks.run_commands_again(state.commands)
+        return _failing_checks(errors)
 
     async def stopped_manual_services(self, state: TurnState) -> list[str]:
         """Returns the manually started services that ran before the job and no longer run."""
@@ -183,6 +194,10 @@ class HealthGate:
         return await self._fanout.ask(others, DAEMONS.own_method, Query(), LIST_DAEMONS_TIMEOUT_S)
 
 
+def _failing_checks(errors: Mapping[str, str]) -> list[UnmetCondition]:
+    return [UnmetCondition(f"check {name}", f"failing ({error})") for name, error in errors.items()]
+
+
 def _count_daemons(
     responses: Responses[OwnListResponse], settle_ms: int, turn_ms: int | None, crashed_ms: int = 0
 ) -> Counter[str]:
@@ -229,6 +244,8 @@ def _record_services(
         state.services.append(service.key)
         if lifetime == "may_exit":
             state.may_exit.append(service.key)
+        if service.enabled:
+            state.enabled.append(service.key)
         if service.by_hand:
             state.not_at_boot.append(service.key)
         is_healthy = service.health_check is None or service.health_check.status == "healthy"

@@ -192,6 +192,8 @@ class HostTurn:
         # The reason isn't logged, because it can quote a program's output.
         logger.debug("job %s: stage %s failed (result code %s)", self.state.job, self.state.stage, result)
         end = f"; it stays drained until `qd resume {self._context.name}`" if self._is_drained else ""
+        if self.state.failed_turn is not None and self.state.stage == "check":
+            end = f"; it must also recover from the failed job {self.state.failed_turn.job}{end}"
         if self.state.restarted:
             end = f"; restarted: {some_names(self.state.restarted, 3)[: REASON_CHARS // 5]}{end}"
         if self.state.packages:
@@ -234,24 +236,28 @@ class HostTurn:
         if args.reboot == "always":
             # Fails before the drain if this agent may not reboot.
             await find_reboot_command(self._context.settings.reboot_command)
+        skip_reason = None
         if args.patch is not None:
             skip_reason = await self._prepare_patch(job, args.patch)
-            if skip_reason is not None:
-                return self._skip(skip_reason)
         elif not args.argv and args.reboot == "needed" and await reboot_reason() is None:
-            return self._skip("no reboot is needed")
+            skip_reason = "no reboot is needed"
+        if skip_reason is not None:
+            return await self._skip(job, skip_reason)
         stops_daemons = args.drain and bool(self._engine.daemons.names())
         if args.patch is not None or stops_daemons:
             # An upgrade or a drain can stop the database that a backup is reading.
             await self._wait_for_blockers(RunningTasks(self._context).blockers, "not started")
         await self._wait_for_earlier_hosts(job)
+        await self._record_baseline(job)
+        self._stop_if_cancelled()
+        return "drain" if args.drain else self._stage_after_drain(job)
+
+    async def _record_baseline(self, job: Job) -> None:
         # A retry keeps the first attempt's baseline, so that damage from that attempt still counts.
         has_baseline = self.state.services is not None
         if not has_baseline:
             await self._wait(lambda: self._health.record_baseline(self.state, self._batch(job)), CHECK_S)
             self.save()
-        self._stop_if_cancelled()
-        return "drain" if args.drain else self._stage_after_drain(job)
 
     async def _wait_for_earlier_hosts(self, job: Job) -> None:
         """Waits until the hosts that have finished the job are healthy, so that delayed damage doesn't spread."""
@@ -317,9 +323,12 @@ class HostTurn:
         wanted = job.args.reboot
         return wanted == "always" or (wanted == "needed" and await reboot_reason() is not None)
 
-    def _skip(self, reason: str) -> Stage:
-        """Returns the next stage for a host with nothing to do: `done`, or `check` if an earlier attempt changed it."""
+    async def _skip(self, job: Job, reason: str) -> Stage:
+        """Returns the next stage for a host with nothing to do: `done`, or `check` if an earlier attempt or a failed
+        job changed the host."""
         logger.debug("job %s: nothing to do: %s", self.state.job, reason)
+        if self.state.failed_turn is not None and self.state.left_out is None:
+            await self._record_baseline(job)
         has_baseline = self.state.services is not None
         return "check" if has_baseline else self._end(reason)
 

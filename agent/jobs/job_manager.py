@@ -464,11 +464,16 @@ class JobManager:
 
     def _store_new_attempt(self, job_id: str, attempt: int, previous: HostTurn | None) -> HostTurn:
         """Saves the initial state of this host's attempt at a job. Raises Refused if the write fails."""
-        from agent.jobs.turn_state import COMMAND_FOLDER, TurnState, delete_old_turns
+        from agent.jobs.failed_baseline import find_failed_turn
+        from agent.jobs.turn_state import COMMAND_FOLDER, TurnState, delete_old_turns, stored_turns
 
         delete_old_turns(self.folder, TURNS_KEPT)
         shutil.rmtree(self.folder / job_id / COMMAND_FOLDER, ignore_errors=True)
-        before = TurnState(job=job_id, began_ms=0) if previous is None else previous.state
+        if previous is None:
+            failed_turn = find_failed_turn(job_id, self.jobs(), stored_turns(self.folder))
+            before = TurnState(job=job_id, began_ms=0, failed_turn=failed_turn)
+        else:
+            before = previous.state
         turn = self._build_turn(before.next_attempt(attempt, wall_ms()))
         try:
             turn.save()
@@ -485,12 +490,12 @@ class JobManager:
             raise Refused("role", f"the job needs role admin, {operator.comment} has {operator.role}")
 
     async def unmet(self, job_id: str) -> list[UnmetCondition]:
-        """Returns the services of this host that are in a worse state than before the given job."""
+        """Returns the services and command checks of this host that are in a worse state than before the given job."""
         job = self.jobs().get(job_id)
         known = self._known_turn(job_id)
         if job is None or known is None or known.state.services is None:
             return []
-        return await self._health().unmet_locally(known.state, job.args.settling_ms)
+        return await self._health().unmet_since_turn(known.state, job.args.settling_ms)
 
     def _known_turn(self, job_id: str) -> HostTurn | None:
         """Returns this host's part of a job, from memory or disk; None if this host hasn't begun the job."""

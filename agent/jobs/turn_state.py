@@ -32,13 +32,17 @@ class TurnState(msgspec.Struct, kw_only=True):
     ports: dict[str, list[int]] = {}
     """TCP ports on which each service and daemon listened before the job, by `KIND:NAME`."""
     checks: list[str] = []
-    """Monitoring checks that were up before the job."""
+    """URL checks that were up before the job."""
+    commands: list[str] = []
+    """Command checks that passed on this host before the job."""
     by_hand: list[str] = []
     """Manually started services that ran before the job, and that a reboot won't start again."""
     may_exit: list[str] = []
     """Entries of `services` that may end without an error: oneshots, and services that exit when idle."""
     not_at_boot: list[str] = []
     """Entries of `services` that are not configured to start at boot."""
+    enabled: list[str] = []
+    """Entries of `services` that were enabled."""
     healthy: list[str] = []
     """Containers in `services` that were healthy or had no health check."""
     namespace_owners: dict[str, str] = {}
@@ -47,6 +51,8 @@ class TurnState(msgspec.Struct, kw_only=True):
     """systemd mounts, sockets, timers and paths that were active before the job."""
     baseline_boot: str = ""
     """The kernel's boot id when the pre-job state of the services was recorded."""
+    failed_turn: TurnState | None = None
+    """This host's turn in an earlier job that did the same work and failed. Its baseline is added to this turn's."""
     gate_from_ms: int | None = None
     """Time at which the health gate first ran in this attempt."""
     drained: bool = False
@@ -91,13 +97,16 @@ class TurnState(msgspec.Struct, kw_only=True):
             daemons=self.daemons,
             ports=self.ports,
             checks=self.checks,
+            commands=self.commands,
             by_hand=self.by_hand,
             may_exit=self.may_exit,
             not_at_boot=self.not_at_boot,
+            enabled=self.enabled,
             healthy=self.healthy,
             namespace_owners=self.namespace_owners,
             support_units=self.support_units,
             baseline_boot=self.baseline_boot,
+            failed_turn=self.failed_turn,
             drained=self.drained,
             packages=self.packages,
             kernel=self.kernel,

@@ -7,6 +7,8 @@ starts it again.
 from __future__ import annotations
 
 import json
+import os
+import pwd
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -189,6 +191,34 @@ def test_job_does_not_wait_for_a_daemon_that_was_between_two_crashes(hosts: Host
     assert fleet.qd("apply", str(spec)).returncode == 0
     wait_until(lambda: len(fleet.agents["a"].of("daemon.started")) == 2, "it runs again")
     job = hosts.start("run", "--rolling", "a", "--", "touch", str(end))
+    assert job.result().returncode == 0
+
+
+@pytest.mark.soak
+def test_reboot_waits_for_qd_run_and_the_next_host_for_a_command_check(hosts: Hosts, tmp_path: Path) -> None:
+    hosts.boot("a", "b")
+    fleet = hosts.fleet
+    spec = tmp_path / "spec.toml"
+    started = tmp_path / "started"
+    broken = tmp_path / "broken"
+    user = pwd.getpwuid(os.geteuid()).pw_name
+    spec.write_text(
+        f'[[check]]\nname = "app"\ncommand = ["sh", "-c", "test ! -e {broken} || exit 2"]\n'
+        f'on = "node=a"\nuser = "{user}"\nevery = "1h"\n'
+    )
+    assert fleet.qd("apply", str(spec), "--yes").returncode == 0
+    wait_until(lambda: [row["state"] for row in fleet.qd_json("checks")] == ["up"], "the check is up")
+    script = f"touch {started}; until test -e {broken}; do sleep 0.05; done"
+    command = hosts.start("run", "a", "--", "sh", "-c", script)
+    wait_until(started.exists, "the command runs")
+
+    job = hosts.start("reboot", "a", "b", "--yes", "--settle", "1s")
+    wait_until(lambda: "(qd run, pid " in str(fleet.qd_json("jobs")), "the reboot waits")
+    broken.touch()
+    assert command.result().returncode == 0
+    wait_until(lambda: "check app failing (exit status 2" in str(hosts.job("b")), "the gate waits", 90)
+    assert hosts.rebooted == ["a"]
+    broken.unlink()
     assert job.result().returncode == 0
 
 

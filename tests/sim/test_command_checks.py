@@ -75,6 +75,33 @@ def test_runs_never_overlap_even_after_an_edit() -> None:
     assert own.finish("queue", Outcome("up", ""), 101) is None and own.start_due(101)
 
 
+def test_run_that_a_job_requests_starts_after_the_run_under_way() -> None:
+    own = OwnCommands()
+    own.assign([QUEUE], 0)
+    own.start_due(0)
+    own.request_runs(["queue", "removed"], 1)
+    assert not own.start_due(1)
+    own.finish("queue", Outcome("up", "from before the job"), 2)
+    assert not own.have_outcomes(["queue"]) and own.failed_runs(["queue"]) == {"queue": "no result yet"}
+    assert own.start_due(2) == [QUEUE]
+    own.finish("queue", Outcome("down", "broken"), 3)
+    assert own.have_outcomes(["queue", "removed"])
+    assert own.failed_runs(["queue", "removed"]) == {"queue": "broken"}
+
+
+@pytest.mark.parametrize(
+    ("state", "passes"), [("up", True), ("warning", True), ("unknown", False), ("down", False)]
+)
+def test_only_up_and_warning_pass_the_gate_of_a_job(state: str, passes: bool) -> None:
+    own = OwnCommands()
+    own.assign([replace(QUEUE, failures=1)], 0)
+    own.start_due(0)
+    assert own.passing() == []
+    own.finish("queue", Outcome(state, "text"), 0)
+    assert own.passing() == (["queue"] if passes else [])
+    assert own.failing(["queue"]) == own.failed_runs(["queue"]) == ({} if passes else {"queue": "text"})
+
+
 def test_limited_host_is_not_eligible() -> None:
     verdict = command_verdict(QUEUE, Roster([Host(id=2, name="n2", limited=True)]), [])
     assert verdict.state == "unknown" and "max_role" in verdict.reason

@@ -87,6 +87,9 @@ class FakeHealth:
     async def unmet_locally(self, state, settle_ms):
         return await self._host.ask("services", settle_ms)
 
+    async def unmet_since_turn(self, state, settle_ms):
+        return await self.unmet_locally(state, settle_ms)
+
     async def unmet(self, state, settle_ms, batch):
         return await self._host.ask("daemons", settle_ms, list(batch))
 

@@ -35,6 +35,10 @@ from tests.needs import needs
 WEB = Service(kind="daemon", name="web", state="running", enabled=True)
 
 
+def no_checks(up=()):
+    return Mock(up_urls=AsyncMock(return_value=up if up is None else list(up)), passing_commands=list)
+
+
 def host_with(*services):
     return Mock(observe=AsyncMock(return_value=Report(services)), is_ignored=lambda service: False)
 
@@ -73,7 +77,7 @@ def test_silent_systemd_blocks_the_gate_before_and_after_a_turn(
 def test_nothing_is_noted_before_a_turn_until_all_have_answered(silent, up, text) -> None:
     services = host_with(WEB)
     fanout = Mock(live_members=list, ask=AsyncMock(return_value=Responses(missing=Unanswered(silent))))
-    health = HealthGate(services, Mock(up_urls=AsyncMock(return_value=up)), fanout, str)
+    health = HealthGate(services, no_checks(up), fanout, str)
     state = TurnState(job="job", began_ms=0)
     assert unmet_text(asyncio.run(health.record_baseline(state, ()))) == text
     assert (state.services, state.daemons, state.checks) == ((None, {}, []) if text else ([], {"web": 0}, up))
@@ -93,7 +97,7 @@ class Peers:
 
 
 def gate_with(services, responses, checks=None):
-    checks = checks or Mock(up_urls=AsyncMock(return_value=[]))
+    checks = checks or no_checks()
     return HealthGate(host_with(*services), checks, Peers(responses), lambda id_: f"n{id_}")
 
 
@@ -178,12 +182,44 @@ def test_container_in_the_network_of_a_restarted_container_blocks_the_job(before
     )
 
 
-def test_checks_of_the_baseline_are_probed_again():
-    checks = Mock(probe_again=AsyncMock(return_value={"shop": "status 502"}))
-    state = TurnState(job="job", began_ms=0, checks=["blog", "shop"])
-    unmet = asyncio.run(gate_with([], {}, checks).failing_checks(state))
-    assert unmet_text(unmet) == "check shop failing (status 502)"
+def test_checks_of_the_baseline_are_probed_or_run_again():
+    checks = Mock(
+        probe_again=AsyncMock(return_value={"shop": "status 502"}),
+        run_commands_again=AsyncMock(return_value={"queue": "MAILQ 70"}),
+    )
+    state = TurnState(job="job", began_ms=0, checks=["blog", "shop"], commands=["queue"])
+    unmet = asyncio.run(gate_with([], {}, checks).failing_checks(state.next_attempt(1, 0)))
+    assert unmet_text(unmet) == "check shop failing (status 502); check queue failing (MAILQ 70)"
     checks.probe_again.assert_awaited_once_with(["blog", "shop"])
+    checks.run_commands_again.assert_awaited_once_with(["queue"])
+
+
+def test_finished_host_reports_a_command_check_that_has_failed_since():
+    checks = Mock(failing_commands=lambda names: dict.fromkeys(names, "MAILQ 70"))
+    state = TurnState(job="job", began_ms=0, commands=["queue"])
+    unmet = asyncio.run(gate_with([], {}, checks).unmet_since_turn(state, 1))
+    assert unmet_text(unmet) == "check queue failing (MAILQ 70)"
+
+
+def test_baseline_after_a_failed_turn_requires_what_that_turn_broke():
+    keys = ["container:app", "container:db", "container:removed"]
+    failed = TurnState(job="first", began_ms=0, services=keys, healthy=keys, ports={"container:app": [80]})
+    failed.daemons = {"web": 3, "removed": 1}
+    failed.checks = ["shop"]
+    failed.commands = ["queue"]
+    unhealthy = SimpleNamespace(status="unhealthy")
+    services = [
+        Service(kind="container", name="app", state="running"),
+        Service(kind="container", name="db", state="running", health_check=unhealthy),
+        Service(kind="container", name="never-ran", state="stopped", enabled=True),
+        msgspec.structs.replace(WEB, state="failed"),
+    ]
+    gate = gate_with(services, {})
+    state = TurnState(job="second", began_ms=0, failed_turn=failed)
+    asyncio.run(gate.record_baseline(state, ()))
+    unmet = asyncio.run(gate.unmet_locally(state, 1))
+    assert unmet_text(unmet) == "app not listening on port 80; db unhealthy; web not running"
+    assert (state.daemons, state.checks, state.commands) == ({"web": 0}, ["shop"], ["queue"])
 
 
 def test_failure_names_broken_copies_on_other_hosts():

@@ -221,6 +221,28 @@ def test_retry_with_nothing_to_install_still_has_to_pass_the_gate(mesh, host):
     assert mesh.row["state"] == "failed"
 
 
+def test_patch_after_a_failed_patch_stops_at_the_broken_host_until_it_recovers(mesh, host):
+    host.answers["services"] = DOWN
+    host.unit_states["nginx.service"] = "failed"
+    failed_job = mesh.play(PATCH, "a b")
+    host.plan = Plan()
+    for _ in range(2):
+        mesh.change(wanted="cancelled")
+        mesh.log.clear()
+        next_job = mesh.play(PATCH, "a b")
+        assert mesh.log == [("a", "prepare"), ("a", "scan"), ("a", "baseline"), ("a", "services")]
+        assert f"it must also recover from the failed job {failed_job}" in host.result["reason"]
+        failed_job = next_job
+
+    mesh.change(wanted="cancelled")
+    host.answers.clear()
+    mesh.play(PATCH, "a b")
+    assert mesh.row["state"] == "done"
+    host.log.clear()
+    mesh.play(PATCH, "a")
+    assert host.log == ["prepare", "scan"]
+
+
 @pytest.mark.parametrize(
     ("status", "plan", "errors", "remark"),
     [

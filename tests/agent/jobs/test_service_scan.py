@@ -22,7 +22,7 @@ from agent.jobs.health_gate import FRESH_PROBE_WAIT_MS, HealthGate
 from agent.jobs.turn_state import TurnState
 from discovery.errors import Refused, Unreachable
 from tests.agent.host.services.fake_engine import container_engine
-from tests.agent.jobs.test_health_gate import host_with
+from tests.agent.jobs.test_health_gate import host_with, no_checks
 from tests.agent.programs.test_adoption import run_scenario
 from tests.needs import needs
 
@@ -56,7 +56,7 @@ class Gate:
         services = HostServices(
             {"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None, ignored=ignored
         )
-        self.health = HealthGate(services, Mock(up_urls=AsyncMock(return_value=[])), Mock(), str)
+        self.health = HealthGate(services, no_checks(), Mock(), str)
         self.state = TurnState(job="job", began_ms=0)
 
     async def record_baseline(self):
@@ -129,6 +129,14 @@ def test_gate_requires_every_unit_but_the_documented_exceptions(socket_folder, m
         blocking = {condition.name for condition in await gate.health.unmet_locally(gate.state, 1)}
         assert blocking == {f"{name}.service" for name, (_, blocks) in UNITS.items() if outcome in blocks}
         assert await gate.health.stopped_manual_services(gate.state) == (named_by_dry_run if change else [])
+
+        if outcome == "failed":
+            systemd.units["nginx.service"].update(UnitFileState="disabled", WantedBy=[])
+            next_job = Gate(ignored=["ignor*", "mariadb*"])
+            next_job.state.failed_turn = gate.state
+            await next_job.record_baseline()
+            still_blocking = {each.name for each in await next_job.health.unmet_locally(next_job.state, 1)}
+            assert still_blocking == blocking - {"nginx.service", "mariadb.service"}
 
     run_scenario(socket_folder, monkeypatch, scenario)
 
