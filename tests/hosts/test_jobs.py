@@ -5,6 +5,8 @@ Somebody is logged in to each host before its reboot, and not after it. The late
 
 from __future__ import annotations
 
+import subprocess
+
 import pytest
 
 from tests.hosts.engines import FILES, IMAGE
@@ -49,6 +51,21 @@ def test_hosts_reboot_one_after_the_other_without_a_request_that_fails(operator:
     for host, boot in zip(hosts, boots, strict=True):
         assert host.ssh(BOOT_ID).stdout != boot
         assert host.ssh("test -e /patched").returncode == 0
+
+
+def test_reboot_waits_for_a_backup_over_ssh_but_not_for_an_idle_login(operator: Operator) -> None:
+    host = operator.network["web-1"]
+    boot = host.output(BOOT_ID)
+    # The backup can't finish before its output is read.
+    with subprocess.Popen(host.ssh_command("tar -cf - -C /usr bin"), stdout=subprocess.PIPE) as backup:
+        wait_until(lambda: host.ssh("pgrep -x tar").returncode == 0, "the backup runs")
+        operator.begin("reboot", "web-1", "--settle", "1s")
+        waits = "waiting for tar (ssh command"
+        wait_until(lambda: waits in operator.qd("jobs").stdout, "the job says for whom it waits", 60)
+        backup.communicate()
+    assert backup.returncode == 0
+    wait_until(lambda: operator.ask("jobs")[0]["state"] == "done", "the host has rebooted", 200)
+    assert host.output(BOOT_ID) != boot
 
 
 def test_next_host_waits_for_an_unhealthy_container_and_a_unit_that_is_not_enabled(
