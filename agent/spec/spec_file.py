@@ -348,7 +348,8 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     never_restart: Patterns = []
     """Units that patching never restarts: `["vault"]`."""
     back_within: str | int | float | None = None
-    """How long a host may stay offline after a shutdown before it counts as dead: at least `"5s"`, or `"never"`."""
+    """How long a host may stay offline after a shutdown before it counts as dead: at least `"5s"`, or `"never"`.
+    With `"never"`, a power cut or crash of the host doesn't alert."""
     disk_full: Annotated[float, Meta(ge=1, le=100)] | None = None
     """Percent of space at which a file system is `full`. Replaces the built-in space rule."""
 

@@ -219,7 +219,8 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         "back_within",
         parse.back_within,
         "How long this host may stay offline after a shutdown before it is declared dead (at least 5s). Use "
-        "`never` for a host that is switched off at night.",
+        "`never` for a host that is switched off or suspended at night; a power cut or crash of that host then "
+        "doesn't alert.",
         180_000,
         metavar="DURATION",
     ),
