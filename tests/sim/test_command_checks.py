@@ -145,8 +145,8 @@ def play(seed: int) -> None:
     last_other_result = "up"
     is_firing = False
     log = []
-    for _ in range(8):
-        result = rng.choice(("down", "down", "crash", "crash", "crash", "up", "warning", "unknown"))
+    for _ in range(12):
+        result = rng.choice(("down",) * 4 + ("crash",) * 5 + ("up", "warning", "unknown"))
         event = rng.choice(("nothing", "restart", "edit"))
         log.append((event, result))
         watched.exits(n2=result)
