@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import logging
 import os
+import syslog
 import time
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
@@ -93,6 +94,7 @@ class ManagerEntry(msgspec.Struct, frozen=True):
 
     at_us: int = msgspec.field(name="__MONOTONIC_TIMESTAMP")
     job_type: str = msgspec.field(name="JOB_TYPE", default="")
+    priority: int = msgspec.field(name="PRIORITY", default=syslog.LOG_INFO)
 
 
 def cause_from_journal(unit: UnitSnapshot, entries: Sequence[ManagerEntry]) -> Cause:
@@ -103,7 +105,9 @@ def cause_from_journal(unit: UnitSnapshot, entries: Sequence[ManagerEntry]) -> C
         return "requested"
     # The absence of a stop job proves nothing unless the journal was recording when the service ended.
     has_recorded_end = any(entry.at_us >= unit.ended_us - SAME_MOMENT_US for entry in recent)
-    return "itself" if has_recorded_end else "unknown"
+    # Jobs are logged at the level `info`. With `LogLevelMax=notice` or a like filter, only the failure is recorded.
+    has_recorded_jobs = bool(jobs) or any(entry.priority >= syslog.LOG_INFO for entry in recent)
+    return "itself" if has_recorded_end and has_recorded_jobs else "unknown"
 
 
 def cause_from_timestamps(unit: UnitSnapshot) -> Cause:
@@ -170,7 +174,7 @@ async def read_manager_entries(bus: Bus, name: str) -> list[ManagerEntry]:
     """Returns systemd's last entries about a unit in this boot; empty if the journal is unreadable. May time out."""
     uid = os.geteuid() if bus.uid is None else bus.uid
     matches = [f"USER_UNIT={name}", f"_UID={uid}"] if bus.own else [f"UNIT={name}", "_PID=1"]
-    lines = read_entries(("JOB_TYPE",), ["--boot", f"--lines={JOURNAL_ENTRIES}", *matches])
+    lines = read_entries(("JOB_TYPE", "PRIORITY"), ["--boot", f"--lines={JOURNAL_ENTRIES}", *matches])
     async with asyncio.timeout(JOURNAL_TIMEOUT_S), contextlib.aclosing(lines):
         try:
             return [msgspec.json.decode(raw, type=ManagerEntry, strict=False) async for raw in lines if raw]

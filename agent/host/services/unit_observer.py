@@ -66,6 +66,8 @@ class UnitObserver:
             return Observation("pending", reason=f"still {state}")
         if unit.has_job:
             return Observation("pending", reason="waiting for other units; see `systemctl list-jobs`")
+        if _is_finished_task(unit):
+            return Observation("released")
         if unit.sub == "exited":  # systemd keeps an init script active after its daemon has died
             return await self._ended(name, unit, known)
         return await self._classify_inactive(name, path, unit, known)
@@ -147,6 +149,11 @@ class UnitObserver:
         has_exited = unit.code == CLD_EXITED
         is_relevant = has_exited or names_a_fault(message)
         return Observation("ended", run_ms, with_message(_end_text(unit), message if is_relevant else ""))
+
+
+def _is_finished_task(unit: UnitSnapshot) -> bool:
+    """Returns True if the command of a `RemainAfterExit=yes` service has succeeded. A forking service is a daemon."""
+    return unit.sub == "exited" and unit.code == CLD_EXITED and unit.service_type != "forking"
 
 
 def _end_text(unit: UnitSnapshot) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import syslog
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -372,5 +373,33 @@ def test_timer_job_that_outlasts_its_interval_is_a_note(
         assert await host.failing() == {}
         host.systemd.becomes("app.timer", "inactive", UnitFileState="disabled")
         assert await host.notes() == {}
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("event", "failing"), [("stop", {}), ("exit", {APP: "exit status 143"})])
+def test_journal_without_info_messages_leaves_the_cause_to_the_timestamps(
+    play: Play, event: str, failing: dict[str, str]
+) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run()
+        getattr(host, event)(143)
+        host.journal[:] = [ManagerEntry(host.journal[-1].at_us, priority=syslog.LOG_WARNING)]
+        assert await host.failing() == failing
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("service_type", "code", "status", "failing"),
+    [("simple", 1, 0, {}), ("simple", 2, 15, {APP: "killed by SIGTERM"}), ("forking", 1, 0, EXITED)],
+)
+def test_long_task_that_remains_after_exit_may_succeed(
+    play: Play, service_type: str, code: int, status: int, failing: dict[str, str]
+) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run(Type=service_type, RemainAfterExit=True)
+        host.set(SubState="exited", MainPID=0, ExecMainCode=code, ExecMainStatus=status)
+        assert await host.failing() == failing
 
     play(scenario)
