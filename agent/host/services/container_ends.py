@@ -6,9 +6,9 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from agent.host.services.container_inspection import Container
 from agent.host.services.container_state import mapping, parse_time_ms
 from agent.host.services.container_units import ended_with_engine
-from agent.host.services.docker_api import DockerApi
 from agent.process.event_log import wall_ms
 
 logger = logging.getLogger(__name__)
@@ -21,8 +21,11 @@ SHUTDOWN_MS = 30_000
 KEPT_MAX = 100
 
 
-def is_meant_to_run(details: Mapping[str, object]) -> bool:
-    """Returns True for a Compose service, and for a container without a terminal that ran for at least ten minutes."""
+def is_meant_to_run(details: Mapping[str, object], *, is_established: bool = False) -> bool:
+    """Returns True for a Compose service, and for a container without a terminal that ran for at least ten minutes.
+
+    `is_established` means that a recent earlier run lasted that long.
+    """
     config = mapping(details.get("Config"))
     state = mapping(details.get("State"))
     labels = mapping(config.get("Labels"))
@@ -32,7 +35,7 @@ def is_meant_to_run(details: Mapping[str, object]) -> bool:
     ended_ms = parse_time_ms(state.get("FinishedAt")) or 0
     if config.get("Tty") or not started_ms:
         return False
-    return ended_ms - started_ms >= LONG_RUN_MS
+    return is_established or ended_ms - started_ms >= LONG_RUN_MS
 
 
 class WatchedEnds:
@@ -52,20 +55,37 @@ class WatchedEnds:
     def mark_engine_down(self, socket: Path) -> None:
         self._up_since_ms.pop(socket, None)
 
-    async def should_alert(self, engine: DockerApi, container_id: str, details: Mapping[str, object]) -> bool:
+    def was_observed(self, container: Container) -> bool:
+        """Returns True if a container's last exit happened while this agent process could read the engine."""
+        up_since_ms = self._up_since_ms.get(container.engine.socket)
+        return up_since_ms is not None and _ended_ms(container) >= up_since_ms
+
+    def has_alerted(self, container: Container) -> bool:
+        """Returns True if a container's last exit is stored as a failure."""
+        return _key(container) in self._known
+
+    async def should_alert(self, container: Container, *, is_established: bool) -> bool:
         """Returns True if the failure of a container without a restart policy should alert."""
-        ended_ms = parse_time_ms(mapping(details.get("State")).get("FinishedAt")) or 0
-        end = f"{container_id[:12]} {ended_ms}"
-        if end in self._known:
+        if self.has_alerted(container):
             return True
-        up_since_ms = self._up_since_ms.get(engine.socket)
-        was_observed = up_since_ms is not None and ended_ms >= up_since_ms
-        if not is_meant_to_run(details) or not was_observed:
+        if not is_meant_to_run(container.details, is_established=is_established):
             return False
-        if await ended_with_engine(engine, ended_ms):
-            return False
-        if wall_ms() - ended_ms >= SHUTDOWN_MS:
-            logger.debug("container %s was meant to keep running; storing its exit", container_id[:12])
-            self._known = [*self._known, end][-KEPT_MAX:]
+        return self.was_observed(container) and not await ended_with_engine(
+            container.engine, _ended_ms(container)
+        )
+
+    def record_alert(self, container: Container) -> None:
+        """Stores an exit that alerts, so that the alert survives a restart of the agent."""
+        is_settled = wall_ms() - _ended_ms(container) >= SHUTDOWN_MS
+        if is_settled and not self.has_alerted(container):
+            logger.debug("container %s was meant to keep running; storing its exit", container.name)
+            self._known = [*self._known, _key(container)][-KEPT_MAX:]
             self._store(self._known)
-        return True
+
+
+def _ended_ms(container: Container) -> int:
+    return parse_time_ms(container.state.get("FinishedAt")) or 0
+
+
+def _key(container: Container) -> str:
+    return f"{container.id[:12]} {_ended_ms(container)}"

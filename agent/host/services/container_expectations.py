@@ -58,7 +58,12 @@ class ExpectedContainers:
         return [with_verdict(row, verdicts.get(row.name)) for row in rows]
 
     def release(self, name: str) -> None:
-        self._expectations.release(self._source, name)
+        self._expectations.record_stop(self._source, name)
+
+    def is_established(self, name: str) -> bool:
+        """Returns True if a container is expected, or was until a recent stop."""
+        known = self._expectations.remembered(self._source).get(name)
+        return known is not None and known.is_established
 
     def forget(self) -> None:
         self._expectations.forget(self._source)
@@ -93,14 +98,14 @@ class ExpectedContainers:
             logger.debug("container %s stopped with its host, and stays remembered", row.name)
             return Observation("unknown")
         if not known.is_expected:
-            return Observation("released")
+            return _stopped(row)
         return await self._after_exit(container, row, rules)
 
     async def _after_exit(self, container: Container, row: Service, rules: BootRules) -> Observation:
         """Classifies an expected container that has exited since the boot."""
         engine = container.engine
         if container.policy not in (rules.policies or ()):
-            return Observation("released")
+            return _stopped(row)
         ended_ago_ms = row.since_ms or 0
         if ended_ago_ms < FIRST_CLEANUP_MS:  # this may be the first half of a restart
             self._recheck_in(FIRST_CLEANUP_MS - ended_ago_ms)
@@ -109,7 +114,11 @@ class ExpectedContainers:
             return Observation("unknown")
         if await ended_by_itself(container):
             return Observation("ended", reason="exited without a stop request, and was not restarted")
-        return Observation("released")
+        return _stopped(row)
+
+
+def _stopped(row: Service) -> Observation:
+    return Observation("stopped", down_ms=row.since_ms or 0)
 
 
 def _latest_run(container: Container, row: Service) -> Run | None:

@@ -346,9 +346,12 @@ class Containers:
         if error is not None and not self._stopped_by(row.name):
             return _with_start_error(row, error)
         if row.one_off and row.state == "failed":
-            if not await self._watched_ends.should_alert(engine, container.id, container.details):
+            is_established = self._expected_of(engine).is_established(row.name)
+            if not await self._watched_ends.should_alert(container, is_established=is_established):
                 return row
             row = msgspec.structs.replace(row, one_off=False)
+        if row.state == "failed":
+            self._watched_ends.record_alert(container)
         if row.health == "unhealthy":  # the reason already quotes the health check
             return row
         # A program that was killed without warning had no time to log a cause.

@@ -30,6 +30,7 @@ from agent.host.services.systemd_dbus import (
 from agent.host.services.unit_control import UnitControl, find_unit
 from agent.host.services.unit_crashes import UnitCrashes
 from agent.host.services.unit_details import UnitOutput, find_output
+from agent.host.services.unit_ends import monotonic_us
 from agent.host.services.unit_rows import UnitDescriber, with_installed_services
 from agent.process.machine import machine
 from agent.process.masking import Source, mask
@@ -255,7 +256,7 @@ class SystemdServices:
             verb = "restart"  # systemd ignores the start of an init script that it still considers active
         outcome = await self._control.control(verb, name, own_unit, node)
         if verb == "stop":
-            self._expectations.release(source, name)
+            self._expectations.record_stop(source, name, monotonic_us())
         return outcome
 
     async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:

@@ -183,7 +183,8 @@ async def read_manager_entries(bus: Bus, name: str) -> list[ManagerEntry]:
             return []
 
 
-async def _dependencies(manager: SystemdConnection, path: str, *properties: str) -> list[str]:
+async def dependency_names(manager: SystemdConnection, path: str, *properties: str) -> list[str]:
+    """Returns the units that the given properties of a unit name, without slices."""
     names = set(itertools.chain(*await manager.get_all(path, *properties)))
     # An empty slice stops because its service did, not the other way round.
     return sorted(name for name in names if not name.endswith(".slice"))
@@ -193,7 +194,7 @@ async def stopped_dependency(manager: SystemdConnection, path: str, unit: UnitSn
     """Returns the dependency that was stopped together with a service, even if it runs again; None if there is none."""
     began_us = unit.stopping_us if unit.stopping_us > unit.started_us else unit.ended_us
     properties = ("Unit.Requires", "Unit.Requisite", "Unit.BindsTo", "Unit.PartOf")
-    for name in await _dependencies(manager, path, *properties):
+    for name in await dependency_names(manager, path, *properties):
         stopping_us, (job_id, _) = await manager.get_all(
             await manager.load_unit(name), "Unit.ActiveExitTimestampMonotonic", "Unit.Job"
         )
@@ -207,7 +208,7 @@ async def stopped_dependency(manager: SystemdConnection, path: str, unit: UnitSn
 async def inactive_dependency(manager: SystemdConnection, path: str) -> str | None:
     """Returns a unit that a service requires and that isn't active, preferably a failed one; None if all are active."""
     inactive = None
-    for name in await _dependencies(manager, path, "Unit.Requires", "Unit.Requisite", "Unit.BindsTo"):
+    for name in await dependency_names(manager, path, "Unit.Requires", "Unit.Requisite", "Unit.BindsTo"):
         (active,) = await manager.get_all(await manager.load_unit(name), "Unit.ActiveState")
         if active == "failed":
             return name

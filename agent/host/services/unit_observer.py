@@ -6,16 +6,18 @@ import itertools
 import logging
 from os import CLD_EXITED
 
-from agent.host.services.expectations import EXPECTED_AFTER_MS, Boot, Observation, Remembered
+from agent.host.services.expectations import EXPECTED_AFTER_MS, Boot, Observation, Remembered, Status
 from agent.host.services.journalctl import with_message
 from agent.host.services.service import signal_text, unit_reason, unit_state
 from agent.host.services.systemd_dbus import SystemdConnection
+from agent.host.services.unit_dependencies import crashed_dependency
 from agent.host.services.unit_details import active_triggers, has_unmet_condition, starts_with_host
 from agent.host.services.unit_ends import (
     LONG_RESTART_DELAY_US,
     UnitSnapshot,
     cause_from_timestamps,
     inactive_dependency,
+    monotonic_us,
     read_snapshot,
     stopped_dependency,
 )
@@ -29,6 +31,7 @@ logger = logging.getLogger(__name__)
 NEVER_IDLE = ("docker.service",)
 """Services that have to run although they have a socket. While Docker is down, nothing reports its missing containers."""
 REQUIRES = "it requires {}, which is not active"
+STRANDED = "systemd stopped it when {} went down, and has not started it again"
 UNKNOWN_INTENT = "the agent can't tell from the journal whether the stop was requested"
 
 
@@ -64,7 +67,7 @@ class UnitObserver:
                 return await self._ended(name, unit, known)
         if state in ("starting", "stopping", "restarting"):
             return Observation("pending", reason=f"still {state}")
-        if unit.has_job:
+        if unit.has_job and not self._is_settled(unit, known):
             return Observation("pending", reason="waiting for other units; see `systemctl list-jobs`")
         if _is_finished_task(unit):
             return Observation("released")
@@ -77,14 +80,12 @@ class UnitObserver:
     ) -> Observation:
         if unit.result == "exec-condition" or await has_unmet_condition(self._manager, path):
             return Observation("released")
-        if known.note and known.boot == self._boot.id:
-            return Observation("noted", reason=known.note)
+        if self._is_settled(unit, known):
+            status: Status = "stranded" if known.is_expected else "stopped"
+            return _down_since(known.stopped_us, status, known.missing or known.note)
         cause = await self._describer.ends.cause(self._manager.bus, name, unit)
         if cause == "requested":
-            dependency = await stopped_dependency(self._manager, path, unit)
-            if dependency is None:
-                return Observation("released")
-            return Observation("noted", reason=f"systemd stopped it along with {dependency}")
+            return await self._classify_stop(name, path, unit)
         if not unit.started_us and known.boot != self._boot.id:
             return await self._not_started(path)
         if cause == "itself" and cause_from_timestamps(unit) != "itself":
@@ -96,7 +97,23 @@ class UnitObserver:
             return await self._ended(name, unit, known)
         if cause is None:
             return Observation("unknown")
-        return Observation("noted", reason=UNKNOWN_INTENT) if known.is_expected else Observation("released")
+        if not known.is_established:
+            return Observation("released")
+        return _down_since(unit.changed_us, "noted", UNKNOWN_INTENT)
+
+    def _is_settled(self, unit: UnitSnapshot, known: Remembered) -> bool:
+        """Returns True if a service hasn't started since a stop whose cause is known."""
+        return known.boot == self._boot.id and unit.started_us < known.stopped_us
+
+    async def _classify_stop(self, name: str, path: str, unit: UnitSnapshot) -> Observation:
+        """Classifies a service that a stop job has ended. systemd also creates such jobs by itself, for dependents."""
+        dependency = await crashed_dependency(self._manager, name, path)
+        if dependency is not None:
+            return _down_since(unit.changed_us, "stranded", STRANDED.format(dependency))
+        dependency = await stopped_dependency(self._manager, path, unit)
+        if dependency is not None:
+            return _down_since(unit.changed_us, "noted", f"systemd stopped it along with {dependency}")
+        return _down_since(unit.changed_us, "stopped")
 
     async def _is_meant_to_run(self, name: str, path: str) -> bool:
         """Returns True if a service is configured to start at boot, and is neither a task nor activated on demand."""
@@ -142,13 +159,18 @@ class UnitObserver:
         run_end_us = unit.changed_us if unit.sub == "exited" else unit.stopping_us
         run_ms = max(0, run_end_us - unit.ready_us) // 1000
         message = ""
-        if known.is_expected or run_ms >= EXPECTED_AFTER_MS:
+        if known.is_established or run_ms >= EXPECTED_AFTER_MS:
             messages = self._describer.failure_messages
             message = await messages.message_of(name, unit.changed_us, own=self._manager.bus.own)
         # The last line that a killed or vanished process logged is rarely the cause.
         has_exited = unit.code == CLD_EXITED
         is_relevant = has_exited or names_a_fault(message)
         return Observation("ended", run_ms, with_message(_end_text(unit), message if is_relevant else ""))
+
+
+def _down_since(stopped_us: int, status: Status, reason: str = "") -> Observation:
+    down_ms = (monotonic_us() - stopped_us) // 1000
+    return Observation(status, reason=reason, down_ms=down_ms, stopped_us=stopped_us)
 
 
 def _is_finished_task(unit: UnitSnapshot) -> bool:

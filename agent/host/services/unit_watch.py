@@ -154,7 +154,7 @@ class UnitWatch:
         for name, seen in observations.items():
             if seen.status == "running" and not self._is_expected(name):
                 wait_ms = min(wait_ms, EXPECTED_AFTER_MS - seen.run_ms)
-            elif seen.status in ("pending", "unknown") and self._is_expected(name):
+            elif seen.status in ("pending", "stranded", "unknown") and self._is_expected(name):
                 wait_ms = 0
         self._due_us = monotonic_us() + wait_ms * 1000
 

@@ -66,7 +66,7 @@ class FakeSystemd:
             "StopWhenUnneeded": False, "InactiveEnterTimestamp": 0, "Accept": False,
             "ReloadResult": "success", "RemainAfterExit": False, "RestartUSec": 100_000,
             "InvocationID": b"", "Restart": "no", "StateChangeTimestamp": 0,
-            "Requires": [], "Requisite": [], "BindsTo": [], "PartOf": [],
+            "Requires": [], "Requisite": [], "BindsTo": [], "PartOf": [], "StopPropagatedFrom": [], "After": [],
             **{f"{event}TimestampMonotonic": 0
                for event in ("InactiveExit", "ActiveEnter", "ActiveExit", "InactiveEnter", "ExecMainExit")},
             **more,

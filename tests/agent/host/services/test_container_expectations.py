@@ -270,3 +270,18 @@ def test_young_container_that_a_reboot_ends_is_at_most_a_note(host, monkeypatch,
     assert host.problems() == []
     host.start_agent("second", 300)
     assert host.problems() == problems
+
+
+@pytest.mark.parametrize(("earlier_run_s", "verdict"), [(3600, "alert"), (410, "note")])
+def test_container_that_crashes_right_after_a_stop_and_start_is_judged_by_its_earlier_run(
+    host, earlier_run_s, verdict
+):
+    host.engine.policy = "no"
+    host.engine.state["StartedAt"] = ago(earlier_run_s)
+    host.problems()
+    host.exits(0, on_request=True)
+    assert host.problems() == []
+    host.engine.past_events.clear()
+    host.engine.starts()
+    host.engine.ends(1)
+    assert host.problems() == [(verdict, "exit status 1")]

@@ -10,7 +10,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.host.services import unit_control, unit_crashes, unit_ends, unit_watch
+from agent.host.services import (
+    systemd_services,
+    unit_control,
+    unit_crashes,
+    unit_ends,
+    unit_observer,
+    unit_watch,
+)
 from agent.host.services.expectations import Expectations, Stored
 from agent.host.services.failing import FailingServices
 from agent.host.services.journalctl import FailureMessages
@@ -109,7 +116,7 @@ def play(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
         async def with_host(systemd: FakeSystemd) -> None:
             host = Host(systemd)
             monkeypatch.setattr(unit_ends, "read_manager_entries", host.read_journal)
-            for module in (unit_ends, unit_watch):
+            for module in (systemd_services, unit_ends, unit_observer, unit_watch):
                 monkeypatch.setattr(module, "monotonic_us", lambda: host.now_us)
             await scenario(host)
 
@@ -401,5 +408,118 @@ def test_long_task_that_remains_after_exit_may_succeed(
         await host.run(Type=service_type, RemainAfterExit=True)
         host.set(SubState="exited", MainPID=0, ExecMainCode=code, ExecMainStatus=status)
         assert await host.failing() == failing
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("down_s", "failing"), [(60, EXITED), (3600, {})])
+@pytest.mark.parametrize("is_seen_running", [True, False])
+def test_service_that_is_started_soon_after_a_stop_stays_expected(
+    play: Play, down_s: int, failing: dict[str, str], is_seen_running: bool
+) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run()
+        host.stop()
+        assert await host.failing() == {}
+        host.wait(down_s)
+        host.restart_agent()
+        assert await host.failing() == {}
+        host.stamp("InactiveExit", "ActiveEnter")
+        if is_seen_running:
+            await host.run(3)
+        host.exit()
+        assert await host.failing() == failing
+
+    play(scenario)
+
+
+def test_stop_of_a_missing_service_resolves_the_alert_until_the_next_run_ends(play: Play) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run()
+        host.exit()
+        await host.units.control("stop", APP, None, "n1")
+        assert await host.failing() == {}
+        host.stamp("InactiveExit", "ActiveEnter")
+        host.exit()
+        assert await host.failing() == EXITED
+
+    play(scenario)
+
+
+def test_service_that_was_stopped_before_a_boot_is_not_missing(play: Play) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run()
+        host.stop()
+        assert await host.failing() == {}
+        host.boot()
+        host.wait(300)
+        assert await host.failing() == {}
+        assert host.stored == b"{}"
+
+    play(scenario)
+
+
+DB = "db.service"
+STRANDED = {APP: "systemd stopped it when db.service went down, and has not started it again"}
+ORDERED = {"BindsTo": [DB], "After": [DB]}
+
+
+def went_down(at_us: int, **properties: Any) -> dict[str, Any]:
+    """Returns the properties of a dependency that left the active state at a time, and took a moment to stop."""
+    times = {"InactiveExit": 1, "ActiveEnter": 2, "ActiveExit": at_us, "InactiveEnter": at_us + 20}
+    return {f"{event}TimestampMonotonic": at for event, at in times.items()} | properties
+
+
+@pytest.mark.parametrize(
+    ("app", "offset_us", "db", "is_crash"),
+    [
+        (ORDERED, 0, {}, True),
+        (ORDERED, 500, {}, False),
+        (ORDERED, 500, {"ActiveState": "failed", "Result": "timeout"}, False),
+        (ORDERED, 500, {"ActiveState": "inactive", "NRestarts": 2}, False),
+        (ORDERED, 8 * SECOND_US, {"NRestarts": 5}, True),
+        (ORDERED, -900 * SECOND_US, {"NRestarts": 1}, False),
+        ({"BindsTo": [DB]}, 0, {}, False),
+        ({"BindsTo": [DB]}, 0, {"ActiveState": "activating", "SubState": "auto-restart"}, True),
+        ({"BindsTo": [DB]}, 0, {"ActiveState": "failed", "InactiveExitTimestampMonotonic": 3}, True),
+        ({"StopPropagatedFrom": [DB]}, 0, {"NRestarts": 1}, True),
+        ({"Requires": [DB], "After": [DB]}, 0, {}, False),
+        ({"PartOf": ["between.target"]}, 0, {}, True),
+    ],
+    ids=str,
+)
+def test_service_that_stopped_with_a_dependency_fails_after_five_minutes_only_if_that_crashed(
+    play: Play, app: dict[str, Any], offset_us: int, db: dict[str, Any], is_crash: bool
+) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run(**app)
+        host.systemd.add(DB, **went_down(host.now_us + offset_us, **db))
+        host.systemd.add("between.target", "inactive", **went_down(host.now_us + 500, **ORDERED))
+        host.stop()
+        host.wait(289)
+        assert await host.failing() == {}
+        host.wait(1)
+        assert await host.failing() == (STRANDED if is_crash else {})
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("run_s", "failing"), [(600, STRANDED), (60, {})])
+def test_crash_of_a_dependency_is_remembered_until_the_service_runs_again(
+    play: Play, run_s: int, failing: dict[str, str]
+) -> None:
+    async def scenario(host: Host) -> None:
+        await host.run(run_s, **ORDERED)
+        host.systemd.add(DB, **went_down(host.now_us))
+        host.stop()
+        assert await host.notes() == STRANDED
+        assert host.units.is_due == bool(failing)
+        host.systemd.add(DB)
+        host.wait(300)
+        for _ in range(2):
+            host.restart_agent()
+            assert await host.failing() == failing
+        await host.run(5)
+        assert await host.notes() == {}
 
     play(scenario)
