@@ -11,6 +11,7 @@ import logging
 from collections.abc import Set
 from typing import NamedTuple
 
+from agent.host.services.container_ends import WatchedEnds
 from agent.host.services.container_inspection import Container, age_ms
 from agent.host.services.container_logs import parse_log_line
 from agent.host.services.container_state import (
@@ -56,7 +57,8 @@ class _Exit(NamedTuple):
 class ExitCauses:
     """Looks up why containers exited, and caches the results so that polling doesn't repeat the requests."""
 
-    def __init__(self) -> None:
+    def __init__(self, ends: WatchedEnds) -> None:
+        self._ends = ends
         self._exits: dict[str, _Exit] = {}
         """Last unsuccessful exit of each container, by container id."""
         self._exits_without_events = BoundedDict[str, int]()
@@ -155,12 +157,12 @@ class ExitCauses:
         if events is None and container.engine.is_libpod:
             # Podman keeps its events, so a later poll can still find the stop. Until then this exit is a crash.
             return False
-        if not events and is_final:
+        if not events and is_final and self._may_guess(container):
             # The events are lost or unreadable, so guess. Podman starts no container after a boot,
             # which makes its restart policy useless as evidence.
             policy = "no" if container.engine.is_libpod else container.policy
             stopped = ended_as_if_stopped(container.state, policy)
-        elif events is None:
+        elif not events:
             return False
         else:
             parsed = (end_event(event, ended_ms) for event in events)
@@ -171,6 +173,13 @@ class ExitCauses:
             )
             self._exits[container.id] = _Exit(container.state.get("FinishedAt"), stopped)
         return stopped
+
+    def _may_guess(self, container: Container) -> bool:
+        """Returns True if an exit without events may be taken for a stop, because engines forget old events."""
+        if self._ends.has_alerted(container):
+            return False  # the loss of evidence is no recovery
+        # Docker can drop an event within seconds. If Podman has none for a recent exit, its log is off or broken.
+        return not (container.engine.is_libpod and self._ends.was_observed(container))
 
     async def _events_around_exit(
         self, container: Container, ended_ms: int, until_ms: int
@@ -191,14 +200,34 @@ class ExitCauses:
         if key not in self._podman_stops:
             # Only the first attempt per exit gets the long timeout; otherwise every poll would be slow.
             timeout_s = EVENTS_TIMEOUT_S if key in self._unverified_stops else END_TIMEOUT_S
-            has_mark = await _has_stop_mark(container, timeout_s)
+            has_mark = await self._has_stop_mark(container, timeout_s)
             if has_mark is None:
                 logger.debug("container %s: can't verify Podman's stop flag", container.name)
                 self._unverified_stops[key] = True
                 # The flag may stem from a reload signal, so trust it only with the exit status of a forced stop.
-                return ended_as_if_stopped(container.state, "no")
+                return self._may_guess(container) and ended_as_if_stopped(container.state, "no")
             self._podman_stops[key] = has_mark
         return self._podman_stops[key]
+
+    async def _has_stop_mark(self, container: Container, timeout_s: float) -> bool | None:
+        """Returns True if Podman flags a container as `StoppedByUser`, and there was no `podman kill` since its start.
+
+        `podman kill` also sets the flag, even for a signal that only makes the program reload its configuration.
+        Returns None if the flag is set, but the events are unreadable.
+        """
+        try:
+            details = mapping(await container.engine.get(f"/libpod/containers/{container.id}/json"))
+        except Refused:
+            return False
+        if not mapping(details.get("State")).get("StoppedByUser"):
+            return False
+        started_s = (parse_time_ms(container.state.get("StartedAt")) or 0) / 1000
+        # Every run has a start and a cleanup, so an empty response means that the events are lost.
+        actions = ["start", "kill", "cleanup"]
+        events = await _past_events(container, started_s, wall_ms() / 1000, timeout_s, event=actions)
+        if events is None or not (events or self._may_guess(container)):
+            return None
+        return not any(event.get("Action") == "kill" for event in events)
 
 
 def is_just_created(container: Container) -> bool:
@@ -235,20 +264,3 @@ async def _past_events(
     except (Refused, Unreachable, TimeoutError, ValueError) as error:
         logger.debug("container %s: can't read events: %s", container.name, type(error).__name__)
         return None
-
-
-async def _has_stop_mark(container: Container, timeout_s: float) -> bool | None:
-    """Returns True if Podman flags a container as `StoppedByUser`, and there was no `podman kill` since its start.
-
-    `podman kill` also sets the flag, even for a signal that only makes the program reload its configuration.
-    Returns None if the flag is set, but the events are unreadable.
-    """
-    try:
-        details = mapping(await container.engine.get(f"/libpod/containers/{container.id}/json"))
-    except Refused:
-        return False
-    if not mapping(details.get("State")).get("StoppedByUser"):
-        return False
-    started_s = (parse_time_ms(container.state.get("StartedAt")) or 0) / 1000
-    kills = await _past_events(container, started_s, wall_ms() / 1000, timeout_s, event=["kill"])
-    return None if kills is None else not kills

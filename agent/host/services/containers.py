@@ -117,7 +117,7 @@ class Containers:
         self._wanted_as = wanted_as
         """Returns a map from container name to the daemon in the spec that manages the container."""
         self._stopped_by = stopped_by
-        self.exit_causes = ExitCauses()
+        self.exit_causes = ExitCauses(self._watched_ends)
         self._needs_polling = False
         """True if an engine didn't respond to the last poll, or a container has a health check or crashed recently."""
         self.images: dict[str, str] = {}

@@ -1,6 +1,7 @@
 """Tests which containers count as missing, failed to start, noted or removed with their engine."""
 
 import asyncio
+import itertools
 import socket
 from datetime import UTC, datetime, timedelta
 from unittest.mock import AsyncMock
@@ -8,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from agent.host.changes import host_parts
-from agent.host.services import container_exit_causes, container_expectations, container_units
+from agent.host.services import container_ends, container_exit_causes, container_expectations, container_units
 from agent.host.services import containers as containers_module
 from agent.host.services.container_state import error_cause, failing_since_ms, parse_time_ms
 from agent.host.services.container_units import DOCKER_POLICIES, BootRules
@@ -35,6 +36,7 @@ class Host:
         self.run = runner.run
         self.engine = engine
         self.stored = {}
+        self.ends = []
         engine.policy = "always"
         engine.state["StartedAt"] = ago(3600)
         self.start_agent("first", 86_400)
@@ -42,7 +44,8 @@ class Host:
     def start_agent(self, boot, uptime_s):
         self.boot = (boot, uptime_s * 1000)
         expectations = Expectations(self.stored, lambda stored: setattr(self, "stored", stored))
-        self.containers = Containers(dict, lambda name: None, expectations=expectations)
+        ends = container_ends.WatchedEnds(self.ends, lambda ends: setattr(self, "ends", ends))
+        self.containers = Containers(dict, lambda name: None, ends, expectations)
 
     def exits(self, status, *, on_request):
         self.engine.ends(status)
@@ -147,20 +150,60 @@ def test_podman_that_saves_no_error_shows_a_failed_start_by_its_cleanup(host, mo
     assert host.problems() == [("alert", "can't start: `podman start box` shows the error")] * alerts
 
 
-@pytest.mark.parametrize(("status", "has_flag"), [(137, False), (1, True)])
-def test_unreadable_podman_events_dont_turn_a_crash_into_a_stop(host, monkeypatch, status, has_flag):
+def as_podman_5(monkeypatch, has_stop_flag, events):
+    """`events` is the response to each request for past events, or its error."""
     as_podman(monkeypatch, 5, 4)
-    host.exits(status, on_request=False)
     real_get = DockerApi.get
 
     async def get(engine, path, **query):
         if path.startswith("/libpod/"):
-            return {"State": {"StoppedByUser": has_flag}}
+            return {"State": {"StoppedByUser": has_stop_flag}}
         return await real_get(engine, path, **query)
 
     monkeypatch.setattr(DockerApi, "get", get)
-    monkeypatch.setattr(DockerApi, "past_events", AsyncMock(side_effect=TimeoutError))
+    monkeypatch.setattr(DockerApi, "past_events", AsyncMock(side_effect=itertools.repeat(events)))
+
+
+@pytest.mark.parametrize("events", [TimeoutError, []])
+@pytest.mark.parametrize("has_flag", [False, True])
+@pytest.mark.parametrize("status", [1, 137])
+def test_unreadable_podman_events_dont_turn_a_crash_into_a_stop(host, monkeypatch, status, has_flag, events):
+    as_podman_5(monkeypatch, has_flag, events)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(container_ends, "wall_ms", lambda: 0)
+        host.problems()
+    host.exits(status, on_request=False)
     assert [verdict for verdict, _ in host.problems()] == ["alert"]
+    host.start_agent("first", 86_400)
+    assert [verdict for verdict, _ in host.problems()] == ["alert"]
+
+
+@pytest.mark.parametrize(
+    ("status", "has_flag", "events", "alerts"),
+    [
+        (137, False, [], 0),
+        (1, True, [], 0),
+        (137, True, TimeoutError, 0),
+        (137, False, TimeoutError, 1),
+        (1, True, TimeoutError, 1),
+        (1, True, [{"Action": "cleanup"}], 0),
+        (1, True, [{"Action": "kill"}, {"Action": "cleanup"}], 1),
+    ],
+)
+def test_podman_exit_before_the_agent_started_is_judged_by_what_remains(
+    host, monkeypatch, status, has_flag, events, alerts
+):
+    as_podman_5(monkeypatch, has_flag, events)
+    host.exits(status, on_request=False)
+    assert [verdict for verdict, _ in host.problems()] == ["alert"] * alerts
+
+
+def test_crash_stays_a_failure_after_docker_has_forgotten_its_events(host):
+    host.exits(137, on_request=False)
+    assert host.problems() == [("alert", "killed by SIGKILL")]
+    host.engine.past_events.clear()
+    host.start_agent("first", 86_400)
+    assert host.problems() == [("alert", "killed by SIGKILL")]
 
 
 def test_paused_container_is_a_note(host):
