@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+import msgspec
+
 from agent.host.services.container_inspection import Container
+from agent.host.services.service import Service
 
 PREFIX = "com.docker.compose."
 """Label prefix of Docker Compose. podman-compose sets most of the same labels."""
@@ -90,3 +93,19 @@ def _dependencies(container: Container, members: Sequence[Container]) -> set[str
 
 def _label(container: Container, key: str) -> str:
     return container.label(PREFIX + key)
+
+
+def with_dependencies(rows: list[Service], dependencies: dict[str, set[str]]) -> list[Service]:
+    """Adds what each container needs and, for a container with a problem, what needs that container."""
+    found = []
+    for row in rows:
+        needing = [each for each in rows if row.name in dependencies.get(each.name, ())] if row.bad else []
+        found.append(
+            msgspec.structs.replace(
+                row,
+                depends_on=tuple(sorted(dependencies.get(row.name, ()))),
+                needed_by=tuple(sorted(each.name for each in needing)),
+                indirect_ports=tuple(sorted({port for each in needing for port in each.ports})),
+            )
+        )
+    return found

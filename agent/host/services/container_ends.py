@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from agent.host.services.container_inspection import Container
-from agent.host.services.container_state import mapping, parse_time_ms
+from agent.host.services.container_state import is_orchestrated, mapping, parse_time_ms
 from agent.host.services.container_units import ended_with_engine
 from agent.process.event_log import wall_ms
 
@@ -29,6 +29,8 @@ def is_meant_to_run(details: Mapping[str, object], *, is_established: bool = Fal
     config = mapping(details.get("Config"))
     state = mapping(details.get("State"))
     labels = mapping(config.get("Labels"))
+    if is_orchestrated(details):
+        return False
     if "com.docker.compose.config-hash" in labels:
         return labels.get("com.docker.compose.oneoff") != "True"
     started_ms = parse_time_ms(state.get("StartedAt"))

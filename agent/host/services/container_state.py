@@ -122,9 +122,14 @@ def may_exit(name: str, details: Mapping[str, object]) -> bool:
     is_removed_at_exit = bool(mapping(details.get("HostConfig")).get("AutoRemove"))
     is_foreground_command = is_removed_at_exit and bool(config.get("AttachStdout"))
     is_compose_run = labels.get("com.docker.compose.oneoff") == "True"
-    is_orchestrated = any(label in labels for label in TASK_LABELS)
     is_pod_helper = POD_HELPER_NAME.fullmatch(name) is not None
-    return is_foreground_command or is_compose_run or is_orchestrated or is_pod_helper
+    return is_foreground_command or is_compose_run or is_orchestrated(details) or is_pod_helper
+
+
+def is_orchestrated(details: Mapping[str, object]) -> bool:
+    """Returns True for a container that an orchestrator replaces instead of restarting, so its exit is permanent."""
+    labels = mapping(mapping(details.get("Config")).get("Labels"))
+    return any(label in labels for label in TASK_LABELS)
 
 
 def _exit_reason(code: object, state: Mapping[str, object]) -> str | None:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Set
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -19,7 +19,13 @@ from agent.core.daemon_health import DaemonHealth
 from agent.core.lists.daemons import PAUSED_REASON
 from agent.core.lists.listing import Report, Unread
 from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
-from agent.host.services.compose import all_dependencies, project_of, service_of, start_orders
+from agent.host.services.compose import (
+    all_dependencies,
+    project_of,
+    service_of,
+    start_orders,
+    with_dependencies,
+)
 from agent.host.services.container_ends import WatchedEnds
 from agent.host.services.container_exit_causes import ExitCauses, is_just_created
 from agent.host.services.container_inspection import (
@@ -56,6 +62,7 @@ from discovery.errors import Refused, Unreachable
 
 if TYPE_CHECKING:
     from agent.host.services.container_expectations import ExpectedContainers
+    from agent.host.services.swarm import Swarm
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +76,7 @@ NAMES_FRESH_S = 60.0
 
 
 class _Listed(NamedTuple):
-    """Container as of the last successful poll of its engine."""
+    """Container as of the last successful poll of its engine. The row of a Swarm slot has no id and no image."""
 
     id: str
     image: str
@@ -111,6 +118,7 @@ class Containers:
     ) -> None:
         self._expectations = expectations or Expectations()
         self._expected: dict[Path, ExpectedContainers] = {}
+        self._swarms: dict[Path, Swarm] = {}
         self._had_program: dict[Path, bool] = {}
         """For each engine that has responded: False if its program is out of sight, as for an agent in a container."""
         self._watched_ends = ends or WatchedEnds()
@@ -163,8 +171,10 @@ class Containers:
         for reading in self._engines.values():
             for each in reading.value:
                 rows.setdefault(each.row.name, each._replace(row=aged(each.row, reading.ago_ms)))
-        self.names = {each.id: each.row.name for reading in self._engines.values() for each in reading.value}
-        self.images = {name: each.image for name, each in rows.items()}
+        self.names = {
+            each.id: each.row.name for reading in self._engines.values() for each in reading.value if each.id
+        }
+        self.images = {name: each.image for name, each in rows.items() if each.id}
         has_stale_engine = any(reading.ago_ms for reading in self._engines.values())
         has_health_status = any(each.row.health for each in rows.values())
         self._needs_polling = bool(self._search.reason) or has_stale_engine or has_health_status
@@ -238,6 +248,7 @@ class Containers:
         logger.debug("the engine at %s is not installed; dropping its containers", socket)
         self._engines.pop(socket, None)
         self._had_program.pop(socket, None)
+        self._swarms.pop(socket, None)
         if socket in self._expected:
             self._expected.pop(socket).forget()
 
@@ -250,13 +261,14 @@ class Containers:
         engine = DockerApi(socket)
         if await was_stopped_cleanly(engine):
             reading.value = [each for each in reading.value if each.row.bad]
+            self._swarms.pop(socket, None)
             reading.fail(f"{engine.name} is stopped, so its containers are not shown", is_absent=True)
             return True
         return False
 
     def unread(self) -> list[Unread]:
         """Returns an entry for each container engine that could not be read at the last poll."""
-        engines = (each for reading in self._engines.values() for each in reading.unread())
+        engines = (each for reading in self._readings() for each in reading.unread())
         found = {each.source: each for each in (*self._search.unread(), *engines)}
         for note in self._search.value:
             source = next(
@@ -271,7 +283,16 @@ class Containers:
         return list(found.values())
 
     def sources(self) -> list[str]:
-        return [each.source for each in self._engines.values() if each.read_at != NEVER]
+        return [each.source for each in self._readings() if each.read_at != NEVER]
+
+    def _readings(self) -> list[Reading[Any]]:
+        managers = [swarm.manager for swarm in self._swarms.values() if swarm.manager.value is not None]
+        return [*self._engines.values(), *managers]
+
+    def log_container(self, slot: str) -> str | None:
+        """Returns the name of the container with the log of a Swarm slot's last crash, or None."""
+        names = (swarm.log_containers.get(slot) for swarm in self._swarms.values())
+        return next(filter(None, names), None)
 
     async def has_unresponsive_engine(self) -> bool:
         """Pings the container engines, and returns True if one fails to respond.
@@ -324,12 +345,25 @@ class Containers:
             row = msgspec.structs.replace(row, dependents=dependents, start_order=orders.get(each.id))
             row = await self._with_failure_details(engine, each, row)
             found.append((each, row))
+        slots: list[Service] = []
+        if not engine.is_podman:
+            swarm = self._swarm_of(engine)
+            slots = await swarm.rows(engine, found)
+            found = [(each, swarm.without_task_failure(each, row)) for each, row in found]
         rows = await self._expected_of(engine).apply(found, rules)
-        rows = _with_dependencies(rows, all_dependencies(listed, orders))
-        return [
+        rows = with_dependencies(rows, all_dependencies(listed, orders))
+        containers = [
             _Listed(each.id, each.image, row, each.storage_ids)
             for each, row in zip(listed, rows, strict=True)
         ]
+        return containers + [_Listed("", "", row, ()) for row in slots]
+
+    def _swarm_of(self, engine: DockerApi) -> Swarm:
+        from agent.host.services.swarm import Swarm  # late: many hosts have no Docker
+
+        if engine.socket not in self._swarms:
+            self._swarms[engine.socket] = Swarm(self.exit_causes)
+        return self._swarms[engine.socket]
 
     def _expected_of(self, engine: DockerApi) -> ExpectedContainers:
         from agent.host.services.container_expectations import (
@@ -467,22 +501,6 @@ def _with_start_error(row: Service, error: str) -> Service:
         bad=True,
         one_off=row.one_off and not is_compose_service,
     )
-
-
-def _with_dependencies(rows: list[Service], dependencies: dict[str, set[str]]) -> list[Service]:
-    """Adds what each container needs and, for a container with a problem, what needs that container."""
-    found = []
-    for row in rows:
-        needing = [each for each in rows if row.name in dependencies.get(each.name, ())] if row.bad else []
-        found.append(
-            msgspec.structs.replace(
-                row,
-                depends_on=tuple(sorted(dependencies.get(row.name, ()))),
-                needed_by=tuple(sorted(each.name for each in needing)),
-                indirect_ports=tuple(sorted({port for each in needing for port in each.ports})),
-            )
-        )
-    return found
 
 
 def _is_unsettled(container: Container) -> bool:

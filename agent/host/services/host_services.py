@@ -408,6 +408,9 @@ class HostServices:
                 return FoundService("unit" if kind == "unit" else "container", service)
         if plain in {row["name"] for row in self._daemons()}:
             raise Refused("unknown", f"{plain}: no output on {self._node}; it never ran")
+        task = self._containers.log_container(name.removeprefix("container:"))
+        if task is not None:
+            return FoundService("container", task)
         return await self.find(ServiceArgs(name))
 
     async def read_log(self, found: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:

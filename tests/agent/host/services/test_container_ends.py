@@ -16,6 +16,8 @@ COMPOSE = {"com.docker.compose.config-hash": "abc"}
         (COMPOSE | {"com.docker.compose.oneoff": "False"}, False, 0, True),
         (COMPOSE | {"com.docker.compose.oneoff": "True"}, False, 30, False),
         ({"com.docker.compose.project": "from-the-image"}, False, 0, False),
+        ({"com.docker.swarm.task.id": "x"}, False, 30, False),
+        ({"io.kubernetes.pod.uid": "x"}, False, 30, False),
         (None, False, 9, False),
         (None, False, 10, True),
         (None, True, 30, False),

@@ -150,6 +150,13 @@ def test_podman_that_saves_no_error_shows_a_failed_start_by_its_cleanup(host, mo
     assert host.problems() == [("alert", "can't start: `podman start box` shows the error")] * alerts
 
 
+def watch_from_the_start(host, monkeypatch):
+    """Makes the agent's first poll, dated before every exit of the test."""
+    with monkeypatch.context() as earlier:
+        earlier.setattr(container_ends, "wall_ms", lambda: 0)
+        host.problems()
+
+
 def as_podman_5(monkeypatch, has_stop_flag, events):
     """`events` is the response to each request for past events, or its error."""
     as_podman(monkeypatch, 5, 4)
@@ -169,9 +176,7 @@ def as_podman_5(monkeypatch, has_stop_flag, events):
 @pytest.mark.parametrize("status", [1, 137])
 def test_unreadable_podman_events_dont_turn_a_crash_into_a_stop(host, monkeypatch, status, has_flag, events):
     as_podman_5(monkeypatch, has_flag, events)
-    with monkeypatch.context() as earlier:
-        earlier.setattr(container_ends, "wall_ms", lambda: 0)
-        host.problems()
+    watch_from_the_start(host, monkeypatch)
     host.exits(status, on_request=False)
     assert [verdict for verdict, _ in host.problems()] == ["alert"]
     host.start_agent("first", 86_400)
@@ -317,11 +322,11 @@ def test_young_container_that_a_reboot_ends_is_at_most_a_note(host, monkeypatch,
 
 @pytest.mark.parametrize(("earlier_run_s", "verdict"), [(3600, "alert"), (410, "note")])
 def test_container_that_crashes_right_after_a_stop_and_start_is_judged_by_its_earlier_run(
-    host, earlier_run_s, verdict
+    host, monkeypatch, earlier_run_s, verdict
 ):
     host.engine.policy = "no"
     host.engine.state["StartedAt"] = ago(earlier_run_s)
-    host.problems()
+    watch_from_the_start(host, monkeypatch)
     host.exits(0, on_request=True)
     assert host.problems() == []
     host.engine.past_events.clear()
