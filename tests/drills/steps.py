@@ -176,6 +176,10 @@ def app_unit(settings: str) -> Action:
     return (RESTORE_DATABASE, write("/etc/systemd/system/app.service", unit), "systemctl enable --now app")
 
 
+BOUND_UNIT = (
+    write("/etc/systemd/system/db.service", "[Service]\nExecStart=sleep infinity\nRestart=on-failure\n"),
+    app_unit("[Unit]\nBindsTo=db.service\nAfter=db.service"),
+)
 LOOPING_UNIT = (
     RESTORE_DATABASE,
     write(
@@ -240,6 +244,17 @@ def container(name: str, options: str, script: str = APP) -> Action:
         f"{name} run -d --name app --network none -v /srv/app:/srv/app {options} box /bin/sh -c '{script}'"
     )
     return engine(name), start, shown("services app", "running")
+
+
+def swarm_service(script: str = APP) -> Action:
+    """Makes web-3 a swarm with the service `app`, and waits until the agent has seen its task."""
+    options = "-d --no-resolve-image --network host --mount type=bind,src=/srv/app,dst=/srv/app"
+    return (
+        engine("docker"),
+        "docker swarm init --advertise-addr 127.0.0.1",
+        f"docker service create {options} --name app box /bin/sh -c '{script}'",
+        shown("services web-3 --all", "app.1"),
+    )
 
 
 def add_debian_13(lab: Lab) -> None:
