@@ -1,6 +1,7 @@
 """Tests which Swarm slots alert. The responses have the form of Docker 20.10's; the drills use a real swarm."""
 
 import asyncio
+import random
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -176,3 +177,15 @@ def test_demoted_manager_stops_reporting_other_nodes_and_rarely_asks_for_its_rol
     assert manager.requests == []
     manager.failing(200)
     assert manager.requests == ["/info"]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_any_history_of_a_slot_stops_alerting_once_a_task_has_run_for_a_minute(node, seed):
+    rng = random.Random(seed)
+    for _ in range(rng.randrange(1, 8)):
+        node.start()
+        assert node.failing(rng.choice([1, 20, 3600])).keys() <= {"shop.1"}
+        node.end(rng.choice([0, 1, 137]))
+        assert node.failing(rng.choice([0, 5, 60])).keys() <= {"shop.1"}
+    node.start()
+    assert node.failing(60) == {}
