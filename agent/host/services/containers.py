@@ -291,7 +291,7 @@ class Containers:
 
     def log_container(self, slot: str) -> str | None:
         """Returns the name of the container with the log of a Swarm slot's last crash, or None."""
-        names = (swarm.log_containers.get(slot) for swarm in self._swarms.values())
+        names = (swarm.log_container(slot) for swarm in self._swarms.values())
         return next(filter(None, names), None)
 
     async def has_unresponsive_engine(self) -> bool:

@@ -27,6 +27,8 @@ TASK_NAME_LABEL = "com.docker.swarm.task.name"
 ROLE_FRESH_S = 300.0
 """Interval of asking Docker for this host's role in a swarm. That request makes Docker run several programs."""
 TASKS_TIMEOUT_S = 10.0
+RECOVERY_SHOWN_S = 600.0
+"""Time for which a slot stays listed after its problem. An alert takes a row that disappears for a removed service."""
 _CONTAINER_STATES: Mapping[str, TaskState] = {"running": "running", "failed": "crashed"}
 _TASK_STATES: Mapping[str, TaskState] = {
     "new": "waiting",
@@ -57,14 +59,14 @@ class Swarm:
         self._exit_causes = exit_causes
         self.manager = Reading[list[Task] | None]("docker swarm", None)
         """Tasks of all nodes; None if this host is no manager."""
-        self.log_containers: dict[str, str] = {}
-        """Name of the container on this host that crashed last, by slot."""
+        self._last_crashed: dict[str, Container] = {}
         self._role_read_at = NEVER
         self._had_local_tasks = False
+        self._problem_at: dict[str, float] = {}
         self._counts: dict[str, _CrashCount] = {}
 
     async def rows(self, engine: DockerApi, listed: Sequence[tuple[Container, Service]]) -> list[Service]:
-        """Returns a row for each slot that has a problem. `listed` holds all containers of the engine."""
+        """Returns a row for each slot with a recent problem. `listed` holds all containers of the engine."""
         local = [_task_of_container(each, row) for each, row in listed if each.label(TASK_NAME_LABEL)]
         if local and not self._had_local_tasks:  # the host may just have joined a swarm
             self._role_read_at = NEVER
@@ -78,17 +80,25 @@ class Swarm:
         local_slots = {} if has_fresh_tasks else _by_slot(local)
         slots = all_slots | local_slots
         self._count_crashes(slots)
-        crashed = _last_crashed(slots, {each.id: each for each, _ in listed})
-        self.log_containers = {slot: container.name for slot, container in crashed.items()}
-        rows = []
-        for slot in slots:
-            row = self._row(local_slots.get(slot), has_all_nodes=False)
-            if row is None:
-                row = self._row(all_slots.get(slot), has_all_nodes=True)
-                row = row and aged(row, self.manager.ago_ms)
-            if row is not None:
-                rows.append(await self._with_log_line(row, crashed.get(slot)))
-        return rows
+        self._last_crashed = _last_crashed(slots, {each.id: each for each, _ in listed})
+        rows = [self._row(local_slots.get(slot, ()), all_slots.get(slot, ())) for slot in slots]
+        return [await self._with_log_line(row) for row in self._with_recent_problems(rows)]
+
+    def log_container(self, slot: str) -> str | None:
+        """Returns the name of a slot's container that crashed last; None if `slot` is no slot.
+
+        Raises Refused `unsupported` if no task of the slot has crashed on this host.
+        """
+        if slot in self._last_crashed:
+            return self._last_crashed[slot].name
+        if slot not in self._counts:
+            return None
+        service = slot.rpartition(".")[0]
+        raise Refused(
+            "unsupported",
+            f"{slot}: no crashed task on this host; on a Swarm manager, run "
+            f"`docker service ps --no-trunc {service}` or `docker service logs {service}`",
+        )
 
     @staticmethod
     def without_task_failure(container: Container, row: Service) -> Service:
@@ -97,10 +107,23 @@ class Swarm:
             return msgspec.structs.replace(row, state="stopped", bad=False)
         return row
 
-    def _row(self, tasks: Sequence[Task] | None, *, has_all_nodes: bool) -> Service | None:
-        if not tasks:
-            return None
-        return slot_row(tasks, self._counts[tasks[0].slot].crashes, wall_ms(), has_all_nodes=has_all_nodes)
+    def _row(self, local: Sequence[Task], of_manager: Sequence[Task]) -> Service:
+        """Returns a slot's row. A manager's tasks may be stale, so a problem on this host comes first."""
+        crash_count = self._counts[(local or of_manager)[0].slot].crashes
+        if local:
+            row = slot_row(local, crash_count, wall_ms(), has_all_nodes=False)
+            if row.bad or not of_manager:
+                return row
+        return aged(slot_row(of_manager, crash_count, wall_ms(), has_all_nodes=True), self.manager.ago_ms)
+
+    def _with_recent_problems(self, rows: Sequence[Service]) -> list[Service]:
+        """Returns the rows that have a problem, or had one within RECOVERY_SHOWN_S."""
+        now_s = time.monotonic()
+        self._problem_at = {
+            slot: at_s for slot, at_s in self._problem_at.items() if now_s - at_s < RECOVERY_SHOWN_S
+        }
+        self._problem_at |= {row.name: now_s for row in rows if row.bad}
+        return [row for row in rows if row.name in self._problem_at]
 
     def _count_crashes(self, slots: Mapping[str, Sequence[Task]]) -> None:
         counts = {}
@@ -113,9 +136,10 @@ class Swarm:
             counts[slot] = count
         self._counts = counts
 
-    async def _with_log_line(self, row: Service, crashed: Container | None) -> Service:
+    async def _with_log_line(self, row: Service) -> Service:
+        crashed = self._last_crashed.get(row.name)
         # A program that was killed without warning had no time to log a cause.
-        if crashed is None or crashed.state.get("ExitCode") == 128 + signal.SIGKILL:
+        if not row.bad or crashed is None or crashed.state.get("ExitCode") == 128 + signal.SIGKILL:
             return row
         return msgspec.structs.replace(row, log_line=await self._exit_causes.cause_in_log(crashed))
 
@@ -185,14 +209,27 @@ def _task_of_container(container: Container, row: Service) -> Task:
 
 async def _read_tasks(engine: DockerApi) -> list[Task]:
     """Returns the tasks of all nodes. Raises Refused unless the engine is a manager with a quorum."""
-    services = map(mapping, await engine.get("/services") or ())
-    names = {str(service.get("ID")): str(mapping(service.get("Spec")).get("Name")) for service in services}
-    tasks = []
+    services = await engine.get("/services") or ()
+    by_service: dict[object, list[Mapping[str, object]]] = {}
     for task in map(mapping, await engine.get("/tasks") or ()):
-        name = names.get(str(task.get("ServiceID")))
-        if name is not None:  # else the service is being removed
-            tasks.append(_task_of_manager(name, task))
+        by_service.setdefault(task.get("ServiceID"), []).append(task)
+    tasks = []
+    for service in map(mapping, services):
+        spec = mapping(service.get("Spec"))
+        for task in _without_retired_slots(spec, by_service.get(service.get("ID"), [])):
+            tasks.append(_task_of_manager(str(spec.get("Name")), task))
     return tasks
+
+
+def _without_retired_slots(
+    spec: Mapping[str, object], tasks: Sequence[Mapping[str, object]]
+) -> Sequence[Mapping[str, object]]:
+    """Drops the slots that a service no longer needs. Scaling down removes a slot's current task, but not its history."""
+    replicas = mapping(mapping(spec.get("Mode")).get("Replicated")).get("Replicas")
+    live_slots = {task.get("Slot") for task in tasks if task.get("DesiredState") in ("ready", "running")}
+    if not isinstance(replicas, int) or len(live_slots) < replicas:
+        return tasks
+    return [task for task in tasks if task.get("Slot") in live_slots]
 
 
 def _task_of_manager(service: str, task: Mapping[str, object]) -> Task:

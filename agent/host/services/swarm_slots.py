@@ -5,7 +5,7 @@ Swarm never restarts a container. It replaces the task in the same slot, so the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -19,6 +19,11 @@ SHORT_TASK_MS = SHORT_RUN_MS + 5000
 """A task's lifetime includes the restart delay, which is 5 s by default."""
 
 TaskState = Literal["waiting", "unplaced", "starting", "running", "crashed", "completed", "stopped"]
+_SHOWN_STATES: Mapping[TaskState, State] = {
+    "waiting": "starting",
+    "starting": "starting",
+    "running": "running",
+}
 
 
 class Task(NamedTuple):
@@ -47,8 +52,8 @@ def crashes(tasks: Sequence[Task]) -> list[Task]:
     return found
 
 
-def slot_row(tasks: Sequence[Task], restarts: int, now_ms: int, *, has_all_nodes: bool) -> Service | None:
-    """Returns a row for a slot that is down or has just crashed; None for a healthy slot.
+def slot_row(tasks: Sequence[Task], crash_count: int, now_ms: int, *, has_all_nodes: bool) -> Service:
+    """Returns the row of a slot, which is `bad` if the slot is down or has just crashed.
 
     `tasks` is ordered oldest first. Without `has_all_nodes`, it holds only the tasks that ran on this host.
     """
@@ -58,27 +63,25 @@ def slot_row(tasks: Sequence[Task], restarts: int, now_ms: int, *, has_all_nodes
     row = Service(
         name=current.slot,
         kind="container",
-        state="running",
+        state=_SHOWN_STATES.get(current.state, "stopped"),
         since_ms=age_ms,
-        restarts=restarts,
+        restarts=crash_count - 1 if current.state == "crashed" else crash_count,
         engine="docker",
         may_exit=True,
     )
     if current.state == "unplaced" or (current.state == "crashed" and has_all_nodes):
         return _down(row, "failed", current.reason)
     if current.state == "crashed":
-        return _down(row, "restarting", current.reason) if age_ms < REPLACED_WITHIN_MS else None
+        return _down(row, "restarting", current.reason) if age_ms < REPLACED_WITHIN_MS else row
     crash = _crash_before(current, tasks)
     if crash is None:
-        return None
-    if current.state == "waiting":
+        return row
+    # A task that has just completed is about to be replaced, and may belong to a loop.
+    if current.state == "waiting" or (current.state == "completed" and age_ms < REPLACED_WITHIN_MS):
         return _down(row, "restarting", crash.reason)
-    if current.state == "starting":
-        return with_crash(msgspec.structs.replace(row, state="starting"), crash.reason)
-    # A completed task is about to be replaced, and may belong to a loop.
-    if current.state in ("running", "completed") and age_ms < CRASH_SHOWN_MS:
+    if current.state == "starting" or age_ms < CRASH_SHOWN_MS:
         return with_crash(row, crash.reason)
-    return None
+    return row
 
 
 def _crash_before(current: Task, tasks: Sequence[Task]) -> Task | None:

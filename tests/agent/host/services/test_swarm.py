@@ -35,6 +35,8 @@ class Cluster:
         self.clock = clock
         self.is_manager = is_manager
         self.has_quorum = True
+        self.replicas = 1
+        self.slots = []
         self.tasks = []
         self.containers = []
         self.requests = []
@@ -47,7 +49,8 @@ class Cluster:
             return {"Swarm": {"ControlAvailable": self.is_manager}}
         if not self.is_manager or not self.has_quorum:
             raise Refused("failed", "docker: the swarm does not have a leader")
-        return self.tasks if path == "/tasks" else [{"ID": "s1", "Spec": {"Name": "shop"}}]
+        spec = {"Name": "shop", "Mode": {"Replicated": {"Replicas": self.replicas}}}
+        return self.tasks if path == "/tasks" else [{"ID": "s1", "Spec": spec}]
 
     async def logs(self, *_):
         yield b"2026-01-02T03:04:05Z FATAL: no database"
@@ -77,8 +80,8 @@ class Cluster:
         self.clock.advance(after_s)
         describe = Containers(dict, lambda name: None).describe
         listed = [(each, describe(each, BootRules(None), False)) for each in self.containers]
-        rows = asyncio.run(self.swarm.rows(self, listed))
-        rows += [Swarm.without_task_failure(*each) for each in listed]
+        self.slots = asyncio.run(self.swarm.rows(self, listed))
+        rows = self.slots + [Swarm.without_task_failure(*each) for each in listed]
         rows = self.failing_services.evaluate([row for row in rows if row.bad], wall_ms() / 1000)
         return {row.name: row for row in rows if row.failing}
 
@@ -105,9 +108,12 @@ def test_slot_whose_tasks_keep_exiting_fails_under_one_name_until_a_task_stays_u
         assert list(failing) == ["shop.1"]
         node.end(status)
     assert failing["shop.1"].log_line == "FATAL: no database"
-    assert node.swarm.log_containers == {"shop.1": node.containers[-2].name}
+    assert node.swarm.log_container("shop.1") == node.containers[-2].name
     node.start()
     assert node.failing(61) == {}
+    assert [row.state for row in node.slots] == ["running"]
+    node.failing(600)
+    assert node.slots == []
 
 
 @pytest.mark.parametrize("is_replaced_here", [True, False])
@@ -122,11 +128,11 @@ def test_crashed_task_that_was_replaced_doesnt_alert(node, is_replaced_here):
     assert node.failing(30) == {}
 
 
-def test_crashed_task_that_swarm_doesnt_replace_fails_until_its_service_is_removed(manager):
+def test_crashed_task_that_swarm_doesnt_replace_fails_until_its_service_is_scaled_down(manager):
     manager.start()
     manager.end(1)
     assert manager.failing(3600)["shop.1"].reason == "non-zero exit (1)"
-    manager.tasks[-1]["ServiceID"] = "removed"
+    manager.replicas = 0
     assert manager.failing() == {}
 
 
@@ -140,6 +146,8 @@ def test_crashed_task_that_swarm_doesnt_replace_fails_until_its_service_is_remov
         ([("failed", CRASH, {}), ("ready", "", {})], {"shop.1": "non-zero exit (1)"}),
         ([("failed", CRASH, {}), ("starting", "", {})], {}),
         ([("failed", CRASH, {"DesiredState": "remove"})], {}),
+        ([("failed", CRASH, {"ServiceID": "removed"})], {}),
+        ([("running", "", {}), ("failed", CRASH, {"Slot": 2, "DesiredState": "shutdown"})], {}),
         ([("failed", CRASH, {}), ("shutdown", "", {})], {}),
         ([("failed", CRASH, {}), ("complete", "", {})], {}),
         ([("complete", "", {}), ("ready", "", {})], {}),
@@ -156,6 +164,14 @@ def test_manager_evaluates_the_tasks_of_other_nodes(manager, tasks, reasons):
     for state, error, fields in tasks:
         manager.add_task(state, error, **fields)
     assert {name: row.reason for name, row in manager.failing(120).items()} == reasons
+
+
+def test_slot_without_a_container_on_this_host_names_the_commands_for_its_log(manager):
+    manager.add_task("failed", CRASH)
+    assert manager.failing()["shop.1"].restarts == 0
+    assert manager.swarm.log_container("shop") is None
+    with pytest.raises(Refused, match="docker service logs shop"):
+        manager.swarm.log_container("shop.1")
 
 
 def test_lost_quorum_is_a_gap_and_no_recovery(manager):
