@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import Spec, parse_grant
@@ -130,13 +131,15 @@ class CommitChecks:
                 raise Refused("bad_spec", f"{what}; use another contact")
         self._build_support.refuse_misread(spec)
         if spec.route:
-            self._check_route_contacts(spec, held)
+            self._check_route_contacts(spec, hashlib.sha256(content).hexdigest(), held)
         return content
 
-    def _check_route_contacts(self, spec: FleetSpec, held: Spec | None) -> None:
-        """Raises Refused if a route newly names an unknown contact."""
+    def _check_route_contacts(self, spec: FleetSpec, sha256: str, held: Spec | None) -> None:
+        """Raises Refused if a route newly names an unknown contact. An earlier spec can always be restored."""
         from agent.spec.route_rules import unknown_contact  # late: most specs have no routes
 
+        if any(earlier.sha256 == sha256 for earlier in self._admin.state().specs):
+            return
         known = {name for name, contact in self._admin.state().contacts.items() if not contact.ping_ms}
         # A contact that was removed since the last apply must not block `qd confirm` or `qd checks pause`.
         content = None if held is None else self._admin.spec_bytes(held)

@@ -47,7 +47,8 @@ class ReceiverNeeds(NamedTuple):
 class Routing(msgspec.Struct, frozen=True):
     """Chooses among the contacts in a rule's `to`, for each alert."""
 
-    routes: list[RouteSpec]
+    routes: dict[int, RouteSpec]
+    """The routes that apply to the rule, by their position in the spec, from 1."""
     always: list[str]
     """Contacts that get every alert of the rule at once."""
     unrouted: list[str]
@@ -65,6 +66,8 @@ class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"
     again: str | int | float | None = None
     builtin: bool = False
     """True for a built-in alert, also if the spec changes some of its keys."""
+    has_own_to: bool = False
+    """True if the spec sets `to`. Routes then don't apply to a built-in alert."""
     since_ms: int = 0
     """Unix time before which events are no news, because nobody had asked to hear of them."""
     severity: str | None = None

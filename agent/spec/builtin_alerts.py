@@ -87,7 +87,8 @@ def _stands_alone(alert: AlertSpec) -> bool:
 def _rule(alert: AlertSpec, builtin: AlertRule | None) -> AlertRule:
     base = AlertRule(name=alert.name, when="") if builtin is None or _stands_alone(alert) else builtin
     given = {key: getattr(alert, key) for key in ("when", "for_", "to", "run", "again", "severity")}
-    return msgspec.structs.replace(base, **{key: value for key, value in given.items() if value is not None})
+    keys = {key: value for key, value in given.items() if value is not None}
+    return msgspec.structs.replace(base, has_own_to="to" in keys, **keys)
 
 
 def _job_alert(rules: Sequence[AlertRule]) -> list[AlertRule]:

@@ -12,6 +12,7 @@ from agent.spec.daily_hours import read_hours
 from agent.spec.schedule import check_timezone
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import AlertSpec, RouteSpec
+from discovery.wording import span_text
 
 MIN_AFTER_MS = 1000
 
@@ -33,15 +34,36 @@ def key_checks(route: RouteSpec, alerts: Sequence[AlertSpec]) -> Iterator[tuple[
 
 def unknown_contact(routes: Sequence[RouteSpec], contacts: Container[str]) -> str:
     """Returns an error message if a route names a contact that isn't in `contacts`, or else an empty string."""
+    for number, _, to in _unknown_contacts(routes, contacts):
+        return (
+            f"route {number}: `to`: the mesh has no contact {to} that receives notifications "
+            "(a contact file doesn't count, because only its host could send); "
+            f"run `qd contacts add {to} URL`, or use one from `qd contacts`"
+        )
+    return ""
+
+
+def broken_routes(routes: Sequence[RouteSpec], contacts: Container[str]) -> list[str]:
+    """Returns a sentence for each contact that a route of an accepted spec names, but that has been removed."""
+    sentences = []
+    for number, route, to in _unknown_contacts(routes, contacts):
+        effect = (
+            f"escalate to {to} after {span_text(duration_ms(route.after))}" if route.after else f"notify {to}"
+        )
+        sentences.append(
+            f"route {number} can't {effect} without that contact; "
+            f"change the route with `qd edit`, or run `qd contacts add {to} URL`"
+        )
+    return sentences
+
+
+def _unknown_contacts(
+    routes: Sequence[RouteSpec], contacts: Container[str]
+) -> Iterator[tuple[int, RouteSpec, str]]:
     for number, route in enumerate(routes, 1):
         for to in route.to:
             if not is_url(to) and to not in contacts:
-                return (
-                    f"route {number}: `to`: the mesh has no contact {to} that receives notifications "
-                    "(a contact file doesn't count, because only its host could send); "
-                    f"run `qd contacts add {to} URL`, or use one from `qd contacts`"
-                )
-    return ""
+                yield number, route, to
 
 
 def _check_alert_name(name: str, alerts: Sequence[AlertSpec]) -> None:

@@ -26,6 +26,8 @@ class Timing(NamedTuple):
 
     after_ms: int = 0
     hours: DailyHours | None = None
+    route: int = 0
+    """Position of the route in the spec, from 1. 0 if the contact gets the alert without a route."""
 
     def next_open_ms(self, from_ms: int) -> int:
         return from_ms if self.hours is None else self.hours.next_open_ms(from_ms)
@@ -37,28 +39,30 @@ ALWAYS = Timing()
 def with_routes(rules: Iterable[AlertRule], spec: FleetSpec, contacts: Collection[str]) -> list[AlertRule]:
     """Returns the rules with the routes that apply to each. `contacts` are the stored contacts that take messages."""
     # A removed contact drops out of its routes, so that the fallback applies.
-    routes = [
-        replace(route, to=[to for to in route.to if is_url(to) or to in contacts]) for route in spec.route
-    ]
-    named = {to for route in routes for to in route.to}
-    with_own_to = {alert.name for alert in spec.alert if alert.to is not None}
+    routes = {
+        number: replace(route, to=[to for to in route.to if is_url(to) or to in contacts])
+        for number, route in enumerate(spec.route, 1)
+    }
+    named = {to for route in routes.values() for to in route.to}
     routed = []
     for rule in rules:
         if not rule.builtin:
-            applicable = [route for route in routes if rule.name in (route.alerts or ())]
+            applicable = {n: route for n, route in routes.items() if rule.name in (route.alerts or ())}
             routed.append(_with_routing(rule, applicable, always=rule.to))
-        elif rule.name in with_own_to:
+        elif rule.has_own_to:
             routed.append(rule)
         else:
-            applicable = [route for route in routes if not route.alerts or rule.name in route.alerts]
+            applicable = {
+                n: route for n, route in routes.items() if not route.alerts or rule.name in route.alerts
+            }
             routed.append(_with_routing(rule, applicable, always=[to for to in rule.to if to not in named]))
     return routed
 
 
-def _with_routing(rule: AlertRule, routes: list[RouteSpec], always: list[str]) -> AlertRule:
+def _with_routing(rule: AlertRule, routes: dict[int, RouteSpec], always: list[str]) -> AlertRule:
     if not routes and always == rule.to:
         return rule
-    added = {to for route in routes for to in route.to}.difference(rule.to)
+    added = {to for route in routes.values() for to in route.to}.difference(rule.to)
     return replace(rule, to=[*rule.to, *sorted(added)], routing=Routing(routes, always, unrouted=rule.to))
 
 
@@ -72,11 +76,10 @@ def timings_by_contact(
     if rule.routing is None:
         return {to: {ALWAYS} for to in rule.to if to != not_to}
     found = {to: {ALWAYS} for to in rule.routing.always}
-    for route in rule.routing.routes:
-        is_ruled_out = is_event and bool(route.after)
-        if not is_ruled_out and _matches(route, rule, hosts, check):
+    for number, route in rule.routing.routes.items():
+        if not failing_key(route, rule, hosts, check, is_event=is_event):
             for to in route.to:
-                found.setdefault(to, set()).add(timing_of(route))
+                found.setdefault(to, set()).add(timing_of(route, number))
     found.pop(not_to, None)
     reaches_contact = any(not timing.after_ms for timings in found.values() for timing in timings)
     if not reaches_contact:
@@ -84,15 +87,21 @@ def timings_by_contact(
     return found
 
 
-def _matches(route: RouteSpec, rule: AlertRule, hosts: Sequence[Matched], check: str) -> bool:
-    """Returns True if the route's `severity`, `checks` and `on` all hold."""
+def failing_key(
+    route: RouteSpec, rule: AlertRule, hosts: Sequence[Matched], check: str, *, is_event: bool
+) -> str:
+    """Returns the first key of the route that an alert doesn't satisfy, or an empty string if the route matches."""
     if route.severity and route.severity != severity_of(rule, [check]):
-        return False
+        return "severity"
     if route.checks and not (check and any(fnmatchcase(check, pattern) for pattern in route.checks)):
-        return False
-    return not route.on or any(map(_cached_selector(route.on).matches, hosts))
+        return "checks"
+    if route.on and not any(map(_cached_selector(route.on).matches, hosts)):
+        return "on"
+    if route.after and is_event:
+        return "after"  # An event never escalates.
+    return ""
 
 
-def timing_of(route: RouteSpec) -> Timing:
+def timing_of(route: RouteSpec, number: int) -> Timing:
     hours = read_hours(route.hours, route.timezone or "UTC") if route.hours else None
-    return Timing(duration_ms(route.after or 0), hours)
+    return Timing(duration_ms(route.after or 0), hours, number)

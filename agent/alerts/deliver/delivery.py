@@ -20,15 +20,15 @@ from agent.alerts.records.holds import Hold
 from agent.alerts.records.moment import NEVER, Now
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED
 from agent.alerts.records.send_attempt import SendFailure
+from agent.alerts.route.decisions import Decision, decision_text
 from agent.alerts.route.notices import Notice, after_delivery, batch_key, name_of
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.router import Router
 from agent.alerts.route.routing_pass import RoutingPass
-from agent.alerts.route.scopes import scopes_of
 from agent.alerts.track.tracker import AlertTracker
 from agent.core.lists.alerts import Upcoming
 from agent.core.lists.problem import DEAD, MESH_LOST
-from agent.spec.alert_rules import AlertRule, reminder_ms, severity_of
+from agent.spec.alert_rules import AlertRule, reminder_ms
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,8 @@ class Delivery:
         self._name = name
         self._queues: dict[object, Queue] = {}
         self._partial_retries: list[PartialRetry] = []
-        self._logged: dict[tuple[str, str, str], str] = {}
+        self._decisions: dict[str, dict[Receiver, Decision]] = {}
+        """The last decision for each receiver, by alert id."""
         self.holds: dict[str, Hold] = {}
         self._upcoming: dict[str, list[Upcoming]] = {}
         self.next_s = NEVER
@@ -93,6 +94,7 @@ class Delivery:
         if (owned_rules or self._tracker.former) and self._tracker.may_notify:
             routing.run(owned_rules)
         self._log_new_decisions(routing)
+        self._decisions = routing.decisions
         self.holds = routing.holds | {notice.alert.id: holds.IN_FLIGHT for notice in routing.notices}
         self._upcoming = routing.upcoming
         messages = self.schedule(routing.notices, now)
@@ -117,6 +119,25 @@ class Delivery:
             fields["upcoming"] = msgspec.to_builtins(upcoming)
         return fields
 
+    def explain(self, alert: Alert, pending: Hold | None = None) -> dict[str, object]:
+        """Returns the fields that only `qd alerts show` has. `pending` is the reason why the alert hasn't fired yet."""
+        from agent.alerts.deliver.explanation import contact_decisions, timeline  # late: rarely needed
+
+        router = self._new_router()
+        state = self._tracker.state
+        decisions = {name_of(each): decision for each, decision in self._decisions.get(alert.id, {}).items()}
+        if pending is not None:
+            decisions = dict.fromkeys(map(name_of, router.for_alert(alert)), pending)
+        for queue in self._queues.values():
+            for notice in queue.waiting:
+                if notice.alert.id == alert.id and queue.failure is not None:
+                    failure = holds.fill_in(holds.NOT_DELIVERED, f"not delivered: {queue.failure.reason}")
+                    decisions[name_of(notice.receiver)] = failure
+        return {
+            "timeline": msgspec.to_builtins(timeline(alert, state)),
+            "decisions": msgspec.to_builtins(contact_decisions(router, alert, decisions, state)),
+        }
+
     def was_never_due(self, alert: Alert) -> bool:
         """Returns True if a closed alert reached nobody because no route matched, or none but an escalation."""
         if alert.told_ms is not None or alert.covered or alert.deferred:
@@ -125,10 +146,18 @@ class Delivery:
         return router.timetable(alert) is not None and not router.without_delay(alert, alert.unmuted_since_ms)
 
     def _log_new_decisions(self, routing: RoutingPass) -> None:
-        for key, text in routing.explanations.items():
-            if self._logged.get(key) != text:
-                logger.debug("alert %s (%s) to %s: %s", *key, text)
-        self._logged = routing.explanations
+        if not logger.isEnabledFor(logging.DEBUG):
+            return
+        for alert_id, decisions in routing.decisions.items():
+            name = self._known.alerts[alert_id].name
+            previous = self._decisions.get(alert_id)
+            if not decisions and previous is None:
+                logger.debug("alert %s (%s): not sent: the rule has no receiver", alert_id, name)
+            for receiver, decision in decisions.items():
+                if (previous or {}).get(receiver) != decision:
+                    logger.debug(
+                        "alert %s (%s) to %s: %s", alert_id, name, receiver.log_name, decision_text(decision)
+                    )
 
     def schedule(self, notices: Iterable[Notice], now: Now) -> list[Message]:
         """Queues all due notices, and returns one message for each receiver that is neither busy nor backing off."""

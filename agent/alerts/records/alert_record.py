@@ -8,17 +8,20 @@ between, the next notifier sends that notification again, under the same id.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
 
 from agent.chain.hlc import Position
+from agent.chain.record import RECORD_MAX_BYTES
 from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem, ailment, death
 
 RECORD_KIND = "alerts"
 """Kind of chain records that hold alerts."""
+BATCH_BYTES = RECORD_MAX_BYTES // 2
+"""Size of the alerts in one chain record. The rest is room for what a merge adds."""
 RECEIVERS_MAX = 1_024
 """Maximum number of receivers whose delivery state an alert records."""
 LISTED_MAX = 64
@@ -142,7 +145,11 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     was_routed: bool = False
     """True if routes have affected the alert's rule at some time since the alert fired."""
     unmuted_ms: UnixMs | None = None
-    """Time at which the alert's latest silence or planned work ended. Stored only if routes affect the rule."""
+    """Time at which the alert's latest silence or planned work ended."""
+    addressed: Annotated[list[ShortText], Meta(max_length=RECEIVERS_MAX)] | None = None
+    """Receivers whose alert this was while it fired. No others get it after it has resolved. None up to 0.6.0."""
+    reasons: Annotated[dict[ShortText, ShortText], Meta(max_length=LISTED_MAX)] = {}
+    """Why each receiver got the alert, or why it hasn't so far. Only shown to operators."""
 
     @property
     def unmuted_since_ms(self) -> int:
@@ -157,6 +164,11 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def key(self) -> AlertKey:
         return self.name, self.row
+
+    @property
+    def label(self) -> str:
+        """Identifies the alert in an explanation. The subject is left out, because it may quote a command line."""
+        return f"{self.name} ({self.id})"
 
     @property
     def is_firing(self) -> bool:
@@ -191,6 +203,9 @@ def merge_records(alert: Alert, other: Alert) -> Alert:
         }
     if other.deferred:
         fields["deferred"] = sorted({*alert.deferred, *other.deferred})[:RECEIVERS_MAX]
+    if other.addressed is not None:
+        fields["addressed"] = sorted({*(alert.addressed or ()), *other.addressed})[:RECEIVERS_MAX]
+    fields["reasons"] = dict(list((other.reasons | alert.reasons).items())[:LISTED_MAX])
     fields["was_routed"] = alert.was_routed or other.was_routed
     fields["scopes"] = alert.scopes or other.scopes
     fields["unmuted_ms"] = max(alert.unmuted_ms or 0, other.unmuted_ms or 0) or None
@@ -233,6 +248,22 @@ def _closed_ms(records: Iterable[Alert], notified_count: int, *, was_sent: bool)
         if record.told_over_ms is not None and knew_of_sending and knew_all_receivers:
             return record.told_over_ms
     return None
+
+
+def record_batches(alerts: Iterable[Alert]) -> Iterator[list[Alert]]:
+    """Splits alerts into groups that each fit into one chain record."""
+    batch: list[Alert] = []
+    size = 0
+    for alert in alerts:
+        alert_size = len(msgspec.msgpack.encode(alert))
+        if batch and size + alert_size > BATCH_BYTES:
+            yield batch
+            batch = []
+            size = 0
+        batch.append(alert)
+        size += alert_size
+    if batch:
+        yield batch
 
 
 def new_alert_id(mesh: str, key: AlertKey, began_ms: int, node: int) -> str:

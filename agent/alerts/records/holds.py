@@ -12,6 +12,17 @@ class Hold(NamedTuple):
 
     why: str
     until: str
+    origin: str = ""
+    """The route, silence or other alert that causes the hold, such as `route 2`."""
+    until_ms: int | None = None
+    """The time at which the hold ends, if that is known."""
+
+    def caused_by(self, origin: str, until_ms: int | None = None) -> Hold:
+        return self._replace(origin=origin, until_ms=until_ms)
+
+    @property
+    def explanation(self) -> str:
+        return f"{self.why}: {self.origin}" if self.origin else self.why
 
     def fields(self) -> dict[str, str]:
         """Returns the hold's reason and release condition as fields of a `qd alerts` row."""
@@ -52,6 +63,7 @@ OUTSIDE_HOURS = Hold("it is outside the `hours` of a route", "those hours begin"
 NOT_ESCALATED = Hold(
     "a route escalates it later", "it has fired for the route's `after` without an ack or silence"
 )
+SPEC_CHANGED = Hold("a new spec may have removed its subject", "the hosts have had 30 s to apply that spec")
 NO_RECEIVER = Hold("its rule has no receiver", "a contact or `to` is added")
 IN_FLIGHT = Hold("the notification is being sent", "the receiver responds, or the attempt has failed")
 NOT_DELIVERED = Hold("{}", "the receiver accepts it; at most a week after the alert resolves")
@@ -64,3 +76,8 @@ WAS_REPLACED = Hold("not delivered before the alert fired again or retries ended
 def fill_in(hold: Hold, value: object) -> Hold:
     """Returns the hold with `value` in place of the `{}` in its texts."""
     return Hold(hold.why.format(value), hold.until.format(value))
+
+
+def is_hold(decision: object, hold: Hold) -> bool:
+    """Returns True if a decision is this hold, whatever its origin."""
+    return isinstance(decision, Hold) and decision.why == hold.why

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Collection, Iterable
 
-from agent.alerts.evaluate.matchers import FAILURES_RANK
+from agent.alerts.evaluate.matchers import FAILURES_RANK, FLEET_RANK
 from agent.alerts.group.inhibitor import was_healthy_after
 from agent.alerts.records import holds
 from agent.alerts.records.alert_record import FUTURE_MS, Alert, AlertKey, causes_of
@@ -16,10 +16,13 @@ from agent.alerts.route.notices import Notice, name_of
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.router import Router
 from agent.alerts.track.tracker import SOON_S, AlertTracker
+from agent.core.lists.alerts import CRITICAL, WARNING
 from agent.core.lists.checks import DOWN, EXPIRING
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.problem import CUT_OFF, DEAD, PAUSED, Problem, death
 
+LOST_HOSTS = (DEAD, CUT_OFF, PAUSED)
+"""The causes that stand for a dead or unreachable host."""
 SAME_TIME_MS = 15_000
 """Tolerance within which two alerts count as having started, or resolved, at the same time."""
 SERVICE_KNOWN_MS = 10_000
@@ -30,6 +33,8 @@ DEPENDENCY_LAG_MS = 90_000
 """Longest wait for the alert of a container's failing dependency, and the container's time to recover after it."""
 DEPENDENCY_TOGETHER_MS = 300_000
 """A container that fails within this time of its dependency has the same cause. Health checks take minutes."""
+RULES_APART_MS = 180_000
+"""Longest delay between the first matches of two rules on one failure. A crash loop takes that long to detect."""
 BLIND_SPOT_LAG_MS = 30_000
 """Longest delay between the recoveries of two monitoring gaps that have the same cause."""
 
@@ -70,11 +75,15 @@ class Deduplicator:
         causes = causes_of(alert)
         if not causes:
             return None
-        unreported = [cause for cause in causes if not self._is_reported(cause, alert, receiver)]
-        if not unreported or self._is_partition_reported(alert, receiver):
-            return holds.COVERED
-        if all(self._is_claimed_by_other(cause, alert, receiver) for cause in unreported):
-            return holds.OTHER_ALERT_DUE
+        reporters = {cause: self._reporter_of(cause, alert, receiver) for cause in sorted(causes)}
+        unreported = [cause for cause, reporter in reporters.items() if reporter is None]
+        if not unreported:
+            return _because_of(holds.COVERED, reporters.values())
+        if (reporter := self._reporter_of_partition(alert, receiver)) is not None:
+            return _because_of(holds.COVERED, [reporter])
+        claimants = [self._other_claimant(cause, alert, receiver) for cause in unreported]
+        if None not in claimants:
+            return _because_of(holds.OTHER_ALERT_DUE, claimants)
         if self._will_better_rule_notify(alert, receiver):
             # A host's outage counts as covered already: if too short for the better rule, it needs no report.
             return holds.COVERED if alert.cause == DEAD else holds.OTHER_ALERT_DUE
@@ -82,7 +91,7 @@ class Deduplicator:
 
     def _will_better_rule_notify(self, alert: Alert, receiver: Receiver) -> bool:
         """Returns True if the alert may be a symptom of what a higher-priority rule will soon report to the receiver."""
-        may_be_symptom = alert.is_event or alert.cause in (DEAD, CUT_OFF, PAUSED)
+        may_be_symptom = alert.is_event or alert.cause in LOST_HOSTS
         if not may_be_symptom:
             return False
         return self._routes_to(self._tracker.pending_better_rules(alert, self._now), receiver, alert)
@@ -90,46 +99,75 @@ class Deduplicator:
     def _routes_to(self, rule_names: Iterable[str], receiver: Receiver, about: Alert) -> bool:
         return self._router.routes_to(rule_names, receiver, about, self._now.ms)
 
-    def _is_reported(self, cause: str, alert: Alert, receiver: Receiver) -> bool:
-        """Returns True if another alert has reported this occurrence of the cause to the receiver."""
-        return any(
-            self._is_same_incident(other, alert) and self._router.was_notified(other, receiver)
-            for other in self._sent_by_cause.get(cause, ())
-        )
+    def _reporter_of(self, cause: str, alert: Alert, receiver: Receiver) -> Alert | None:
+        """Returns another alert that has reported this occurrence of the cause to the receiver."""
+        others = self._sent_by_cause.get(cause, ())
+        return next((other for other in others if self._has_reported_cause(other, alert, receiver)), None)
 
-    def _is_claimed_by_other(self, cause: str, alert: Alert, receiver: Receiver) -> bool:
-        """Returns True if another alert is about to report the cause, in a message that `alert` can't join."""
-        claimants = self._claims.get((receiver.target, cause), [])
-        if not claimants or claimants[0].id == alert.id:
+    def _has_reported_cause(self, other: Alert, alert: Alert, receiver: Receiver) -> bool:
+        if not self._is_same_incident(other, alert) or not self._has_reported(other, alert, receiver):
             return False
+        is_lasting_cause = alert.cause in LOST_HOSTS or alert.state == EXPIRING or self.is_momentary(alert)
+        if is_lasting_cause:
+            return True
+        # A notification from long before the problem began was about an earlier stage, or an earlier occurrence.
+        lag_ms = max(RULES_APART_MS, SAME_TIME_MS + self._tracker.match_of(alert).lag_ms)
+        return (alert.worse_ms or alert.began_ms) <= (self._router.notified_ms(other, receiver) or 0) + lag_ms
+
+    def _has_reported(self, other: Alert, alert: Alert, receiver: Receiver) -> bool:
+        """Returns True if the receiver got `other` in its present state, and may get that instead of `alert`."""
+        notified_ms = self._router.notified_ms(other, receiver)
+        # A silence or a route's hours can hold back the notification that `other` has worsened.
+        is_up_to_date = notified_ms is not None and notified_ms >= (other.worse_ms or 0)
+        return is_up_to_date and self._may_replace(other, alert)
+
+    def _may_replace(self, other: Alert, alert: Alert) -> bool:
+        """Returns False if a receiver would treat `other` with less urgency than `alert` deserves."""
+        is_about_host = self._tracker.rank(alert.name) == FLEET_RANK and alert.is_firing
+        is_symptom = alert.is_event or (alert.cause in LOST_HOSTS and not is_about_host)
+        if is_symptom:
+            return True
+        ack = self._tracker.state.acks.get(other.id)
+        was_acked_before_worsening = ack is not None and ack.at_ms < (other.worse_ms or 0)
+        return not was_acked_before_worsening and not self._is_less_severe(other, alert)
+
+    def _is_less_severe(self, other: Alert, alert: Alert) -> bool:
+        return self._router.severity(other) == WARNING and self._router.severity(alert) == CRITICAL
+
+    def _other_claimant(self, cause: str, alert: Alert, receiver: Receiver) -> Alert | None:
+        """Returns another alert that is about to report the cause, in a message that `alert` can't join."""
+        claims = self._claims.get((receiver.target, cause), [])
+        claimants = [each for each in claims if each.id == alert.id or self._may_replace(each, alert)]
+        if not claimants or claimants[0].id == alert.id:
+            return None
         if not alert.is_firing and name_of(receiver) in alert.deferred:
             # A cause may have occurred several times outside the receiver's hours. One summary lists them all.
-            return any(self._is_same_incident(other, alert) for other in claimants)
+            return next((other for other in claimants if self._is_same_incident(other, alert)), None)
         other = claimants[0]
         is_same_batch = bool(alert.batch_key) and (other.batch_key, other.name) == (
             alert.batch_key,
             alert.name,
         )
         can_join = is_same_batch and receiver.takes_digests and other.id not in self._in_flight
-        return not can_join
+        return None if can_join else other
 
     def _hold_for_service(self, alert: Alert, receiver: Receiver) -> Hold | None:
         """Returns a reason not to notify about a check if a failed service on the checked port explains the failure."""
         check = self._tracker.match_of(alert)
         services = self._services_by_check.get(alert.subject, []) if alert.state == DOWN else []
         for service in services:
-            if not self._failed_together(service, alert, check):
+            if not self._failed_together(service, alert, check) or not self._may_replace(service, alert):
                 continue
-            if self._router.was_notified(service, receiver):
-                return holds.COVERED
+            if self._has_reported(service, alert, receiver):
+                return _because_of(holds.COVERED, [service])
             if self._router.timetable(alert) is not None and (receiver.target, service.id) in self._due:
                 # A route has released both, maybe long after the deadline below.
-                return holds.OTHER_ALERT_DUE
+                return _because_of(holds.OTHER_ALERT_DUE, [service])
             # The service's alert requires a notification (`owed`), and is neither muted (`quiet`) nor acknowledged.
             is_due = service.owed and not service.quiet and service.id not in self._tracker.state.acks
             will_notify = is_due and self._routes_to([service.name], receiver, service)
             if will_notify and not self._deadlines.has_passed(alert.began_ms + SERVICE_WAIT_MS):
-                return holds.SERVICE_ALERT_DUE
+                return _because_of(holds.SERVICE_ALERT_DUE, [service])
         if check.needs and self._may_service_fire(alert, check, receiver):
             return holds.SERVICE_ALERT_DUE
         return None
@@ -167,11 +205,11 @@ class Deduplicator:
         needed = set(self._tracker.match_of(alert).depends_on)
         if not needed:
             return None
-        dependencies = self._failed_dependencies(alert)
-        if any(self._router.was_notified(each, receiver) for each in dependencies):
-            return holds.COVERED
-        if any((receiver.target, each.id) in self._due for each in dependencies):
-            return holds.OTHER_ALERT_DUE
+        dependencies = [each for each in self._failed_dependencies(alert) if self._may_replace(each, alert)]
+        if reported := [each for each in dependencies if self._has_reported(each, alert, receiver)]:
+            return _because_of(holds.COVERED, reported)
+        if due := [each for each in dependencies if (receiver.target, each.id) in self._due]:
+            return _because_of(holds.OTHER_ALERT_DUE, due)
         deadline_ms = (alert.owed_ms or alert.began_ms) + DEPENDENCY_LAG_MS
         deadline_s = self._now.s + (deadline_ms - self._now.ms) / 1000
         rules = self._tracker.pending_rules_about(needed, deadline_s, self._now)
@@ -194,18 +232,16 @@ class Deduplicator:
                 found.append(other)
         return found
 
-    def _is_partition_reported(self, alert: Alert, receiver: Receiver) -> bool:
-        """Returns True if another node on this side of a network partition has reported the same unreachable nodes."""
+    def _reporter_of_partition(self, alert: Alert, receiver: Receiver) -> Alert | None:
+        """Returns the alert with which another node on this side of a partition has reported the same missing nodes."""
         if alert.cause != CUT_OFF or not alert.causes:
-            return False
-        return any(
-            other.cause == CUT_OFF
-            and other.is_firing
-            and set(alert.causes) <= set(other.causes)
-            and self._tracker.is_observable(other)
-            and self._router.was_notified(other, receiver)
-            for other in self._sent_by_cause.get(alert.causes[0], ())
-        )
+            return None
+        for other in self._sent_by_cause.get(alert.causes[0], ()):
+            is_same_side = other.cause == CUT_OFF and other.is_firing and self._tracker.is_observable(other)
+            names_all = set(alert.causes) <= set(other.causes)
+            if is_same_side and names_all and self._router.was_notified(other, receiver):
+                return other
+        return None
 
     def _is_same_incident(self, sent: Alert, alert: Alert) -> bool:
         """Returns True if two alerts with a common cause are about the same occurrence of that cause.
@@ -268,37 +304,38 @@ class Deduplicator:
 
     # --- escalation
 
-    def unhandled_since_ms(self, alert: Alert) -> int | None:
-        """Returns the time from which an alert's escalation counts, or None if the alert doesn't escalate now.
+    def escalates_with(self, alert: Alert, receiver: Receiver) -> list[Alert]:
+        """Returns the alerts whose acknowledgement or silence also stops this alert's escalation to the receiver.
 
-        Operators acknowledge the alert that they were notified of, so an alert that was folded into another follows
-        that other alert.
+        Operators acknowledge the alert that they were notified of. That must not keep this alert from a receiver that
+        the other alert would never have reached, unless both are about a lost host.
         """
-        related = [alert, *self._folded_into(alert)]
-        is_handled = any(
-            each.id in self._tracker.state.acks or self._tracker.mutes.is_muted(each, self._now)
-            for each in related
-        )
-        if is_handled or not alert.is_firing:
-            return None
-        # A record that is still `quiet` was unmuted in this very pass.
-        return max(self._now.ms if each.quiet else each.unmuted_since_ms for each in related)
+        others = self._sent_instead(alert)
+        if alert.cause in LOST_HOSTS:
+            return others
+        return [other for other in others if self._router.has_same_times(alert, other, receiver)]
 
-    def _folded_into(self, alert: Alert) -> list[Alert]:
+    def _sent_instead(self, alert: Alert) -> list[Alert]:
         """Returns the alerts that were sent instead of this alert. Empty if any receiver got the alert itself."""
         if not alert.covered or alert.told_ms is not None:
             return []
+        receivers = [each for each in self._router.for_rule(alert.name) if name_of(each) in alert.covered]
         others = [
             other
-            for cause in causes_of(alert)
+            for cause in sorted(causes_of(alert))
             for other in self._sent_by_cause.get(cause, ())
-            if self._is_same_incident(other, alert)
+            if any(self._has_reported_cause(other, alert, each) for each in receivers)
         ]
+        services = self._failed_dependencies(alert)
         if alert.state == DOWN:
             check = self._tracker.match_of(alert)
-            services = self._services_by_check.get(alert.subject, ())
-            others += [service for service in services if self._failed_together(service, alert, check)]
-        return others + self._failed_dependencies(alert)
+            on_port = self._services_by_check.get(alert.subject, ())
+            services += [service for service in on_port if self._failed_together(service, alert, check)]
+        return others + [
+            service
+            for service in services
+            if any(self._has_reported(service, alert, each) for each in receivers)
+        ]
 
     # --- later notifications
 
@@ -316,7 +353,7 @@ class Deduplicator:
                 continue
             # `steps` are the severity levels that an alert has reached, and `worse_ms` is when it last worsened.
             is_as_severe = set(alert.steps or ()) <= set(other.steps or ())
-            if not is_as_severe or causes_of(other) != causes_of(alert):
+            if not is_as_severe or self._is_less_severe(other, alert) or causes_of(other) != causes_of(alert):
                 continue
             is_due = any(
                 notice.alert.id == other.id and notice.receiver.target == receiver.target for notice in due
@@ -391,6 +428,11 @@ class Deduplicator:
         for alert in self._known.alerts.values():
             index.setdefault(alert.key, []).append(alert)
         return index
+
+
+def _because_of(hold: Hold, others: Iterable[Alert | None]) -> Hold:
+    """Returns the hold with the first of the other alerts as its origin."""
+    return hold.caused_by(next(other.label for other in others if other is not None))
 
 
 def _is_resolved_duplicate(other: Alert, alert: Alert) -> bool:

@@ -63,7 +63,9 @@ def after_delivery(alert: Alert, notice: Notice, others: Iterable[Receiver], by:
     delivery_times = dict(alert.notified or {})
     if is_first_delivery and not worsened_in_flight:
         # Store the text and causes that were actually sent, which may have changed since the alert fired.
-        sent = replace(notice.alert, deferred=alert.deferred)
+        sent = replace(
+            notice.alert, deferred=alert.deferred, addressed=alert.addressed, reasons=alert.reasons
+        )
         alert = _copy_resolution(source=alert, target=sent)
     delivery_times[receiver_name] = _delivery_time_ms(alert, now_ms, worsened_in_flight)
     # `covered` lists the receivers that learn of the same cause from another alert.

@@ -16,7 +16,7 @@ from agent.alerts.route.notices import name_of
 from agent.alerts.route.receivers import PROGRAM, Receiver
 from agent.alerts.route.scopes import scopes_of
 from agent.alerts.track.tracker import SOON_S, AlertTracker
-from agent.spec.alert_rules import AlertRule, is_url
+from agent.spec.alert_rules import AlertRule, is_url, severity_of
 
 if TYPE_CHECKING:
     from agent.alerts.route.timetable import Timetable
@@ -58,6 +58,11 @@ class Router:
             scopes = [Scope(hosts=scope.hosts) for scope in scopes]
         return Timetable(self._tracker, rule, alert, scopes)
 
+    def severity(self, alert: Alert) -> str:
+        rule = self._tracker.rule(alert.name) or AlertRule(name=alert.name, when="")
+        scopes = scopes_of(self._tracker, alert) if rule.check_severities else ()
+        return severity_of(rule, (scope.check for scope in scopes))
+
     def for_alert(self, alert: Alert) -> list[Receiver]:
         """Returns the receivers to notify about an alert, at once or later."""
         receivers = self.for_rule(alert.name)
@@ -88,6 +93,48 @@ class Router:
             each for each in self.for_rule(alert.name) if timetable is None or timetable.is_open(each, now_ms)
         ]
 
+    def why_included(self, alert: Alert, receiver: Receiver, now_ms: int) -> str:
+        """Returns the reason why a receiver whose notification is due gets the alert."""
+        rule = self._tracker.rule(alert.name)
+        timetable = self.timetable(alert)
+        slot = None if timetable is None else timetable.first_slot(receiver, now_ms, alert.unmuted_since_ms)
+        if slot is not None and slot.route:
+            return f"{'escalated by ' if slot.is_escalation else ''}route {slot.route}"
+        if receiver.program:
+            return "the rule's `run`"
+        if rule is None or not rule.builtin or rule.has_own_to:
+            return "the rule's `to`"
+        if rule.routing is not None and receiver.contact_name not in rule.routing.always:
+            return "no route leads to any contact, so all get it"
+        return "contacts without a route get all built-in alerts"
+
+    def why_left_out(self, alert: Alert, contact: str) -> str:
+        """Returns the reason why a contact isn't among the receivers of an alert."""
+        rule = self._tracker.rule(alert.name)
+        if rule is None:
+            return "the rule was removed"
+        if contact == alert.not_to:
+            return "the alert is about this contact"
+        timetable = self.timetable(alert)
+        keys = {} if timetable is None else timetable.failing_keys(contact)
+        if keys:
+            return "; ".join(f"route {number}: `{key}` doesn't match" for number, key in keys.items())
+        if not rule.builtin:
+            return "neither the rule's `to` nor a route that names the rule has this contact"
+        if rule.has_own_to:
+            return "the rule has its own `to`, without this contact"
+        if contact in rule.as_declared().to:
+            return "the contact's routes are for other `alerts`"
+        return "the contact was added with --no-builtin, and no route for this rule has it"
+
+    def has_same_times(self, alert: Alert, other: Alert, receiver: Receiver) -> bool:
+        """Returns True if routes lead `other` to the receiver with every delay and hours that they have for `alert`."""
+        timetable = self.timetable(alert)
+        other_timetable = self.timetable(other)
+        if timetable is None or other_timetable is None or receiver not in self.for_rule(other.name):
+            return False
+        return timetable.times_of(receiver) <= other_timetable.times_of(receiver)
+
     def for_rule(self, name: str) -> list[Receiver]:
         """Returns all receivers of the named rule, or an empty list for an unknown rule."""
         if name not in self._by_rule:
@@ -115,12 +162,15 @@ class Router:
 
     def was_notified(self, alert: Alert, receiver: Receiver) -> bool:
         """Returns True if the receiver's URL or program has accepted the alert's firing notification, under any name."""
-        if alert.notified is None:
+        return self.notified_ms(alert, receiver) is not None
+
+    def notified_ms(self, alert: Alert, receiver: Receiver) -> int | None:
+        """Returns when the receiver's URL or program last accepted a firing notification of the alert, if ever."""
+        if alert.notified is None and alert.told_ms is not None:
             alert = self.upgrade_record(alert)
         notified = alert.notified or {}
-        return any(
-            each.target == receiver.target and name_of(each) in notified for each in self.for_rule(alert.name)
-        )
+        names = (name_of(each) for each in self.for_rule(alert.name) if each.target == receiver.target)
+        return max((notified[name] for name in names if name in notified), default=None)
 
     def upgrade_record(self, alert: Alert) -> Alert:
         """Fills in `notified` and `ended` for a record of version 0.3.0, which stored only the receivers not

@@ -7,24 +7,24 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Container
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from agent.alerts.evaluate.row_matches import removal_text
 from agent.alerts.records import holds
 from agent.alerts.records.alert_record import LISTED_MAX, RECEIVERS_MAX, Alert
-from agent.alerts.records.holds import Hold
+from agent.alerts.records.holds import Hold, is_hold
 from agent.alerts.records.moment import Now
 from agent.alerts.records.notice_kinds import FIRING, RESOLVED, WORSE
 from agent.alerts.route.deadlines import Deadlines
+from agent.alerts.route.decisions import Decision, Skip, updated_reasons
 from agent.alerts.route.deduplicator import SAME_TIME_MS, Deduplicator
 from agent.alerts.route.notices import Notice, batch_key, name_of
 from agent.alerts.route.receivers import PROGRAM, Receiver
 from agent.alerts.route.router import ReceiversFor, Router
 from agent.alerts.route.scopes import with_scopes
 from agent.alerts.track.tracker import AlertTracker
-from agent.core.lists.alerts import Upcoming
+from agent.core.lists.alerts import WARNING, Upcoming
 from agent.core.lists.problem import DEAD, MESH_LOST, PAUSED
 from agent.spec.alert_rules import reminder_ms
 
@@ -43,16 +43,6 @@ REMOVED_RULE_MS = 600_000
 """Time allowed for sending the resolved notifications of a rule that was removed from the spec."""
 REMOVED_RULE_DEFERRED_MS = 25 * 3600 * 1000
 """Replaces REMOVED_RULE_MS if a notification waits for a route's hours."""
-
-
-class Skip(NamedTuple):
-    """A decision that a receiver needs no notification, with the reason for the debug log."""
-
-    why: str
-
-
-Decision = str | Hold | Skip
-"""The kind of notification to send (FIRING, WORSE or RESOLVED), a reason to wait, or a reason to send nothing."""
 
 
 class RoutingPass:
@@ -75,8 +65,8 @@ class RoutingPass:
         """The notifications that wait for a route's `hours` or `after`, by alert id."""
         self.changed: list[Alert] = []
         """Alerts whose record must be written again."""
-        self.explanations: dict[tuple[str, str, str], str] = {}
-        """Each routing decision as text for the debug log, by (alert id, rule name, receiver)."""
+        self.decisions: dict[str, dict[Receiver, Decision]] = {}
+        """The decision for each receiver, by alert id."""
 
     @property
     def next_s(self) -> float:
@@ -88,10 +78,11 @@ class RoutingPass:
         rules = self._tracker.rules
         positions = {name: position for position, name in enumerate(rules)}
 
-        def priority(alert: Alert) -> tuple[int, bool, int, int, int]:
+        def priority(alert: Alert) -> tuple[int, bool, bool, int, int, int]:
             return (
                 self._tracker.rank(alert.name),
                 alert.cause == PAUSED,
+                self._router.severity(alert) == WARNING,
                 positions.get(alert.name, 0),
                 len(self._tracker.match_of(alert).depends_on),  # a container comes after those that it needs
                 alert.began_ms,
@@ -104,8 +95,34 @@ class RoutingPass:
         for alert in sorted(alerts, key=priority):
             updated = self._route(alert) if alert.name in rules else self._route_without_rule(alert)
             if updated is not alert or self._now.ms - self._known.recorded_ms(updated) > REWRITE_AFTER_MS:
-                self.changed.append(updated)
+                self.changed.append(self._with_notes(updated))
+            elif (noted := self._with_notes(alert)) is not alert:
+                self._known.put(noted)  # The next change stores the notes, which aren't worth a record.
         self._hold_incomplete_batches()
+
+    def _with_notes(self, alert: Alert) -> Alert:
+        """Returns the alert with `addressed` and `reasons` brought up to date, or the same object if they are."""
+        decisions = self.decisions.get(alert.id, {})
+        addressed = alert.addressed
+        if alert.is_firing and (decisions or addressed is None):
+            names = {
+                name_of(each)
+                for each, decision in decisions.items()
+                if self._is_meant_for(alert, each, decision)
+            }
+            addressed = sorted(names.union(addressed or ()))[:RECEIVERS_MAX]
+        reasons = updated_reasons(self._router, alert, decisions, self._now.ms)
+        if (addressed, reasons) == (alert.addressed, alert.reasons):
+            return alert
+        return replace(alert, addressed=addressed, reasons=reasons)
+
+    def _is_meant_for(self, alert: Alert, receiver: Receiver, decision: Decision) -> bool:
+        """Returns True if the receiver should learn of a firing alert, even if that resolves before it is delivered."""
+        if isinstance(decision, str):
+            return True
+        is_unconfirmed = decision == holds.SPEC_CHANGED or self._tracker.is_host_forgotten(alert)
+        timetable = self._router.timetable(alert)
+        return not is_unconfirmed and (timetable is None or not timetable.only_escalates_to(receiver))
 
     # --- per alert
 
@@ -119,7 +136,7 @@ class RoutingPass:
         has_routes = self._router.timetable(alert) is not None
         if has_routes and not alert.was_routed:
             alert = replace(alert, was_routed=True)
-        if has_routes and was_muted and not alert.quiet:
+        if was_muted and not alert.quiet:
             alert = replace(alert, unmuted_ms=self._now.ms)  # Escalation starts again.
         if self._tracker.timers.is_resolution_delayed(alert.key, self._now):
             self.holds[alert.id] = holds.FLAPPING
@@ -127,8 +144,9 @@ class RoutingPass:
         # `owed` means that the alert was unmuted at some point, so receivers must be notified.
         if alert.owed:
             alert, is_waiting = self._route_to_receivers(alert)
-        else:
-            self._explain(alert, "not sent: a silence or planned work muted the alert when it fired")
+        elif alert.quiet:
+            mute = self._tracker.mutes.hold_of(alert, self._now)
+            self.decisions[alert.id] = dict.fromkeys(self._router.for_alert(alert), mute)
         # The record stays open while the alert is firing or a notification is being sent.
         if alert.over_ms is None or alert.id in self._in_flight:
             return alert
@@ -175,25 +193,22 @@ class RoutingPass:
         current = self._tracker.as_of_now(alert)
         covered = set(alert.covered)
         is_waiting = False
-        receivers = self._router.for_alert(alert)
-        if not receivers:
-            self._explain(alert, "not sent: the rule has no receiver")
-        for receiver in receivers:
-            decision = self._decide(current, receiver)
+        decisions = self.decisions[alert.id] = {}
+        mute = self._tracker.mutes.hold_of(alert, self._now) if alert.quiet else None
+        for receiver in self._router.for_alert(alert):
+            decision = decisions[receiver] = self._decide(current, receiver)
             if isinstance(decision, Skip):
-                self._explain(alert, f"nothing to send: {decision.why}", receiver)
                 continue
-            if decision == holds.OUTSIDE_HOURS and name_of(receiver) not in alert.deferred:
+            if is_hold(decision, holds.OUTSIDE_HOURS) and name_of(receiver) not in alert.deferred:
                 alert = replace(alert, deferred=sorted([*alert.deferred, name_of(receiver)])[:RECEIVERS_MAX])
-            if decision != holds.COVERED:
+            if not is_hold(decision, holds.COVERED):
                 is_waiting = True
             elif len(covered) < LISTED_MAX:
                 covered.add(name_of(receiver))
             if isinstance(decision, Hold):
-                self._explain(alert, f"held: {decision.why}", receiver)
                 self.holds.setdefault(alert.id, decision)
-            elif alert.quiet:
-                self._explain(alert, "held: muted by a silence or planned work", receiver)
+            elif mute is not None:
+                decisions[receiver] = mute
             else:
                 covered.discard(name_of(receiver))
                 self._add_notice(current, decision, receiver)
@@ -202,7 +217,6 @@ class RoutingPass:
         return alert, is_waiting
 
     def _add_notice(self, alert: Alert, kind: str, receiver: Receiver) -> None:
-        self._explain(alert, f"due: {kind}", receiver)
         if kind == RESOLVED:
             self.notices.append(Notice(alert, RESOLVED, receiver))
         else:
@@ -221,9 +235,6 @@ class RoutingPass:
             return 0
         return max(0, self._now.ms - alert.unmuted_since_ms)
 
-    def _explain(self, alert: Alert, text: str, receiver: Receiver | None = None) -> None:
-        self.explanations[alert.id, alert.name, receiver.log_name if receiver else "all receivers"] = text
-
     # --- per receiver
 
     def _decide(self, alert: Alert, receiver: Receiver) -> Decision:
@@ -236,6 +247,8 @@ class RoutingPass:
             decision = self._decide_resolved(alert, receiver, notified_ms)
         if not isinstance(decision, str):
             return decision
+        if alert.is_firing and not self._deadlines.has_passed(self._tracker.spec_changes.settled_ms(alert)):
+            return holds.SPEC_CHANGED
         return self._check_routes(alert, receiver, is_first=notified_ms is None) or decision
 
     def _check_routes(self, alert: Alert, receiver: Receiver, *, is_first: bool) -> Hold | Skip | None:
@@ -246,11 +259,12 @@ class RoutingPass:
         if alert.is_firing and not timetable.includes(receiver):
             return Skip("no route matches any more")
         if is_first:
-            slot = timetable.first_slot(receiver, self._now.ms, self._deduplicator.unhandled_since_ms(alert))
+            unhandled_ms, obstacle = self._escalation_start(alert, receiver)
+            slot = timetable.first_slot(receiver, self._now.ms, unhandled_ms)
+            if slot is None:
+                return Skip(f"it doesn't escalate, because {obstacle}")
         else:
             slot = timetable.follow_up_slot(receiver, self._now.ms)
-        if slot is None:
-            return Skip("an acknowledged, muted or resolved alert doesn't escalate")
         if slot.at_ms <= self._now.ms:
             return None
         self._deadlines.wake_at(slot.at_ms)
@@ -258,8 +272,24 @@ class RoutingPass:
             upcoming = Upcoming(name_of(receiver), slot.at_ms, slot.is_escalation)
             self.upcoming.setdefault(alert.id, []).append(upcoming)
         # A receiver can wait for both. Its hours decide whether a resolved alert goes into its summary.
-        is_only_escalation = is_first and timetable.first_slot(receiver, self._now.ms) is None
-        return holds.NOT_ESCALATED if is_only_escalation else holds.OUTSIDE_HOURS
+        hold = (
+            holds.NOT_ESCALATED if is_first and timetable.only_escalates_to(receiver) else holds.OUTSIDE_HOURS
+        )
+        return hold.caused_by(f"route {slot.route}", slot.at_ms)
+
+    def _escalation_start(self, alert: Alert, receiver: Receiver) -> tuple[int | None, str]:
+        """Returns the time from which the alert's escalation counts, or None and the reason why it doesn't escalate."""
+        if not alert.is_firing:
+            return None, "it has resolved"
+        related = [alert, *self._deduplicator.escalates_with(alert, receiver)]
+        for each in related:
+            subject = "it" if each is alert else f"{each.label} was sent instead, and"
+            if each.id in self._tracker.state.acks:
+                return None, f"{subject} is acknowledged"
+            if self._tracker.mutes.is_muted(each, self._now):
+                return None, f"{subject} is muted"
+        # A record that is still `quiet` was unmuted in this very pass.
+        return max(self._now.ms if each.quiet else each.unmuted_since_ms for each in related), ""
 
     def _decide_firing(self, alert: Alert, receiver: Receiver, notified_ms: int | None) -> Decision:
         """Decides what to send for a firing alert. `notified_ms` is when the receiver was last notified, if ever."""
@@ -276,11 +306,11 @@ class RoutingPass:
             if name_of(receiver) in alert.covered and not is_ongoing:
                 return holds.COVERED
             return self._decide_first(alert, receiver)
-        if not has_worsened:
-            return self._decide_reminder(alert, receiver, notified_ms)
-        if self._deduplicator.is_worsening_reported(alert, receiver, self.notices):
-            return Skip("another alert reports that the problem has worsened")
-        return WORSE
+        if has_worsened and not self._deduplicator.is_worsening_reported(alert, receiver, self.notices):
+            return WORSE
+        if ack is not None:
+            return holds.fill_in(holds.ACKED, ack.by)
+        return self._decide_reminder(alert, receiver, notified_ms)
 
     def _decide_first(self, alert: Alert, receiver: Receiver) -> Decision:
         """Decides whether the receiver gets its first notification about the alert."""
@@ -327,7 +357,10 @@ class RoutingPass:
     def _decide_missed(self, alert: Alert, receiver: Receiver) -> Decision:
         """Decides whether to report a one-time event, or an alert that resolved before the receiver was notified."""
         if name_of(receiver) in alert.covered:
-            return Skip("another alert has reported the cause")
+            return Skip(holds.COVERED.why)
+        is_addressed = alert.addressed is None or name_of(receiver) in alert.addressed
+        if not is_addressed and not alert.outlasts_windows:
+            return Skip("it had resolved before it was due for this contact")
         if name_of(receiver) in alert.deferred and alert.name in self._tracker.rules:
             if _resolved_while_deferred(alert, receiver) and _was_reported_while_firing(alert):
                 return Skip("resolved outside the contact's hours, and another contact was notified")
@@ -367,7 +400,7 @@ class RoutingPass:
             self.notices = [notice for notice in self.notices if notice not in batch]
             for notice in batch:
                 self.holds[notice.alert.id] = holds.GROUP_WAIT
-                self._explain(notice.alert, f"held: {holds.GROUP_WAIT.why}", notice.receiver)
+                self.decisions[notice.alert.id][notice.receiver] = holds.GROUP_WAIT
 
     def _may_grow(self, batch: list[Notice]) -> bool:
         """Returns True if more alerts could join the batch, and the batch's waiting time isn't up."""

@@ -5,15 +5,16 @@ Everything follows from the spec, the alert's record and the wall clock, so a fa
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from agent.alerts.records.alert_record import FUTURE_MS, Alert, Scope
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.scopes import hosts_of
 from agent.alerts.track.tracker import AlertTracker
-from agent.spec.alert_rules import AlertRule
-from agent.spec.routing import ALWAYS, Timing, timing_of, timings_by_contact
+from agent.core.lists.alerts import WARNING
+from agent.spec.alert_rules import AlertRule, severity_of
+from agent.spec.routing import ALWAYS, Timing, failing_key, timing_of, timings_by_contact
 
 
 class Slot(NamedTuple):
@@ -21,19 +22,22 @@ class Slot(NamedTuple):
 
     at_ms: int
     is_escalation: bool = False
+    route: int = 0
+    """Position of the route that allows the notification; 0 if the receiver needs no route."""
 
 
 class Timetable:
     """The routes that match one alert, by contact."""
 
-    def __init__(self, tracker: AlertTracker, rule: AlertRule, alert: Alert, scopes: Iterable[Scope]) -> None:
+    def __init__(self, tracker: AlertTracker, rule: AlertRule, alert: Alert, scopes: Sequence[Scope]) -> None:
         self._rule = rule
         self._alert = alert
         self._ack = tracker.state.acks.get(alert.id)
+        self._is_warning = severity_of(rule, (scope.check for scope in scopes)) == WARNING
+        self._subjects = [(hosts_of(tracker, scope), scope.check) for scope in scopes]
         self._timings: dict[str, set[Timing]] = {}
-        for scope in scopes:
-            hosts = hosts_of(tracker, scope)
-            found = timings_by_contact(rule, hosts, scope.check, is_event=alert.is_event, not_to=alert.not_to)
+        for hosts, check in self._subjects:
+            found = timings_by_contact(rule, hosts, check, is_event=alert.is_event, not_to=alert.not_to)
             for contact, timings in found.items():
                 self._timings.setdefault(contact, set()).update(timings)
 
@@ -47,7 +51,27 @@ class Timetable:
 
     def is_open(self, receiver: Receiver, at_ms: int) -> bool:
         """Returns True if the receiver would be notified at once of an alert that fires at this time."""
-        return self.first_slot(receiver, at_ms) == Slot(at_ms)
+        slot = self.first_slot(receiver, at_ms)
+        return slot is not None and slot.at_ms == at_ms
+
+    def only_escalates_to(self, receiver: Receiver) -> bool:
+        """Returns True if no route without `after` leads to the receiver."""
+        return all(timing.after_ms for timing in self._timings_of(receiver))
+
+    def times_of(self, receiver: Receiver) -> set[Timing]:
+        """Returns the receiver's timings without the numbers of their routes, to compare them with another alert's."""
+        return {timing._replace(route=0) for timing in self._timings_of(receiver)}
+
+    def failing_keys(self, contact: str) -> dict[int, str]:
+        """Returns the key that the alert doesn't satisfy, for each of the contact's routes that doesn't match."""
+        routes = self._rule.routing.routes if self._rule.routing else {}
+        hosts, check = self._subjects[0]
+        keys = {
+            number: failing_key(route, self._rule, hosts, check, is_event=self._alert.is_event)
+            for number, route in routes.items()
+            if contact in route.to
+        }
+        return {number: key for number, key in keys.items() if key}
 
     def first_slot(self, receiver: Receiver, now_ms: int, unhandled_ms: int | None = None) -> Slot | None:
         """Returns when the receiver may get its first notification, or None if no route allows one.
@@ -57,28 +81,46 @@ class Timetable:
         slots = []
         for timing in self._timings_of(receiver):
             if not timing.after_ms:
-                slots.append(Slot(timing.next_open_ms(now_ms)))
+                slots.append(Slot(timing.next_open_ms(now_ms), route=timing.route))
             elif unhandled_ms is not None:
                 # Waiting for a time from a wrong clock could take years.
                 is_from_wrong_clock = unhandled_ms > now_ms + FUTURE_MS
-                from_ms = now_ms if is_from_wrong_clock else max(now_ms, unhandled_ms + timing.after_ms)
-                slots.append(Slot(timing.next_open_ms(from_ms), is_escalation=True))
+                from_ms = (
+                    now_ms if is_from_wrong_clock else max(now_ms, self._escalated_ms(timing, unhandled_ms))
+                )
+                slots.append(Slot(timing.next_open_ms(from_ms), is_escalation=True, route=timing.route))
         return min(slots, default=None)
+
+    def _escalated_ms(self, timing: Timing, unhandled_ms: int) -> int:
+        """Returns the time at which a route's `after` has passed."""
+        if not self._is_warning or not timing.after_ms:
+            return unhandled_ms + timing.after_ms
+        # A warning that waits for the morning must not escalate before anybody could have seen it.
+        all_timings = (each for timings in self._timings.values() for each in timings)
+        deliveries_ms = (
+            each.next_open_ms(unhandled_ms) for each in all_timings if each.route and not each.after_ms
+        )
+        return min(deliveries_ms, default=unhandled_ms) + timing.after_ms
 
     def follow_up_slot(self, receiver: Receiver, now_ms: int) -> Slot:
         """Returns when a receiver that got the alert may get a reminder, a worsening or the resolution."""
         timings = self._reached_timings(receiver, now_ms) or self._timings_of(receiver)
         if not timings and self._rule.routing is not None:
             # The spec or a tag has changed since the first notification. The contact's hours still apply.
-            routes = self._rule.routing.routes
-            timings = {timing_of(route) for route in routes if _contact_of(receiver) in route.to}
-        return Slot(min((timing.next_open_ms(now_ms) for timing in timings), default=now_ms))
+            routes = self._rule.routing.routes.items()
+            timings = {
+                timing_of(route, number) for number, route in routes if _contact_of(receiver) in route.to
+            }
+        return min(
+            (Slot(timing.next_open_ms(now_ms), route=timing.route) for timing in timings),
+            default=Slot(now_ms),
+        )
 
     def released_ms(self, receiver: Receiver, now_ms: int) -> int:
         """Returns since when no route has held back notifications to the receiver."""
         times = []
         for timing in self._reached_timings(receiver, now_ms):
-            escalated_ms = self._alert.unmuted_since_ms + timing.after_ms
+            escalated_ms = self._escalated_ms(timing, self._alert.unmuted_since_ms)
             if timing.hours is None:
                 times.append(escalated_ms)
             elif timing.hours.is_open(now_ms):
@@ -89,8 +131,11 @@ class Timetable:
         """Returns the receiver's timings without the escalations that the alert hasn't lasted long enough for."""
         alert = self._alert
         until_ms = min(alert.over_ms or now_ms, self._ack.at_ms if self._ack else now_ms)
-        lasted_ms = max(0, until_ms - (alert.owed_ms or alert.began_ms))
-        return {timing for timing in self._timings_of(receiver) if timing.after_ms <= lasted_ms}
+        fired_ms = alert.owed_ms or alert.began_ms
+        timings = self._timings_of(receiver)
+        return {
+            each for each in timings if not each.after_ms or self._escalated_ms(each, fired_ms) <= until_ms
+        }
 
     def _timings_of(self, receiver: Receiver) -> set[Timing]:
         contact = _contact_of(receiver)

@@ -83,9 +83,9 @@ class Muting:
             for subject, rows in behind
         )
 
-    def locator_of(self, name: str, behind: RowsBehind, alert_id: str, now_s: float) -> str | None:
-        """Returns the locator of a silence that mutes an alert; None if there is none."""
+    def silence_of(self, name: str, behind: RowsBehind, alert_id: str, now_s: float) -> SilenceMatcher | None:
+        """Returns a silence that mutes an alert; None if there is none."""
         for silence in self.silences:
             if any(silence.matches(name, subject, rows, now_s, alert_id) for subject, rows in behind):
-                return silence.locator
+                return silence
         return None

@@ -44,6 +44,7 @@ class SilenceMatcher:
 
     def __init__(self, silence: Silence, find_host: FindHost | None = None) -> None:
         self.until_ms = silence.until_ms
+        self.by = silence.by
         self.locator = silence.locator
         self.alert_id = silenced_alert(silence.locator)
         """The id of the single alert that the silence targets, or None for a general filter."""

@@ -23,6 +23,7 @@ logger = logging.getLogger(__name__)
 class OpenWindow(NamedTuple):
     """A maintenance window that is in progress."""
 
+    on: str
     selector: Selector
     until_ms: int
     timezone: str
@@ -60,7 +61,7 @@ class Windows:
                 continue
             until_ms = start_ms + length_ms
             logger.debug("the maintenance window for %s is open for %d ms", entry.on, until_ms - now_ms)
-            self.open.append(OpenWindow(read_selector(entry.on), until_ms, entry.timezone))
+            self.open.append(OpenWindow(entry.on, read_selector(entry.on), until_ms, entry.timezone))
             self.next_change_ms = min(self.next_change_ms, until_ms)
 
     def covering(self, hosts: Iterable[NodeRow | None]) -> OpenWindow | None:

@@ -11,9 +11,12 @@ from agent.alerts.evaluate.match_hosts import host_ids_of
 from agent.alerts.evaluate.matchers import RuleMatcher
 from agent.alerts.evaluate.view_rows import ViewRows
 from agent.alerts.group.match_groups import MatchGroups
+from agent.alerts.records import holds
 from agent.alerts.records.alert_record import Alert, AlertKey
+from agent.alerts.records.holds import Hold
 from agent.alerts.records.moment import Now
 from agent.alerts.silence.muting import Muting, RowsBehind
+from agent.alerts.silence.silence_matcher import SilenceMatcher
 from agent.alerts.silence.windows import OpenWindow
 from agent.alerts.track.timers import AlertTimers
 from agent.core.lists.problem import CUT_OFF, DEAD, Problem, death
@@ -112,9 +115,23 @@ class AlertMutes:
         is_unread = alert.is_firing or matcher.view not in self._read_views
         return is_unread and any(silence.tests_rows_of(matcher.view) for silence in self._muting.silences)
 
-    def silence_of(self, alert: Alert, now_s: float) -> str | None:
-        """Returns the locator of the silence that mutes an alert; None if there is none."""
-        return self._muting.locator_of(alert.name, self._rows_behind(alert.key, alert), alert.id, now_s)
+    def silence_of(self, alert: Alert, now_s: float) -> SilenceMatcher | None:
+        """Returns the silence that mutes an alert, if any."""
+        return self._muting.silence_of(alert.name, self._rows_behind(alert.key, alert), alert.id, now_s)
+
+    def hold_of(self, alert: Alert, now: Now) -> Hold:
+        """Returns the reason why a muted alert is muted."""
+        if self.is_planned(alert.name, alert.node_id):
+            return holds.fill_in(holds.PLANNED, alert.node)
+        window = self.window_of(alert.key, alert, now.ms)
+        if window is not None:
+            hold = holds.fill_in(holds.WINDOW, window.end_text)
+            return hold.caused_by(f"[[silence]] on {window.on}", window.until_ms)
+        silence = self.silence_of(alert, now.s)
+        if silence is None:
+            return holds.SILENCED  # The silence tests a row that this node hasn't read yet.
+        what = "this alert" if silence.alert_id else f"`{silence.locator}`"
+        return holds.SILENCED.caused_by(f"{silence.by} has silenced {what}", silence.until_ms)
 
     def _rows_behind(self, key: AlertKey, about: Alert | Problem) -> RowsBehind:
         matcher = self._matchers().get(key[0])

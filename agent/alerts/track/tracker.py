@@ -35,6 +35,7 @@ from agent.alerts.silence.windows import Windows
 from agent.alerts.track.alert_mutes import AlertMutes
 from agent.alerts.track.missed_failures import MissedFailures
 from agent.alerts.track.resolver import Resolver
+from agent.alerts.track.spec_changes import SpecChanges
 from agent.alerts.track.timers import FIRING_MAX, FLAPS, AlertTimers, PendingMatch, Rule, described_by
 from agent.alerts.track.worsening import Worsening
 from agent.chain.admin.admin_state import AdminState
@@ -42,7 +43,7 @@ from agent.core.api.nodes import NodeInfo
 from agent.core.lists import LISTS
 from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, death
 from agent.spec.alert_rules import AlertRule, for_ms
-from agent.spec.spec_file import SilenceSpec
+from agent.spec.spec_file import FleetSpec
 from agent.views.node_row import NodeRow
 from agent.views.registry import LocatorError
 from discovery.identity import id_text
@@ -116,6 +117,7 @@ class AlertTracker:
         self._muted_causes: dict[str, tuple[str, str | None]] = {}
         """Cause and node of each alert that an operator has acked or silenced, by its id."""
         self._absent_since: dict[str, float] = {}
+        self.spec_changes = SpecChanges()
         self._missed_failures = MissedFailures(known_alerts, self._groups)
         self._worsening = Worsening(known_alerts)
         self._metrics_read_s = 0.0
@@ -163,9 +165,10 @@ class AlertTracker:
             if key[0] in moved_rules:  # the rule now uses another view
                 self.timers.clear(key, now)
 
-    def set_windows(self, entries: Iterable[SilenceSpec], now: Now) -> None:
-        """Replaces the recurring maintenance windows."""
-        self.muting.windows = Windows(entries)
+    def set_spec(self, spec: FleetSpec, now: Now) -> None:
+        """Applies the parts of a spec that aren't rules: the maintenance windows, and what is monitored."""
+        self.spec_changes.note(spec, now)
+        self.muting.windows = Windows(spec.silence)
         self.muting.windows.update(now.ms)
 
     def set_admin_state(self, state: AdminState) -> None:
@@ -511,6 +514,8 @@ class AlertTracker:
         """
         if not self._local_node.is_host and (alert.node_id == self._node_id or alert.cause == CUT_OFF):
             return False
+        if self.is_host_forgotten(alert):
+            return False  # The next poll resolves the alert. Its routes can't match without the host's tags.
         if alert.cause == CUT_OFF:
             return self.partition.is_cut_off and bool(
                 self._groups.rows_of(alert.key) or self._is_present(alert)
@@ -522,6 +527,9 @@ class AlertTracker:
             return match is not None and not match.is_paused
         # A host's earlier problem isn't reported once the host has died.
         return (alert.name, death(alert.row)) not in self.timers.matches
+
+    def is_host_forgotten(self, alert: Alert) -> bool:
+        return alert.node_id not in self._fleet and self._is_forgotten(alert.node_id or "")
 
     def is_confirmed(self, alert: Alert) -> bool:
         """Returns True if an alert fires, and this node sees its cause."""

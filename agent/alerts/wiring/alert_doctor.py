@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable, Mapping
 from agent.alerts.route.receivers import Receivers
 from agent.core.api.doctor import DoctorCheck
 from agent.spec.alert_rules import AlertRule, ReceiverNeeds
-from agent.spec.spec_file import AlertSpec
+from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.wording import counted
 
 
@@ -59,6 +59,15 @@ def _sender_warnings(
         return []
     missing = {contacts.missing(each) for each in needs} - {""}
     return warnings + [f"on this node {reason}" for reason in sorted(missing)]
+
+
+def check_routes(spec: FleetSpec, contacts: Container[str]) -> list[DoctorCheck]:
+    """Returns a `qd doctor` failure for each removed contact in a route."""
+    if not spec.route:
+        return []
+    from agent.spec.route_rules import broken_routes  # late: most meshes have no routes
+
+    return [{"what": "routes", "ok": False, "text": text} for text in broken_routes(spec.route, contacts)]
 
 
 def check_coverage(alerts: Iterable[AlertSpec], daemons: Container[str]) -> list[DoctorCheck]:

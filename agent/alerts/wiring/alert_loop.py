@@ -87,7 +87,7 @@ class AlertLoop:
         self._logged_holds: dict[str, Hold] = {}
         self._closing = False
         self.apply_rules()
-        self.apply_windows()
+        self.apply_spec()
 
     def wake(self) -> None:
         """Evaluates soon, because something may have changed."""
@@ -100,9 +100,9 @@ class AlertLoop:
         self._polls.set_views(self.tracker.views.keys() - {"fleet"}, time.monotonic())
         self.wake()
 
-    def apply_windows(self) -> None:
-        """Loads the manager's current maintenance windows into the pipeline."""
-        self.tracker.set_windows(self._alerts.windows, _now())
+    def apply_spec(self) -> None:
+        """Loads the parts of the manager's current spec that aren't rules into the pipeline."""
+        self.tracker.set_spec(self._alerts.fleet_spec, _now())
         self.wake()
 
     def admin_changed(self, state: AdminState) -> None:
@@ -328,13 +328,20 @@ class AlertLoop:
     def waiting_contacts(self) -> dict[str, tuple[int, str]]:
         return self.delivery.waiting_contacts(_now())
 
-    def pending(self) -> list[Row]:
-        """Rows of matches that have not lasted long enough to fire."""
+    def pending(self, shown_id: str | None = None) -> list[Row]:
+        """Rows of matches that have not lasted long enough to fire. The row with `shown_id` is explained."""
         now = _now()
-        return [
-            {
+        rows = []
+        for key, waiting, match, hold in self.tracker.waiting(now):
+            name, row_id = key
+            if not self._alerts.is_notifier(name) or self._alerts.known_alerts.firing_for(key):
+                continue
+            alert = Alert(
+                id=waiting.id, name=name, row=row_id, began_ms=waiting.since_ms, **described_by(match)
+            )
+            row: Row = {
                 "id": waiting.id,
-                "name": key[0],
+                "name": name,
                 "mesh": self._mesh,
                 "node": match.node,
                 "subject": match.subject,
@@ -344,19 +351,12 @@ class AlertLoop:
                 "told_at_ms": None,
                 "by": None,
                 "node_id": match.node_id,
-                "to": self._alerts.receivers(key[0]),
+                "to": self._alerts.receivers(name),
                 "count": 1,
                 **hold.fields(),
-                **self.delivery.routing_fields(
-                    Alert(
-                        id=waiting.id,
-                        name=key[0],
-                        row=key[1],
-                        began_ms=waiting.since_ms,
-                        **described_by(match),
-                    )
-                ),
+                **self.delivery.routing_fields(alert),
             }
-            for key, waiting, match, hold in self.tracker.waiting(now)
-            if self._alerts.is_notifier(key[0]) and not self._alerts.known_alerts.firing_for(key)
-        ]
+            if alert.id == shown_id:
+                row |= self.delivery.explain(alert, hold)
+            rows.append(row)
+        return rows

@@ -19,12 +19,13 @@ from agent.alerts.deliver.pings import Pings
 from agent.alerts.election.candidacy import Candidacy
 from agent.alerts.election.notifier_election import DEFAULT, ELECTED, Capabilities
 from agent.alerts.records import holds
-from agent.alerts.records.alert_record import RECORD_KIND, Alert, KnownAlerts, merge_records
+from agent.alerts.records.alert_record import RECORD_KIND, Alert, KnownAlerts, merge_records, record_batches
+from agent.alerts.records.moment import Now
 from agent.alerts.reports.report_timers import Reports, Sender
 from agent.alerts.route.contact_results import ContactResults
 from agent.alerts.route.receivers import Receivers
 from agent.alerts.silence.alert_silence import silenced_alert
-from agent.alerts.wiring.alert_doctor import check_alerting, check_coverage
+from agent.alerts.wiring.alert_doctor import check_alerting, check_coverage, check_routes
 from agent.chain.admin.admin_state import Acked, AdminState
 from agent.chain.admin.secrets import Contact
 from agent.chain.hlc import Position, parse_stamp
@@ -47,7 +48,7 @@ from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import LocalFailure
 from agent.spec.alert_rules import AlertRule, needs_of
 from agent.spec.builtin_alerts import as_applied_before_0_6, routed_rules
-from agent.spec.spec_file import FleetSpec, SilenceSpec
+from agent.spec.spec_file import FleetSpec
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import node_id
@@ -62,7 +63,6 @@ logger = logging.getLogger(__name__)
 
 COMMIT_WAIT_S = 0.5
 """Seconds to wait until another node has the record. The notification is sent even without that."""
-ALERTS_PER_RECORD = 100
 CONTACTS_CHECK_S = 10.0
 """Interval for rereading the contact files, which an operator may have edited."""
 SETTLE_S = 4.0
@@ -85,9 +85,9 @@ class Loop(Protocol):
 
     def wake(self) -> None: ...
     def apply_rules(self) -> None: ...
-    def apply_windows(self) -> None: ...
+    def apply_spec(self) -> None: ...
     def admin_changed(self, state: AdminState) -> None: ...
-    def pending(self) -> list[Row]: ...
+    def pending(self, shown_id: str | None = None) -> list[Row]: ...
     def waiting_contacts(self) -> dict[str, tuple[int, str]]: ...
     async def run(self) -> None: ...
     async def close(self) -> None: ...
@@ -122,15 +122,13 @@ class AlertManager:
         )
         self.spec: dict[str, AlertRule] = {}
         """The rules in force, by name."""
-        self.windows: list[SilenceSpec] = []
-        """The recurring maintenance windows of the spec."""
         self._former: dict[str, AlertRule] = {}
         self._unwritten: set[str] = set()
         """Ids of the alerts whose latest change couldn't be written to disk."""
         self.start_timeouts_s: dict[str, float] = {}
         """Time that each daemon of the spec has to start."""
         self.capabilities = Capabilities()
-        self._fleet_spec = FleetSpec()
+        self.fleet_spec = FleetSpec()
         self._stored: Mapping[str, Contact] = {}
         self._pinged: list[str] = []
         self._has_reports = False
@@ -154,16 +152,14 @@ class AlertManager:
         """Loads the alert rules and daemon start timeouts of a newly applied spec."""
         self.start_timeouts_s.clear()
         self.start_timeouts_s.update({daemon.name: daemon.start_timeout_s for daemon in spec.daemon})
-        self._fleet_spec = spec
-        if spec.silence != self.windows:
-            self.windows = spec.silence
-            if self._loop is not None:
-                self._loop.apply_windows()
+        self.fleet_spec = spec
         self._stored = self.admin_state.contacts
         record = self._chains.spec_record
         if record is not None and record.level < MESH_WATCH:
             alerts = [as_applied_before_0_6(alert) for alert in spec.alert]
-            self._fleet_spec = msgspec.structs.replace(spec, alert=alerts)
+            self.fleet_spec = msgspec.structs.replace(spec, alert=alerts)
+        if self._loop is not None:
+            self._loop.apply_spec()
         self._update_rules()
 
     def admin_changed(self, state: AdminState) -> None:
@@ -181,7 +177,7 @@ class AlertManager:
         self._pings.set_contacts(pinged)
         self._reports.set_contacts(self._stored)
         rules = routed_rules(
-            self._fleet_spec,
+            self.fleet_spec,
             {name: contact.at_ms for name, contact in self._stored.items() if contact.builtin},
             self._stored.keys() - pinged.keys(),
         )
@@ -399,12 +395,9 @@ class AlertManager:
         if not (changed := list(alerts)):
             return
         async with self._committing:
-            for start in range(0, len(changed), ALERTS_PER_RECORD):
+            for batch in record_batches(changed):
                 known = self.known_alerts.alerts
-                some = [
-                    merge_records(alert, known.get(alert.id, alert))
-                    for alert in changed[start : start + ALERTS_PER_RECORD]
-                ]
+                some = [merge_records(alert, known.get(alert.id, alert)) for alert in batch]
                 body = {"alerts": [msgspec.to_builtins(alert) for alert in some]}
                 try:
                     await self._chains.replicas.commit(ALERTS, RECORD_KIND, body, timeout_s=COMMIT_WAIT_S)
@@ -531,14 +524,12 @@ class AlertManager:
         hold = self._loop.delivery.holds.get(alert.id)
         found = self._loop.delivery.routing_fields(alert)
         found["text"] = tracker.as_of_now(alert).text
-        window = tracker.mutes.window_of(alert.key, alert, wall_ms())
-        if alert.quiet and tracker.mutes.is_planned(alert.name, alert.node_id) and not alert.is_closed:
-            hold = holds.fill_in(holds.PLANNED, alert.node)
-        elif alert.quiet and alert.is_firing:
-            found["silence"] = tracker.mutes.silence_of(alert, time.monotonic())
-            hold = holds.SILENCED if window is None else holds.fill_in(holds.WINDOW, window.end_text)
-        elif window is not None and not alert.is_closed:
-            hold = holds.fill_in(holds.WINDOW, window.end_text)
+        now = Now(time.monotonic(), wall_ms())
+        is_in_window = tracker.mutes.window_of(alert.key, alert, now.ms) is not None
+        if (alert.quiet or is_in_window) and not alert.is_closed:
+            hold = tracker.mutes.hold_of(alert, now)
+            silence = tracker.mutes.silence_of(alert, now.s)
+            found["silence"] = None if silence is None else silence.locator
         elif alert.is_firing and not found.get("to", self.receivers(alert.name)):
             hold = holds.NO_RECEIVER
         elif alert.is_closed and alert.owed and self._loop.delivery.was_never_due(alert):
@@ -563,26 +554,32 @@ class AlertManager:
         named = {capability: name for name, capability in self.capabilities.by_alert.items()}
         return {self.notifiers(name)[0] for name in named.values() if self.notifiers(name)}
 
-    def pending(self) -> list[Row]:
+    def explain(self, alert: Alert) -> dict[str, object]:
+        """Returns the fields of `qd alerts show`. Empty on a node that doesn't decide on this alert's notifications."""
+        is_responsible = self.is_notifier(alert.name) or alert.name not in self.spec
+        return self._loop.delivery.explain(alert) if self._loop is not None and is_responsible else {}
+
+    def pending(self, shown_id: str | None = None) -> list[Row]:
         """Rows of matches that have not lasted long enough to fire. Empty on a node that doesn't evaluate."""
-        return [] if self._loop is None else self._loop.pending()
+        return [] if self._loop is None else self._loop.pending(shown_id)
 
     def doctor_checks(self) -> list[DoctorCheck]:
         """Returns the `qd doctor` result about rules that can never fire, and notifications that may not arrive."""
+        results = check_routes(self.fleet_spec, self._stored.keys() - self._pinged)
         if not self.spec:
-            return []
-        # `gap` reports on the built-in rules.
+            return results
+        # `gap` reports on the rules that go to all contacts.
         senders = {
             rule.name: self.count_able(rule.name)
             for rule in self.spec.values()
-            if (rule.to or rule.run) and not rule.builtin
+            if (rule.to or rule.run) and (rule.has_own_to or not rule.builtin)
         }
-        results = check_alerting(
+        results += check_alerting(
             self.spec.values(), senders, self.contacts, self.capabilities.needs.values(), self.failures()
         )
         record = self._chains.spec_record
         if record is not None and record.level < HOST_FILTERS:
-            results += check_coverage(self._fleet_spec.alert, self.start_timeouts_s)
+            results += check_coverage(self.fleet_spec.alert, self.start_timeouts_s)
         return results
 
     async def send_test(self, name: str) -> AlertTestResponse:

@@ -149,8 +149,14 @@ def _named_rules(spec: FleetSpec) -> list[AlertRule]:
     return [rule for rule in rules_in_force(spec.alert) if rule.name in named]
 
 
-def _valid(responses: Responses[OwnListResponse]) -> list[tuple[Member, Row]]:
-    return [(member, row) for member, row in responses.rows() if ALERTS.parse_one(row) is not None]
+def _request(shown_id: str | None) -> OwnAlertsRequest:
+    return OwnAlertsRequest() if shown_id is None else OwnAlertsRequest(id=shown_id)
+
+
+def _valid(responses: Responses[OwnListResponse], shown_id: str | None) -> list[tuple[Member, Row]]:
+    """Returns the well-formed rows that were requested. Nodes up to 0.6.0 always send all rows."""
+    rows = ((member, row) for member, row in responses.rows() if ALERTS.parse_one(row) is not None)
+    return [(member, row) for member, row in rows if shown_id in (None, row["id"])]
 
 
 class AlertMethods:
@@ -168,8 +174,8 @@ class AlertMethods:
         self._alerts = alerts
         self._fanout = fanout
 
-    def _own_rows(self) -> list[Row]:
-        """Rows of the alerts as this node knows them."""
+    def _own_rows(self, shown_id: str | None = None) -> list[Row]:
+        """Rows of the alerts as this node knows them, or only the explained row of `shown_id`."""
         alerts = self._alerts
         now_ms = wall_ms()
         rows = []
@@ -177,13 +183,16 @@ class AlertMethods:
         for alert in alerts.known_alerts.alerts.values():
             if alert.is_firing and alert.name not in alerts.spec:
                 continue  # its rule left the spec, so no notifier will end it
+            if shown_id not in (None, alert.id):
+                continue
             row = alert_row(
                 alert, self._context.mesh, alerts.receivers(alert.name), alerts.admin_state, now_ms
             )
-            rows.append({**row, **alerts.as_of_now(alert, failures)})
-        return rows + alerts.pending()
+            row |= alerts.as_of_now(alert, failures)
+            rows.append(row if shown_id is None else row | alerts.explain(alert))
+        return rows + [row for row in alerts.pending(shown_id) if shown_id in (None, row["id"])]
 
-    async def _mesh_rows(self) -> tuple[list[Row], Unanswered]:
+    async def _mesh_rows(self, shown_id: str | None = None) -> tuple[list[Row], Unanswered]:
         """Returns this mesh's alert rows, and the notifiers that didn't respond.
 
         The notifiers are queried, because only they know the pending matches and failed deliveries.
@@ -191,9 +200,9 @@ class AlertMethods:
         members = self._fanout.live_members()
         notifiers = self._alerts.active_notifiers() - {self._context.id}
         asked = [member for member in members if member.id in notifiers]
-        responses = await self._fanout.ask(asked, OWN_ALERTS, OwnAlertsRequest())
-        found = {row["id"]: row for row in self._own_rows()}
-        for member, row in _valid(responses):
+        responses = await self._fanout.ask(asked, OWN_ALERTS, _request(shown_id))
+        found = {row["id"]: row for row in self._own_rows(shown_id)}
+        for member, row in _valid(responses, shown_id):
             # Rules may have different notifiers, and only an alert's own notifier knows what is held back.
             name = str(row["name"])
             is_its_notifier = name not in self._alerts.spec or self._alerts.notifiers(name)[:1] == [member.id]
@@ -235,27 +244,41 @@ class AlertMethods:
         return may_quote and not (alert and alert.state)
 
     async def alerts(self, query: Query) -> Listing[ListedAlert]:
-        """Returns the alerts of the mesh in the query, or else of all visible meshes that grant access."""
+        """Returns the alerts of the mesh in the query, or else of all visible meshes that grant access.
+
+        `query.name` selects one alert by its id, and adds its timeline and the decision for each contact.
+        """
         mesh = query.mesh
+        shown_id = query.name
         others = [m for m in await self._fanout.live_nodes(mesh) if m.record.mesh != self._context.mesh]
-        rows, missing = await self._mesh_rows() if mesh in (None, self._context.mesh) else ([], Unanswered())
+        rows, missing = (
+            await self._mesh_rows(shown_id) if mesh in (None, self._context.mesh) else ([], Unanswered())
+        )
         meshes: dict[str, list[Member]] = {}
         for member in sorted(others, key=lambda m: (m.record.kind != "gateway", m.id)):
             meshes.setdefault(member.record.mesh, []).append(member)
-        found = await asyncio.gather(*(self._other_mesh(nodes[:MEMBERS_ASKED]) for nodes in meshes.values()))
+        found = await asyncio.gather(
+            *(self._other_mesh(nodes[:MEMBERS_ASKED], shown_id) for nodes in meshes.values())
+        )
         rows += [
-            {**row, "mesh": member.record.mesh} for responses in found for member, row in _valid(responses)
+            {**row, "mesh": member.record.mesh}
+            for responses in found
+            for member, row in _valid(responses, shown_id)
         ]
         return Listing(rows, Unanswered.read(missing.fields(), *(each.missing.fields() for each in found)))
 
-    async def _other_mesh(self, members: Iterable[Member]) -> Responses[OwnListResponse]:
+    async def _other_mesh(
+        self, members: Iterable[Member], shown_id: str | None
+    ) -> Responses[OwnListResponse]:
         """Requests another mesh's alerts from each member until one responds.
 
         Denied access or an old version isn't an error.
         """
+        request = _request(shown_id)
+        request["mesh"] = True
         missing = []
         for member in members:
-            found = await self._fanout.ask([member], OWN_ALERTS, OwnAlertsRequest(mesh=True), OTHER_MESH_S)
+            found = await self._fanout.ask([member], OWN_ALERTS, request, OTHER_MESH_S)
             denied = any(error.code in ("login", "role") for error in found.missing.refused.values())
             if found.given or found.missing.old or denied:
                 return Responses(found.given)
@@ -281,8 +304,8 @@ class AlertMethods:
     async def own_alerts(self, link: Link, request: OwnAlertsRequest) -> OwnListResponse:
         """Returns this node's rows, or with `mesh` the rows of its whole mesh."""
         if request.get("mesh"):
-            return {"rows": (await self._mesh_rows())[0]}
-        return {"rows": self._own_rows()}
+            return {"rows": (await self._mesh_rows(request.get("id")))[0]}
+        return {"rows": self._own_rows(request.get("id"))}
 
     async def test(self, link: Link, request: AlertTestRequest) -> AlertTestResponse:
         """Sends a test notification to the receivers of the alert `name`, from the node that would notify them.

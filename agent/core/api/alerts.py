@@ -9,6 +9,8 @@ from discovery.rpc import Empty, Method
 class OwnAlertsRequest(TypedDict):
     mesh: NotRequired[bool]
     """True requests the alerts of the node's whole mesh."""
+    id: NotRequired[str]
+    """Requests only this alert, with its timeline and decisions. Nodes up to 0.6.0 ignore this key."""
 
 
 OWN_ALERTS = Method("own_alerts", OwnAlertsRequest, OwnListResponse)

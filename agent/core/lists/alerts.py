@@ -28,6 +28,31 @@ class Upcoming(msgspec.Struct, frozen=True):
     escalation: bool = False
 
 
+SENT = "sent"
+HELD = "held"
+LEFT_OUT = "left_out"
+
+
+class ContactDecision(msgspec.Struct, frozen=True):
+    """The outcome of an alert for one contact, URL or program."""
+
+    to: str
+    decision: str
+    """SENT, HELD or LEFT_OUT."""
+    reason: str
+    at_ms: int | None = None
+    """Time of the last notification that the alert fires."""
+    held_until: str | None = None
+    """The condition that releases a held notification. After SENT, this is about a later one, such as the resolution."""
+    until_ms: int | None = None
+    """The time at which that condition is met, if it is known."""
+
+
+class TimelineEntry(msgspec.Struct, frozen=True):
+    at_ms: int
+    text: str
+
+
 class ListedAlert(Listed, frozen=True, kw_only=True):
     id: Annotated[str, Doc("its id, for `qd ack`", kind="word")]
     name: Annotated[str, Doc("its name in the spec")]
@@ -62,6 +87,17 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     upcoming: Annotated[
         tuple[Upcoming, ...], Doc("notifications that routes delay, each with `to`, `at_ms` and `escalation`")
     ] = ()
+    timeline: Annotated[
+        tuple[TimelineEntry, ...] | None,
+        Doc("only in `qd alerts show`: what has happened, oldest first, each with `at_ms` and `text`"),
+    ] = None
+    decisions: Annotated[
+        tuple[ContactDecision, ...] | None,
+        Doc(
+            "only in `qd alerts show`: one for each contact, with `to`, `decision` (`sent`, `held` or `left_out`), "
+            "`reason`, `at_ms`, `held_until` and `until_ms`; null if the sender doesn't respond or is too old"
+        ),
+    ] = None
 
 
 ALERTS = ListSpec(

@@ -83,10 +83,8 @@ class Mesh:
         self._booted_s: float | None = None
         self.unmet: set[int] = set()
         self.has_everybody = True
-        self.rules = routed_rules(
-            read_spec(spec or "daemon = []"), dict.fromkeys(contacts, self.now.ms), set(contacts)
-        )
-        self.windows = read_spec(spec or "daemon = []").silence
+        self.spec = read_spec(spec or "daemon = []")
+        self.rules = routed_rules(self.spec, dict.fromkeys(contacts, self.now.ms), set(contacts))
         self.restart()
 
     def restart(self) -> None:
@@ -96,7 +94,7 @@ class Mesh:
         )
         self.tracker = AlertTracker(local_node, self.known_alerts, self, self.start_timeouts_s)
         self.tracker.set_rules(self.rules, self.now)
-        self.tracker.set_windows(self.windows, self.now)
+        self.tracker.set_spec(self.spec, self.now)
         self.delivery = Delivery(self.tracker, receivers_for, "n1")
 
     def boot_after_outage(self, down_s: float) -> None:

@@ -34,7 +34,7 @@ def test_muted_alert_logs_the_reason(caplog):
     mesh.planned.add(id_text(2))
     mesh.change("dead", 2)
     assert mesh.titles() == []
-    assert caplog.text.count("not sent: a silence or planned work") == 1
+    assert caplog.text.count("held: muted by planned work on n2") == 1
 
 
 def test_failed_delivery_is_logged_without_the_url(caplog):

@@ -273,7 +273,9 @@ def test_doctor_reports_an_alert_that_can_never_fire_or_whose_coverage_changed(t
         node = SimpleNamespace(
             failures=dict,
             _chains=SimpleNamespace(spec_record=SimpleNamespace(level=level)),
-            _fleet_spec=FleetSpec(alert=[AlertSpec(name=spec.name, when=when)]),
+            _stored={},
+            _pinged=[],
+            fleet_spec=FleetSpec(alert=[AlertSpec(name=spec.name, when=when)]),
             start_timeouts_s={},
             spec={spec.name: spec},
             capabilities=Capabilities([spec]),

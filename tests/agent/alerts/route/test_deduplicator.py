@@ -26,6 +26,10 @@ HOST_DOWN = replace(SENT, cause=DEAD, node_id=NODE)
 UNSENT = {"told_ms": None, "notified": {}}
 
 
+def kind_of(hold):
+    return hold and hold.caused_by("")
+
+
 def deduplicator(*alerts, in_flight=(), match=None, spec=SPEC, receivers=receivers_for, **overrides):
     """`match` has fields of NEW's current problem. `overrides` replace attributes of the tracker."""
     tracker = Mesh(spec).tracker
@@ -62,7 +66,7 @@ def deduplicator(*alerts, in_flight=(), match=None, spec=SPEC, receivers=receive
 def test_check_is_held_only_for_a_service_that_failed_with_it_and_notifies(service, check, match, hold):
     failed = replace(SENT, **{"checks": ["s"], **service})
     alert = replace(NEW, **{"state": DOWN, "causes": [], "began_ms": 935_001, **check})
-    assert deduplicator(failed, match=match).hold_for(alert, RECEIVER) == hold
+    assert kind_of(deduplicator(failed, match=match).hold_for(alert, RECEIVER)) == hold
 
 
 @pytest.mark.parametrize(
@@ -83,7 +87,7 @@ def test_check_waits_a_limited_time_for_a_service_alert(needs, pending, to, age_
 
     spec = SPEC + rule("service", "daemons state:failed", to)
     found = deduplicator(match={"needs": needs}, spec=spec, pending_service_rules=pending_rules)
-    assert found.hold_for(replace(NEW, began_ms=NOW.ms - age_ms), RECEIVER) == hold
+    assert kind_of(found.hold_for(replace(NEW, began_ms=NOW.ms - age_ms), RECEIVER)) == hold
 
 
 @pytest.mark.parametrize(
@@ -99,7 +103,7 @@ def test_check_waits_a_limited_time_for_a_service_alert(needs, pending, to, age_
 )
 def test_only_a_symptom_waits_for_a_better_rule(fields, better, hold):
     found = deduplicator(pending_better_rules=lambda *_: [better])
-    assert found.hold_for(replace(NEW, **fields), RECEIVER) == hold
+    assert kind_of(found.hold_for(replace(NEW, **fields), RECEIVER)) == hold
 
 
 @pytest.mark.parametrize(
@@ -118,7 +122,7 @@ def test_claimed_cause_holds_an_alert_that_cannot_join_the_message(batch_key, fi
     alert = replace(NEW, batch_key=batch_key)
     found = deduplicator()
     found.claim_causes(replace(alert, id="x"), receiver)
-    assert found.hold_for(replace(alert, **fields), receiver) == hold
+    assert kind_of(found.hold_for(replace(alert, **fields), receiver)) == hold
 
 
 @pytest.mark.parametrize(
@@ -128,7 +132,7 @@ def test_claimed_cause_holds_an_alert_that_cannot_join_the_message(batch_key, fi
 def test_firing_notification_in_flight_claims_its_cause(kind, receiver, hold):
     alert = replace(NEW, batch_key="shop")
     found = deduplicator(in_flight=[Notice(replace(alert, id="x"), kind, receiver)])
-    assert found.hold_for(alert, RECEIVER) == hold
+    assert kind_of(found.hold_for(alert, RECEIVER)) == hold
 
 
 @pytest.mark.parametrize(
@@ -152,7 +156,10 @@ def test_firing_notification_in_flight_claims_its_cause(kind, receiver, hold):
     ],
 )
 def test_common_cause_covers_only_the_same_incident(sent, new, match, hold):
-    assert deduplicator(replace(SENT, **sent), match=match).hold_for(replace(NEW, **new), RECEIVER) == hold
+    assert (
+        kind_of(deduplicator(replace(SENT, **sent), match=match).hold_for(replace(NEW, **new), RECEIVER))
+        == hold
+    )
 
 
 @pytest.mark.parametrize(
@@ -161,7 +168,7 @@ def test_common_cause_covers_only_the_same_incident(sent, new, match, hold):
 )
 def test_partition_is_covered_only_by_a_delivered_partition_alert_that_still_fires(sent, hold):
     found = deduplicator(replace(SENT, **{"cause": CUT_OFF, "node_id": NODE, **sent}))
-    assert found.hold_for(replace(NEW, cause=CUT_OFF, node_id=id_text(1)), RECEIVER) == hold
+    assert kind_of(found.hold_for(replace(NEW, cause=CUT_OFF, node_id=id_text(1)), RECEIVER)) == hold
 
 
 @pytest.mark.parametrize("fields", [{}, {"cause": DEAD}, {"cause": CUT_OFF}, {"state": "failed"}])

@@ -178,13 +178,15 @@ def test_record_decides_whether_a_notification_is_due(fields, is_sent):
 
 def test_confirmed_problem_that_outlasts_its_muting_and_its_duplicate_is_owed_from_now():
     muted = replace(NEW, owed=False, quiet=True, planned=True, covered=["a"])
-    assert routed(muted, match={}).changed == [replace(NEW, owed_ms=NOW.ms)]
+    notes = {"addressed": ["a"], "reasons": {"a": "the rule's `to`"}}
+    assert routed(muted, match={}).changed == [replace(NEW, owed_ms=NOW.ms, unmuted_ms=NOW.ms, **notes)]
 
 
 def test_resolved_duplicate_is_recorded_as_covered_and_closed():
     alert = replace(NEW, over_ms=990_000)
     found = routed(SENT, replace(alert, left=["a"], word="firing"))
-    assert found.changed == [replace(alert, covered=["a"], told_over_ms=NOW.ms)]
+    reasons = {"a": "another alert has reported its cause: one (x)"}
+    assert found.changed == [replace(alert, covered=["a"], told_over_ms=NOW.ms, reasons=reasons)]
 
 
 @pytest.mark.parametrize("is_owed", [True, False])

@@ -1,4 +1,4 @@
-"""Routes, as a contact experiences them. `tests/sim/test_routed_histories.py` adds failovers and clock changes."""
+"""Routes, as a contact experiences them. `tests/sim/test_on_call_histories.py` adds failovers and changes."""
 
 import json
 

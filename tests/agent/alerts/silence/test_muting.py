@@ -71,7 +71,7 @@ def test_lifting_one_silence_keeps_the_other(mesh):
     silence(mesh, {"n2": 600, "n3": 600})
     assert notified_hosts(mesh) == []
     for alert in mesh.known_alerts.all_firing():
-        assert mesh.tracker.mutes.silence_of(alert, mesh.now_s) == alert.node
+        assert mesh.tracker.mutes.silence_of(alert, mesh.now_s).locator == alert.node
     silence(mesh, {"n3": 600})
     assert notified_hosts(mesh) == ["n2"]
 
@@ -141,4 +141,5 @@ def test_silence_of_any_row_of_an_alert_is_found(locator, applies):
     muting = Muting()
     muting.set_silences([Silence(locator, 1000, "ops", 0)])
     muting.expire(Now(0, 0))
-    assert muting.locator_of("rule", [("api", {}), ("db", {})], "abc", 0) == (locator if applies else None)
+    silence = muting.silence_of("rule", [("api", {}), ("db", {})], "abc", 0)
+    assert (silence and silence.locator) == (locator if applies else None)

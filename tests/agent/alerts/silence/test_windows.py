@@ -9,7 +9,7 @@ import pytest
 from agent.alerts.silence.windows import Windows
 from agent.spec.placement import Candidate
 from agent.spec.silence_rules import plan_line
-from agent.spec.spec_file import SilenceSpec
+from agent.spec.spec_file import FleetSpec, SilenceSpec
 from tests.agent.alerts.one_sender import Mesh, about
 
 SPEC = '[[silence]]\non = "node=n2"\nschedule = "10 15 * * *"\nfor = "5m"\ntimezone = "UTC"\n'
@@ -96,7 +96,7 @@ def test_alert_from_before_resolves_during_the_window() -> None:
 def test_removing_a_window_ends_it(mesh: Mesh) -> None:
     mesh.change("dead", 2)
     assert mesh.titles(100) == []
-    mesh.tracker.set_windows([], mesh.now)
+    mesh.tracker.set_spec(FleetSpec(), mesh.now)
     assert mesh.titles(2) == ["a: host down: n2"]
 
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from agent.alerts.silence.alert_silence import alert_locator
 from agent.alerts.wiring.alert_manager import AlertManager
 from agent.chain.admin.admin_state import Acked, Silence
 from agent.chain.journal.postmortem import Postmortem
+from agent.chain.record import RECORD_MAX_BYTES
 from agent.chain.replication.feed_server import ALERTS
 from agent.process.event_log import wall_ms
 from agent.spec.spec_file import FleetSpec
@@ -57,10 +59,12 @@ ALERT = Alert(id="x", name="disk", row="r", subject="s", began_ms=1, text="full"
 async def test_commit_writes_every_alert_and_keeps_known_deliveries(cluster):
     host = Host(cluster, 1)
     host.alerts.known_alerts.put(replace(ALERT, id="100", told_ms=5, notified={"a": 5}))
-    await host.alerts.commit(replace(ALERT, id=str(number)) for number in range(101))
-    first, second = (each.record.body["alerts"] for each in host.chain.records(ALERTS))
-    assert len(first) == 100
-    assert [each["notified"] for each in second] == [{"a": 5}]
+    await host.alerts.commit(
+        replace(ALERT, id=str(number), details=["x" * 1000] * 8) for number in range(101)
+    )
+    bodies = [each.record.body for each in host.chain.records(ALERTS)]
+    assert max(len(msgspec.msgpack.encode(body)) for body in bodies) < RECORD_MAX_BYTES
+    assert bodies[-1]["alerts"][-1]["notified"] == {"a": 5}
     assert len(host.alerts.known_alerts.alerts) == 101
 
 
@@ -180,7 +184,7 @@ async def test_rule_without_receivers_is_a_gap_and_a_program_is_a_receiver(clust
     assert host.alerts.as_of_now(ALERT, {})["reason"] == holds.NO_RECEIVER.why
     assert host.alerts.as_of_now(replace(ALERT, quiet=True), {})["reason"] == holds.SILENCED.why
     assert host.alerts.as_of_now(ALERT, {"x": "a: no route"})["reason"] == "a: no route"
-    assert host.alerts.as_of_now(replace(ALERT, quiet=True, over_ms=5), {}) == {
+    assert host.alerts.as_of_now(replace(ALERT, quiet=True, over_ms=5, told_over_ms=5), {}) == {
         "text": "full",
         "severity": "critical",
     }

@@ -1,0 +1,47 @@
+"""Knows when alerts may be outdated, because a new spec may have removed their subject. Pure.
+
+Routes change at once, but the row of a removed check or an ignored disk disappears only a few polls later. Without a pause,
+the new routes would send such an alert to contacts that it was never meant for.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from agent.alerts.records.alert_record import Alert
+from agent.alerts.records.moment import Now
+from agent.spec.spec_file import FleetSpec
+
+logger = logging.getLogger(__name__)
+
+SETTLE_MS = 30_000
+"""Time in which hosts apply a spec, and the sender confirms that a row is gone."""
+
+
+class SpecChanges:
+    def __init__(self) -> None:
+        self._spec: FleetSpec | None = None
+        self._changed_ms = 0
+
+    def note(self, spec: FleetSpec, now: Now) -> None:
+        """Starts the pause if the spec stops monitoring anything that the previous spec monitored."""
+        previous = self._spec
+        self._spec = spec
+        # A running pause isn't extended, so that frequent changes can't hold notifications forever.
+        is_paused = self._changed_ms <= now.ms < self._changed_ms + SETTLE_MS
+        if previous is not None and not is_paused and _may_remove_subjects(previous, spec):
+            logger.debug("the new spec may resolve alerts; pausing their notifications for %d ms", SETTLE_MS)
+            self._changed_ms = now.ms
+
+    def settled_ms(self, alert: Alert) -> int:
+        """Returns the time until which a firing alert may be about something that is no longer monitored."""
+        return self._changed_ms + SETTLE_MS if alert.began_ms <= self._changed_ms else 0
+
+
+def _may_remove_subjects(old: FleetSpec, new: FleetSpec) -> bool:
+    old_conditions = {(alert.name, alert.when) for alert in old.alert if alert.when}
+    new_conditions = {(alert.name, alert.when) for alert in new.alert if alert.when}
+    has_lost_entry = not set(map(repr, (*old.check, *old.daemon))) <= set(
+        map(repr, (*new.check, *new.daemon))
+    )
+    return has_lost_entry or old.host != new.host or old_conditions != new_conditions
