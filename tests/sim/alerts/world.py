@@ -176,9 +176,8 @@ class World:
         tells_own = self.capabilities.pack(start_ms, able, is_host=not host.is_workstation)
         return self.capabilities.parse(host.id, "compute", tells_own)
 
-
-def receivers_for(rule: AlertRule) -> Iterator[Receiver]:
-    return (Receiver(name, f"json://127.0.0.1/{name}") for name in rule.to)
+    def receivers_for(self, rule: AlertRule) -> Iterator[Receiver]:
+        return (Receiver(name, f"json://127.0.0.1/{name}") for name in rule.to)
 
 
 class Agent:
@@ -306,7 +305,8 @@ class Agent:
 
     def _read_fleet(self, tracker: AlertTracker) -> None:
         now, changed = self.now, []
-        for host in self.world.hosts:
+        listed = self._listed_hosts()
+        for host in listed:
             row = self._row(host)
             if row != self.rows.get(host.id) or tracker.wants_every_row:
                 self.rows[host.id] = row
@@ -316,7 +316,12 @@ class Agent:
                     row | {"since_ms": (now.s - at_s) * 1000, "last_seen_ms": (now.s - seen_s) * 1000}
                 )
         planned = {row["id"] for row in self.rows.values() if row["state"] == "draining"}
-        tracker.put_fleet(changed, (), planned, now)
+        gone = [id_text(host.id) for host in self.world.hosts if host not in listed]
+        tracker.put_fleet(changed, gone, planned, now)
+
+    def _listed_hosts(self) -> list[Host]:
+        """Returns the hosts that haven't been forgotten."""
+        return self.world.hosts
 
     def _poll(self, tracker: AlertTracker) -> None:
         now, daemons, boots = self.now, list[dict[str, Any]](), list[dict[str, Any]]()
@@ -406,7 +411,7 @@ class Agent:
             self.tracker = AlertTracker(local_node, self.known, self, {})
             self.polled = None
             self.tracker.set_rules(world.rules, self.now)
-            self.delivery, self.poll_s = Delivery(self.tracker, receivers_for, host.name), 0.0
+            self.delivery, self.poll_s = Delivery(self.tracker, world.receivers_for, host.name), 0.0
         return {name for name, nodes in ranked.items() if nodes[:1] == [host.id]}
 
     def _turn(self) -> None:
@@ -456,7 +461,9 @@ class Agent:
         waited_s = world.now_s - began_s
         if not self.is_running or delivery is not self.delivery:
             return
-        if not world.is_online(self.host):
+        if message.receiver.problem:
+            self.commit(delivery.failed(message, SendFailure(message.receiver.problem), self.now))
+        elif not world.is_online(self.host):
             if waited_s < CONNECT_S:
                 world.later(CONNECT_S / 2, lambda: self._connect(delivery, message, began_s))
                 return
@@ -471,7 +478,7 @@ class Agent:
             for alert, word, *_ in (*message.notices, *message.superseded):
                 world.arrivals.append(Arrival(world.now_s, name, alert, word, self))
                 if (
-                    len(message.notices) > 1
+                    (len(message.notices) > 1 or message.is_summary)
                     and word == "firing"
                     and not alert.is_firing
                     and not alert.is_event
