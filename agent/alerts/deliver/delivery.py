@@ -103,8 +103,7 @@ class Delivery:
 
     def severity(self, alert: Alert) -> str:
         """Returns the alert's severity, which may depend on its checks."""
-        rule = self._tracker.rule(alert.name) or AlertRule(name=alert.name, when="")
-        return severity_of(rule, (scope.check for scope in scopes_of(self._tracker, alert)))
+        return self._new_router().severity(alert)
 
     def routing_fields(self, alert: Alert) -> dict[str, object]:
         """Returns the `qd alerts` fields that depend on the alert's hosts and checks: who is notified, and when."""
