@@ -29,7 +29,7 @@ class GossipPool:
     """Runs one `Swim` on a port that it may share. All calls and callbacks happen on the event loop's thread.
 
     `on_effect` receives what the pool doesn't do itself (joins, changes, evictions, push/pulls, sentinels …);
-    `on_persist` must make the incarnation durable before it returns.
+    `on_persist` starts to store the incarnation, and must not wait for the disk.
     """
 
     def __init__(

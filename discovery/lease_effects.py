@@ -35,8 +35,8 @@ class SendClaim(msgspec.Struct, frozen=True):
 
 
 class PersistEpoch(msgspec.Struct, frozen=True):
-    """Store this epoch durably before any later effect is carried out, and pass it to `Lease.raise_epoch` at the next
-    start."""
+    """Store this epoch, and pass it to `Lease.raise_epoch` at the next start. Later effects don't wait for the disk: a node
+    that has lost an epoch learns it from the claims of other nodes, or from the backbone."""
 
     epoch: int
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import threading
 import zlib
 from collections.abc import Callable, Iterator
 from math import inf
@@ -13,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from agent.checks.check_node import Stored
+from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.small_files import write_file
 
 WHOLE = "history"
@@ -27,7 +27,6 @@ class CheckFiles:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._writing = threading.Lock()
         self._serial = 0
         self._written: dict[str, float] = {WHOLE: 0, RECENT: 0}
         """Sequence number of the snapshot that was last written to each file."""
@@ -38,30 +37,39 @@ class CheckFiles:
             with contextlib.suppress(OSError, zlib.error, ValueError, msgspec.MsgspecError):
                 yield msgspec.msgpack.decode(zlib.decompress((self._folder / name).read_bytes()), type=Stored)
 
-    def write(self, name: str, stored: Stored) -> bool:
-        """Writes a file, and returns False on a disk error. Disk errors are reported elsewhere; checks continue from
-        memory."""
-        return self.writer(name, stored)()
+    def write_soon(
+        self, name: str, stored: Stored, on_error: Callable[[OSError], object] | None = None
+    ) -> None:
+        """Writes a file in the background. Disk errors are reported elsewhere; checks continue from memory."""
+        write_later((self, name), self._writer(name, stored), on_error)
 
-    def writer(self, name: str, stored: Stored) -> Callable[[], bool]:
-        """Snapshots `stored`, and returns a thread-safe function that writes the snapshot unless a newer one was
-        written."""
+    async def write(self, name: str, stored: Stored) -> bool:
+        """Writes a file, and returns False on a disk error."""
+        try:
+            await write_in_order(self._writer(name, stored))
+        except OSError:
+            return False
+        return True
+
+    def _writer(self, name: str, stored: Stored) -> Callable[[], None]:
+        """Snapshots `stored`, and returns a function that writes the snapshot unless a newer one was written."""
         self._serial += 1
         serial = self._serial
         content = msgspec.msgpack.encode(stored)
 
-        def write() -> bool:
-            with self._writing, contextlib.suppress(OSError):
-                if serial > self._written[name]:
-                    self._folder.mkdir(exist_ok=True, mode=0o700)
-                    write_file(self._folder / name, zlib.compress(content, 1), durable=True)
-                    self._written[name] = serial
-                return True
-            return False
+        def write() -> None:
+            if serial > self._written[name]:
+                self._folder.mkdir(exist_ok=True, mode=0o700)
+                write_file(self._folder / name, zlib.compress(content, 1), durable=True)
+                self._written[name] = serial
 
         return write
 
     def remove(self) -> None:
-        with self._writing:
+        """Deletes the files in the background, and writes no more."""
+
+        def delete() -> None:
             self._written = dict.fromkeys(self._written, inf)
             shutil.rmtree(self._folder, ignore_errors=True)
+
+        write_later(self, delete)

@@ -8,7 +8,7 @@ import contextlib
 import ipaddress
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -16,7 +16,7 @@ import msgspec
 
 from agent.checks.aggregator import Now
 from agent.checks.check_files import RECENT, WHOLE, CheckFiles
-from agent.checks.check_node import CheckNode
+from agent.checks.check_node import CheckNode, Stored
 from agent.checks.outbox import Outbox, Update
 from agent.checks.probers import Host, Target, is_within
 from agent.checks.reports import Runs
@@ -136,8 +136,8 @@ class CheckLoop:
         self._wake.set()
 
     async def save_runs(self) -> bool:
-        """Saves the heartbeat runs in a worker thread. Returns False on a disk error."""
-        return await asyncio.to_thread(self._recent_writer())
+        """Saves the heartbeat runs to disk. Returns False on a disk error."""
+        return await self.files.write(RECENT, self._take_recent())
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -152,19 +152,27 @@ class CheckLoop:
 
     def write_all(self) -> None:
         self._whole_due_s = time.monotonic() + WHOLE_EVERY_S
-        if self.files.write(WHOLE, self.node.stored(whole=True, now=now())):
-            self.node.aggregator.unsaved.clear()
+        unsaved = self.node.aggregator.unsaved
+        changed = set(unsaved)
+
+        def keep_in_recent(error: OSError) -> None:
+            unsaved.update(changed)
             self._write_recent()
 
-    def _write_recent(self) -> None:
-        self._recent_writer()()
+        self.files.write_soon(WHOLE, self.node.stored(whole=True, now=now()), keep_in_recent)
+        unsaved.clear()
+        self._write_recent()
 
-    def _recent_writer(self) -> Callable[[], bool]:
+    def _write_recent(self) -> None:
+        self.files.write_soon(RECENT, self._take_recent())
+
+    def _take_recent(self) -> Stored:
+        """Returns the content of the file `recent`, which counts as saved from now on."""
         node = self.node
         self._recent_from_s = time.monotonic() + RECENT_EVERY_S
         self._recent_changes = node.aggregator.changes
         node.has_unsaved_runs = False
-        return self.files.writer(RECENT, node.stored(whole=False, now=now()))
+        return node.stored(whole=False, now=now())
 
     def _write_due(self, now_s: float) -> float:
         """Saves check data if a write is due, and returns the time of the next write."""

@@ -30,6 +30,7 @@ from agent.core.lists.listing import Listing, Note, Query, Unread
 from agent.core.ops.endpoint import means_own_host, parse_check_url
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
+from agent.process.system.disk_threads import writes_done
 from agent.process.tasks import Tasks
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import CheckSpec, FleetSpec
@@ -142,6 +143,7 @@ class CheckManager:
         if self._running is not None:
             await self._running.loop.close()
             self._running.loop.write_all()
+            await writes_done()
         await self._tasks.close()
 
     # --- heartbeats of this host

@@ -38,6 +38,7 @@ from agent.process.home.heartbeat_spool import (
     socket_path,
 )
 from agent.process.home.host_home import GROUP
+from agent.process.system.disk_threads import writes_done
 from agent.process.system.os_info import timezone_name
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
@@ -160,6 +161,7 @@ class HeartbeatInbox:
                     data += chunk
             report = _decode_report(data)
             refused = await self._take(report)
+            await writes_done()  # the response says that the report is saved
             response = Answer(refused.code, refused.sentence) if refused else Answer()
             if report is not None:
                 await loop.sock_sendall(client, msgspec.json.encode(response))
@@ -178,8 +180,10 @@ class HeartbeatInbox:
             waiting = set(refusals)
             if sent is not None:
                 waiting.discard(sent.name)
-            with contextlib.suppress(OSError):
-                await call_on_path(self._folder, partial(_delete_taken, files, waiting))
+            if files:
+                await writes_done()  # a report leaves the spool only once it is saved
+                with contextlib.suppress(OSError):
+                    await call_on_path(self._folder, partial(_delete_taken, files, waiting))
         is_retrying = self._retry is not None and not self._retry.done()
         if self.spool.reason and not is_retrying:
             logger.debug("can't read the heartbeat spool; retrying every %s s", RETRY_S)

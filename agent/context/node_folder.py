@@ -19,6 +19,7 @@ from agent.process.event import Event
 from agent.process.event_log import KEYS
 from agent.process.home import Home, RunEntry, make_identity, read_identity, write_private
 from agent.process.system.disk_reserve import PIECE_BYTES, DiskReserve
+from agent.process.system.disk_threads import is_stalled, run_on_disk, write_in_order
 from agent.process.system.full_disk import is_full, open_lock, write_error
 from agent.secrets.secret_store import SecretStore, may_hold_secrets
 from discovery.errors import LocalError
@@ -39,6 +40,7 @@ class NodeFolder:
     def __init__(self, settings: Settings, home: Home) -> None:
         self._lock: IO[str]
         self._mesh = settings.mesh
+        self._found_fault = ""
         self.ran_before = self._lock_folder(settings, home)
         """True if a node ran here before: then an empty or missing file was lost, not never written."""
         self._events_file = self.path / "events.json"
@@ -120,22 +122,26 @@ class NodeFolder:
     def problem(self) -> str:
         """Returns why the node is degraded by its folder, or an empty text. A disk that fills up under a running node is
         left to `disk_budget`: the reserve still takes ops there."""
+        if is_stalled():
+            return f"the state disk doesn't respond, so commands are refused; check the disk that holds {self.path}"
         fault = self.journal.read_only
-        if not fault and self.journal.failing and (found := self._disk_fault(0)) and not found.endswith(FULL):
-            fault = found
+        if not fault and self.journal.failing and not self._found_fault.endswith(FULL):
+            fault = self._found_fault
         return fault and f"{fault}, so commands are refused; repair the disk that holds {self.path}"
 
-    def is_writable_again(self) -> bool:
+    async def is_writable_again(self) -> bool:
         """Returns True if the folder was opened read-only, and a new start could write."""
-        return self.read_only and not self._disk_fault(4 * PIECE_BYTES)
+        return self.read_only and not await run_on_disk(self._disk_fault, 4 * PIECE_BYTES)
 
-    def is_short_of_room(self) -> bool:
+    async def is_short_of_room(self) -> bool:
         """Returns True if the next write may fail because the disk is full."""
-        return not self._reserve.has_room(4 * PIECE_BYTES) or is_full(self.path)
+        return not self._reserve.has_room(4 * PIECE_BYTES) or await run_on_disk(is_full, self.path)
 
-    def refill_reserve(self) -> None:
-        """Writes the pieces of the reserve that were used, if there is plenty of room."""
-        self._reserve.reserve()
+    async def look_after_disk(self) -> None:
+        """Finds out why the journal can't be written, for `problem`. Refills the reserve, if there is plenty of room."""
+        self._found_fault = await run_on_disk(self._disk_fault, 0) if self.journal.failing else ""
+        if not self._reserve.is_complete():
+            await write_in_order(self._reserve.reserve)
 
     def save_events(self, events: list[Event]) -> None:
         """Saves the event log over an update, as far as the disk has room."""

@@ -95,6 +95,7 @@ class ChangeStore:
         folder = self.place_of(change)
         with contextlib.suppress(OSError):
             (folder / RECORD).unlink()  # first, so that a crash leaves no half of a change
+            sync_folder(folder)  # else a power cut could bring back a confirmed change, which would be undone
         shutil.rmtree(folder, ignore_errors=True)
 
     def keep_file(self, change: Change, path: Path, new_sha256: str) -> Change:

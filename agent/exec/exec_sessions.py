@@ -47,6 +47,7 @@ from agent.mesh.access.processor import OpProcessor
 from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.shutdown import Shutdown
+from agent.process.system.disk_threads import writes_done
 from agent.process.system.path_calls import call_on_path, release_later
 from agent.programs.copies.blob_fetch import LinkSource
 from agent.rpc.forward import Forwarder
@@ -229,7 +230,7 @@ class ExecSessions:
                 async for item in self._forward(target, RUN, request, target_link):
                     yield item
             return
-        with self._recorded_operation(link, request) as operation:
+        async with self._recorded_operation(link, request) as operation:
             command = await self._start_command(operation)
             operation.recorded_elsewhere = True
         try:
@@ -272,7 +273,7 @@ class ExecSessions:
             async for item in self._forward(target, CONFIRM_CHANGE, request):
                 yield item
             return
-        with self._recorded_operation(link, request) as operation:
+        async with self._recorded_operation(link, request) as operation:
             if not isinstance(operation.op.args, ConfirmArgs):
                 raise Refused("unknown_op", f"{operation.op.verb} confirms nothing")
             yield {"begun": True}
@@ -280,6 +281,7 @@ class ExecSessions:
                 self.changes.refuse_failed_then(operation.op.args.ids)
                 await self._witnesses.refuse_lockout(self.changes.witnesses(operation.op.args.ids))
             confirmed = self.changes.confirm(operation.op.args.ids, operation.judged.operator.comment)
+            await writes_done()  # until then a new agent would undo the changes
             operation.reason = ", ".join(confirmed)
             yield {"result": "done", "confirmed": confirmed}
 
@@ -343,7 +345,7 @@ class ExecSessions:
                 async for item in self._forward(target, COPY, request, target_link):
                     yield item
             return
-        with self._recorded_operation(link, request) as operation:
+        async with self._recorded_operation(link, request) as operation:
             started_at = time.monotonic()
             args = operation.op.args
             if not isinstance(args, CopyArgs):
@@ -390,8 +392,8 @@ class ExecSessions:
             return lambda path: None
         return self.changes.file_keeper(operation.judged, args, args.confirm, await self._witnesses.find())
 
-    @contextlib.contextmanager
-    def _recorded_operation(self, link: Link, request: SignedRequest) -> Iterator[ExecOperation]:
+    @contextlib.asynccontextmanager
+    async def _recorded_operation(self, link: Link, request: SignedRequest) -> AsyncIterator[ExecOperation]:
         """Authorises an operation and records it; when the context ends, its result is recorded too, even after an
         error.
         """
@@ -403,7 +405,7 @@ class ExecSessions:
             except Refused as error:
                 self._processor.record_refused_op(error, message, signature)
                 raise
-        authorized = self._processor.begin_attended(message, signature, link.login, link.addr[0])
+        authorized = await self._processor.begin_attended(message, signature, link.login, link.addr[0])
         operation = ExecOperation(authorized)
         result = "done"
         try:

@@ -31,6 +31,7 @@ from agent.host.services.own_scope import scope_argv
 from agent.process.event_log import wall_ms
 from agent.process.machine import machine
 from agent.process.program import Program
+from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.path_calls import call_on_path, which
 from agent.programs.supervisor.exec_errors import resource_error, start_error
 from agent.programs.supervisor.launch import WITHHELD
@@ -150,8 +151,7 @@ class RemoteCommand:
         cwd = program.cwd or cwd
         try:
             await call_on_path(argv[0], program.look_up)
-            folder.mkdir(parents=True, mode=0o700)
-            (folder / RECORD).write_bytes(msgspec.json.encode(record))
+            await write_in_order(_create_folder, folder, record)
             request = monitor.request(list(program.words))
             words = [sys.executable, "-I", "-S", monitor.__file__, str(folder), str(timeout_s or 0)]
             scope = await scope_argv(f"run-{record.op_id.lower()}")
@@ -164,12 +164,12 @@ class RemoteCommand:
                 else await call_on_path(folder, partial(_send_request, process, request), limit_s=math.inf)
             )
         except (OSError, ValueError) as error:
-            shutil.rmtree(folder, ignore_errors=True)
+            await write_in_order(shutil.rmtree, folder, ignore_errors=True)
             explanation = resource_error(error) if isinstance(error, OSError) else error
             raise Refused("no_program", f"{argv[0]}: {explanation}") from error
         if answer != monitor.STARTED:
             last_line = _monitor_error(folder)
-            shutil.rmtree(folder, ignore_errors=True)
+            await write_in_order(shutil.rmtree, folder, ignore_errors=True)
             if not answer:
                 cause = f"failed: {last_line}" if last_line else "was killed; try again"
                 raise Refused("no_program", f"{argv[0]}: the process that starts it {cause}")
@@ -234,7 +234,7 @@ class RemoteCommand:
                 os.kill(pid, signal.SIGTERM)
 
     def delete(self) -> None:
-        shutil.rmtree(self.folder, ignore_errors=True)
+        write_later(self.folder, partial(shutil.rmtree, self.folder, ignore_errors=True))
 
     def monitor_pid(self) -> int | None:
         """Returns the pid of the monitor, which locks its file while it lives; None if it has ended."""
@@ -254,6 +254,11 @@ class RemoteCommand:
         except (OSError, ValueError):
             return None
         return Ending(int(status), timed_out == "1", int(at_ms))
+
+
+def _create_folder(folder: Path, record: CommandRecord) -> None:
+    folder.mkdir(parents=True, mode=0o700)
+    (folder / RECORD).write_bytes(msgspec.json.encode(record))
 
 
 def last_output(folder: Path, least_bytes: int) -> bytes:
@@ -381,8 +386,8 @@ class _OutputReader:
                 continue  # written since it was read
             self.close()
             self._number, self._offset = self._number + 1, 0
-            with contextlib.suppress(OSError):
-                os.unlink(monitor.output_file(self._folder, self._number - 1 - KEPT_BEHIND))  # noqa: PTH108
+            read_file = monitor.output_file(self._folder, self._number - 1 - KEPT_BEHIND)
+            write_later(read_file, partial(os.unlink, read_file))
 
     def _open(self) -> bool:
         """Opens the present file, or a later one if that was deleted. Returns False if there is none yet."""

@@ -23,6 +23,7 @@ from agent.mesh.access.authorization import AuthorizedOp
 from agent.mesh.access.processor import OpProcessor
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
+from agent.process.system.disk_threads import run_on_disk
 from agent.process.tasks import Tasks, contained
 from agent.programs.supervisor.failed_commands import BYTES_MAX, keep_lines
 from discovery.errors import Refused
@@ -86,6 +87,9 @@ class RunningCommands:
         else:
             raise Refused("unknown_op", f"{op.verb} does not run a program")
         me = self._context
+        folder = self._folder
+        if self._spare_folder and await me.place.is_short_of_room():
+            folder = self._spare_folder
         running = sum(command.ending is None for command in self._commands.values())
         if running >= RUNNING_MAX:
             raise Refused("busy", f"{me.name} already runs {running} programs")
@@ -97,7 +101,6 @@ class RunningCommands:
             wall_ms(),
         )
         timeout_s = None if timeout_ms is None else timeout_ms / 1000
-        folder = self._spare_folder if self._spare_folder and me.place.is_short_of_room() else self._folder
         starting = self._tasks.spawn(
             RemoteCommand.start(folder / op.op_id, record, argv, node_variables(me), timeout_s)
         )
@@ -155,7 +158,7 @@ class RunningCommands:
     async def _record_end(self, command: RemoteCommand) -> ExecItem:
         ending, record = await command.wait(), command.record
         if ending.status != 0 or ending.timed_out:
-            await asyncio.to_thread(keep_last_lines, self._context, command)
+            await run_on_disk(keep_last_lines, self._context, command)
         result, reason, code = describe(ending, abandoned=record.op_id in self._abandoned)
         entry = self._context.journal.find_op(record.op_id)
         if entry is None or entry.result is None:

@@ -17,6 +17,7 @@ from agent.core.self_test_result import SELF_TEST_FILE, SelfTestResult
 from agent.exec.running_commands import describe, node_variables
 from agent.process.event_log import wall_ms
 from agent.process.home import write_private
+from agent.process.system.disk_threads import write_in_order
 from discovery.errors import Refused
 from discovery.links import Link
 from discovery.rpc import Empty
@@ -40,16 +41,19 @@ class SelfTest:
 
     async def _test(self) -> SelfTestResult:
         async with self._turn:
-            shutil.rmtree(self._folder, ignore_errors=True)  # left by an agent that was killed
+            # An agent that was killed may have left the folder.
+            await write_in_order(shutil.rmtree, self._folder, ignore_errors=True)
             try:
                 reason = await self._failure()
             except Refused as error:
                 reason = error.sentence
             finally:
-                shutil.rmtree(self._folder, ignore_errors=True)
+                await write_in_order(shutil.rmtree, self._folder, ignore_errors=True)
             result = SelfTestResult(reason is None, reason, wall_ms(), self._context.build)
             with contextlib.suppress(OSError):  # `qd doctor` names a full disk, and the caller has the result
-                write_private(self._context.place.path / SELF_TEST_FILE, msgspec.json.encode(result))
+                await write_in_order(
+                    write_private, self._context.place.path / SELF_TEST_FILE, msgspec.json.encode(result)
+                )
             return result
 
     async def _failure(self) -> str | None:

@@ -7,7 +7,6 @@ its next start. All later unconfirmed changes are undone before it, newest first
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import shlex
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -29,6 +28,7 @@ from agent.mesh.network.greeting import ways_text
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text, stored_path
 from agent.process.system.deadline import Clocks, Deadline
+from agent.process.system.disk_threads import write_in_order, write_later, writes_done
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
 from discovery.errors import Refused
@@ -83,6 +83,7 @@ class UnconfirmedChanges:
 
     async def close(self) -> None:
         await self._tasks.close()
+        await writes_done()
 
     # --- new changes
 
@@ -104,7 +105,7 @@ class UnconfirmedChanges:
         change = replace(
             self._change_of(judged, confirm), undo=args.undo, ways_in=args.ways_in, witness=witness
         )
-        await asyncio.to_thread(self._store.save, change)
+        await write_in_order(self._store.save, change)
         self._wait(change)
 
     def file_keeper(
@@ -129,7 +130,7 @@ class UnconfirmedChanges:
         if (change := self._waiting.pop(op_id, None)) is not None:
             self._due.discard(op_id)
             self._undoing.discard(op_id)
-            self._store.delete(change)
+            write_later(self._store.place_of(change), partial(self._store.delete, change))
 
     def _change_of(self, judged: AuthorizedOp, confirm: Confirm) -> Change:
         if len(self._waiting) >= CHANGES_MAX:
@@ -218,10 +219,7 @@ class UnconfirmedChanges:
             if op_id not in self._waiting:
                 return
             change = self._waiting[op_id] = replace(change, deadline=change.deadline.renewed(Clocks.read()))
-            with contextlib.suppress(OSError):
-                await asyncio.to_thread(self._store.save, change)
-            if op_id not in self._waiting:
-                self._store.delete(change)
+            write_later(self._store.place_of(change), partial(self._store.save, change))
 
     def _to_undo(self) -> list[Change]:
         """Returns the oldest change whose time is over and all later ones, without those that are being undone."""

@@ -45,6 +45,7 @@ from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 from agent.process.masking import Source, mask, mask_last_line
 from agent.process.process_id import boot_id
+from agent.process.system.disk_threads import run_on_disk, write_in_order
 from agent.process.system.small_files import sync_folder, write_file
 from agent.programs.engine import Engine
 from agent.programs.reconciler.inputs import AdminOp
@@ -140,17 +141,20 @@ class HostTurn:
             at_ms=now_ms,
         )
 
-    def save(self) -> None:
+    async def save(self) -> None:
         """Stores the state durably: power may be lost at any time."""
+        await write_in_order(self._write, msgspec.json.encode(self.state))
+
+    def _write(self, state: bytes) -> None:
         self._folder.mkdir(parents=True, mode=0o700, exist_ok=True)
-        write_file(self._folder / STATE_FILE, msgspec.json.encode(self.state), durable=True)
+        write_file(self._folder / STATE_FILE, state, durable=True)
         sync_folder(self._folder.parent)
 
-    def note_stop(self) -> None:
+    async def note_stop(self) -> None:
         """Records an agent shutdown during a requested reboot, as evidence that the host went down."""
         if self.is_rebooting:
             self.state.went_down = True
-            self.save()
+            await self.save()
 
     async def run(self, job: Job) -> None:
         """Runs the remaining stages, starting at the stored stage. Saves and reports progress after each stage."""
@@ -176,7 +180,7 @@ class HostTurn:
                 self._fail("refused", str(error))
             self.state.turn_from_ms = self.state.turn_from_ms or wall_ms()
             try:
-                self.save()
+                await self.save()
             except OSError as error:
                 # Without stored progress, a restarted agent would repeat a stage.
                 self._fail("refused", f"can't store its progress in {self._folder.parent}: {error.strerror}")
@@ -257,7 +261,7 @@ class HostTurn:
         has_baseline = self.state.services is not None
         if not has_baseline:
             await self._wait(lambda: self._health.record_baseline(self.state, self._batch(job)), CHECK_S)
-            self.save()
+            await self.save()
 
     async def _wait_for_earlier_hosts(self, job: Job) -> None:
         """Waits until the hosts that have finished the job are healthy, so that delayed damage doesn't spread."""
@@ -346,7 +350,7 @@ class HostTurn:
             if error:
                 raise error
             self.state.drained = True
-            self.save()
+            await self.save()
             self._record(job, "drain", "done")
             if await self._not_taken_over():
                 # The longest deadline keeps the local copies running until their replacements are healthy.
@@ -406,13 +410,11 @@ class HostTurn:
         logger.debug("job %s: command exited with status %s", self.state.job, ending.status)
         self.state.status = ending.status
         with contextlib.suppress(OSError):
-            self.state.output = last_lines(
-                await asyncio.to_thread(last_output, command.folder, 8 * OUTPUT_CHARS)
-            )
+            self.state.output = last_lines(await run_on_disk(last_output, command.folder, 8 * OUTPUT_CHARS))
         result, reason, code = describe(ending, abandoned=False)
         self._record(job, "run", result, reason, code=code, status=None if code else ending.status)
         if ending.status != 0 or ending.timed_out:
-            await asyncio.to_thread(keep_last_lines, self._context, command)
+            await run_on_disk(keep_last_lines, self._context, command)
         self._raise_if_failed(ending)
 
     def _raise_if_failed(self, ending: Ending) -> None:
@@ -467,7 +469,7 @@ class HostTurn:
         argv = await find_reboot_command(self._context.settings.reboot_command)
         await self._wait_until_safe_to_reboot()
         state.boot = boot_id()
-        self.save()
+        await self.save()
         self._record(job, "reboot", None)
         logger.debug("job %s: running the reboot command", state.job)
         status, output = await run_quietly(argv)
@@ -506,7 +508,7 @@ class HostTurn:
                 raise TurnFailed("timed_out", f"{outcome}: waited {span_text(BLOCKED_S * 1000)} for {names}")
             if state.waits_from_ms is None:
                 state.waits_from_ms = wall_ms()
-                self.save()
+                await self.save()
             await self._report_activity(f"waiting for {names}")
             await asyncio.sleep(2 * SLOW_POLL_S)
         await self._end_blocked_wait()
@@ -519,7 +521,7 @@ class HostTurn:
         if state.waits_from_ms is not None:
             state.waits_from_ms = None
             state.reason = None
-            self.save()
+            await self.save()
             await self._report(self.step)
 
     async def _check(self, job: Job) -> Stage:

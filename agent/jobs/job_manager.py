@@ -44,6 +44,7 @@ from agent.jobs.job_state import (
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.router import Router
 from agent.process.event_log import wall_ms
+from agent.process.system.disk_threads import write_in_order
 from agent.process.tasks import Tasks
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
@@ -114,6 +115,7 @@ class JobManager:
         self._known_jobs = KnownJobs()
         self._read_ids: dict[bytes, int] = {}
         self._turn: HostTurn | None = None
+        self._beginning_own_turn = asyncio.Lock()
         self._turn_task: asyncio.Task[None] | None = None
         self._report_again_at = math.inf
         """Monotonic time of the next `_report_orphaned_turn`; never until `begin` has resumed the stored turn."""
@@ -205,10 +207,10 @@ class JobManager:
         """Stops the background tasks. The next agent process resumes an unfinished job from disk."""
         await self._tasks.close()
 
-    def note_stop(self) -> None:
+    async def note_stop(self) -> None:
         """Records that the agent is shutting down, so that a job can confirm the reboot it requested."""
         if self._turn is not None:
-            self._turn.note_stop()
+            await self._turn.note_stop()
 
     # --- records
 
@@ -397,7 +399,7 @@ class JobManager:
     async def _request_begin(self, job_id: str, host: str, attempt: int) -> None:
         logger.debug("job %s: requesting host %s to begin attempt %d", job_id, host, attempt)
         if host == self._id:
-            self.begin_turn(job_id, attempt)
+            await self.begin_turn(job_id, attempt)
             return
         member = self._swim.members.get(int(host, 16))
         if member is None or not member.present:
@@ -426,11 +428,19 @@ class JobManager:
 
     # --- this host's own turn
 
-    def begin_turn(self, job_id: str, attempt: int) -> None:
+    async def begin_turn(self, job_id: str, attempt: int) -> None:
         """Starts this host's part of a job, at most once per attempt.
 
         Raises Refused unless an admin signed the job, this host is next, and no other job is running here.
         """
+        # A stored attempt counts as begun, so it must start even if the caller leaves while the disk is slow.
+        await asyncio.shield(self._begin_turn_alone(job_id, attempt))
+
+    async def _begin_turn_alone(self, job_id: str, attempt: int) -> None:
+        async with self._beginning_own_turn:
+            await self._begin_turn(job_id, attempt)
+
+    async def _begin_turn(self, job_id: str, attempt: int) -> None:
         latest = self.latest(job_id)
         name = self._context.name
         if latest is None:
@@ -445,7 +455,7 @@ class JobManager:
             self._tasks.spawn(self._commit(known.step))
             return
         self._check_may_begin(job, progress)
-        self._start_turn(job, self._store_new_attempt(job_id, own_attempt, known))
+        self._start_turn(job, await self._store_new_attempt(job_id, own_attempt, known))
 
     def _check_may_begin(self, job: Job, progress: Progress) -> None:
         """Raises Refused unless the job is authorized, and this host is next and ready."""
@@ -462,13 +472,13 @@ class JobManager:
         if not self._engine.loop.life.joined:
             raise Refused("joining", f"{name} is still starting")
 
-    def _store_new_attempt(self, job_id: str, attempt: int, previous: HostTurn | None) -> HostTurn:
+    async def _store_new_attempt(self, job_id: str, attempt: int, previous: HostTurn | None) -> HostTurn:
         """Saves the initial state of this host's attempt at a job. Raises Refused if the write fails."""
         from agent.jobs.failed_baseline import find_failed_turn
         from agent.jobs.turn_state import COMMAND_FOLDER, TurnState, delete_old_turns, stored_turns
 
-        delete_old_turns(self.folder, TURNS_KEPT)
-        shutil.rmtree(self.folder / job_id / COMMAND_FOLDER, ignore_errors=True)
+        await write_in_order(delete_old_turns, self.folder, TURNS_KEPT)
+        await write_in_order(shutil.rmtree, self.folder / job_id / COMMAND_FOLDER, ignore_errors=True)
         if previous is None:
             failed_turn = find_failed_turn(job_id, self.jobs(), stored_turns(self.folder))
             before = TurnState(job=job_id, began_ms=0, failed_turn=failed_turn)
@@ -476,7 +486,7 @@ class JobManager:
             before = previous.state
         turn = self._build_turn(before.next_attempt(attempt, wall_ms()))
         try:
-            turn.save()
+            await turn.save()
         except OSError as error:
             raise Refused("failed", f"can't store its progress in {self.folder}: {error.strerror}") from error
         return turn

@@ -22,6 +22,7 @@ from agent.patches.kernels import is_kernel
 from agent.patches.package_state import PLAN_FILE, Plan, joined, load, mask_plan_errors
 from agent.patches.patch_watch import find_stale_units, patch_command
 from agent.process.event_log import wall_ms
+from agent.process.system.disk_threads import write_in_order
 from discovery.errors import Refused
 from discovery.wording import some_names
 
@@ -75,7 +76,7 @@ class PatchTurn:
                 raise
             state.status = 0
         # The upgrade command reuses this folder.
-        shutil.rmtree(self._folder / COMMAND_FOLDER, ignore_errors=True)
+        await write_in_order(shutil.rmtree, self._folder / COMMAND_FOLDER, ignore_errors=True)
         kept = kept_texts(plan.kept_back, plan.kept_fixes)
         state.output = None
         state.unread = plan.unread
@@ -102,13 +103,13 @@ class PatchTurn:
             self._state.remark = joined(found.warning, self._state.remark)
         return [UnmetCondition("its units", f"not read ({found.error})")] if found.error else []
 
-    async def restart_units(self, save_state: Callable[[], None]) -> None:
+    async def restart_units(self, save_state: Callable[[], Awaitable[None]]) -> None:
         """Restarts the outdated units that are safe to restart. A failed restart is left for the health gate to
         detect."""
         if self.restartable:
             logger.debug("job %s: restarting %s", self._state.job, self.restartable)
             self._state.restarted = sorted({*self._state.restarted, *self.restartable})
-            save_state()  # an agent that starts after this no longer finds the units stale
+            await save_state()  # an agent that starts after this no longer finds the units stale
             # Restarts by the packages' scripts count towards systemd's start limit. This resets that count.
             await run_quietly(["systemctl", "reset-failed", "--", *self.restartable], RESTART_S)
             await run_quietly(["systemctl", "try-restart", "--", *self.restartable], RESTART_S)

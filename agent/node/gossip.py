@@ -19,7 +19,6 @@ from agent.process.system import addresses
 from agent.process.system.bind_scope import own_addrs
 from agent.programs.operator_state import read_operator_state
 from agent.rpc.resolve import NodeNames
-from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import verify
 from discovery.levels import LEVEL
@@ -45,14 +44,6 @@ def make_gossip(base: Base, stack: PartStack) -> Gossip:
     context, topics = base.context, base.context.topics
     settings = context.settings
 
-    def persist(incarnation: int) -> None:
-        # On a full disk the refutation goes out all the same. A restart with too low an incarnation learns of it from
-        # the other members, but a node that can't refute is dead to them.
-        try:
-            context.journal.set_incarnation(incarnation)
-        except Refused as error:
-            topics.write_refused.publish(error)
-
     presets = {"lan": SwimConfig.lan, "wan": SwimConfig.wan, "local": SwimConfig.local}
     fixed_s = settings.suspicion_ms / 1000 if settings.suspicion_ms else None
     swim = Swim(
@@ -74,7 +65,7 @@ def make_gossip(base: Base, stack: PartStack) -> Gossip:
         Opener(keyring, pool_name),
         port,
         on_effect=topics.gossip_effect.publish,
-        on_persist=persist,
+        on_persist=context.journal.set_incarnation,
     )
     stack.add(pool)
     return Gossip(swim, port, pool, NodeNames(context, swim))

@@ -30,12 +30,12 @@ from agent.process.home import Home
 from agent.process.machine import machine
 from agent.process.sd_notify import ServiceManager
 from agent.process.shutdown import Shutdown, ShutdownRequest
+from agent.process.system.disk_threads import block_until_writes_done, run_on_disk, write_in_order
 from agent.process.tasks import contained
 from agent.programs.handlers.node_handlers import UPDATE_DEADLINE_MS
 from agent.programs.loop import LoopClosed, QueueFull
 from agent.programs.reconciler.inputs import Leaving
 from discovery.error_log import log_gathered_errors
-from discovery.errors import Refused
 from discovery.identity import id_text
 
 logger = logging.getLogger(__name__)
@@ -60,6 +60,7 @@ class Node:
         nothing is left behind. After a defect systemd starts it again, by the status."""
         manager = ServiceManager()
         async with PartStack() as stack:
+            stack.callback(block_until_writes_done)  # runs last; `execv` would lose the queued writes
             base = await open_base(self._settings, self._home, self.life, self._times, stack)
             parts = make_parts(base, stack)
             await launch(parts, stack)
@@ -69,7 +70,7 @@ class Node:
             ignored = signals.install_handlers(lambda number: self.life.request_stop("signal", number.name))
             manager.ready()
             if not machine().is_simulated:  # all nodes of a demo would compile the same archive at once
-                base.tasks.of("upkeep").spawn(asyncio.to_thread(build_id.keep_code))
+                base.tasks.of("upkeep").spawn(_keep_code())
 
             end = await self.life.wait()
             if end.reason != "update":
@@ -81,6 +82,10 @@ class Node:
         return _EXIT_DEFECT if end.reason == "error" else _EXIT_OK
 
 
+async def _keep_code() -> None:
+    await run_on_disk(build_id.keep_code)
+
+
 async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
     """Stops the daemons and tells all other nodes that this one leaves. For an update, only what the next process needs is
     saved, and no goodbye is sent."""
@@ -90,7 +95,7 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
     if reason != "update":
         _set_absence(parts, killed=reason == "control_op")
         with contained("jobs"):
-            parts.workload.jobs.note_stop()
+            await parts.workload.jobs.note_stop()
     with contained("federation"):
         await federation.resign(leaving=reason != "update")
     with contained("alerts"):
@@ -111,13 +116,12 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
     kept = {key: event[key] for key in ("reason", "by", "op_id")}
     journal.append("node.stopping", kept, at_ms=event["at_ms"])
     seeds.save_members()
-    if reason != "update" and journal.handover() is not None:
-        with contextlib.suppress(Refused):
-            journal.set_handover(None)  # the next start doesn't continue an update that was broken off
-    journal.flush()
+    if reason != "update":
+        journal.clear_handover()  # the next start doesn't continue an update that was broken off
+    journal.start_commit()
     if reason == "update":
         federation.backbone.announce_update(UPDATE_DEADLINE_MS)
-        context.place.save_events(list(context.events.recent()))
+        await write_in_order(context.place.save_events, list(context.events.recent()))
         return
     await _leave(parts)
 

@@ -149,4 +149,5 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     once("copies", restore.failed, report_snapshot)
     once("copies", snapshots.failed, report_snapshot)
     once("views", topics.view_changed, parts.api.methods.watchers.changed)
+    context.journal.on_refused = topics.write_refused.publish
     once("chains", topics.write_refused, report_refused_write)

@@ -19,6 +19,7 @@ from agent.node.member_events import MemberEvents
 from agent.node.parts import Parts
 from agent.process import heap
 from agent.process.shutdown import Shutdown
+from agent.process.system.disk_threads import write_in_order
 from agent.process.tasks import contained
 from agent.process.ticker import relaxed, tick
 from agent.programs.supervisor import failed_commands
@@ -130,13 +131,13 @@ async def _greet_new_nodes(parts: Parts) -> None:
         await tick(GREET_ALONE_S if alone else relaxed(UPKEEP_S))
 
 
-def _look_after_disk(parts: Parts) -> None:
+async def _look_after_disk(parts: Parts) -> None:
     """Fills the reserve up. A node that started read-only restarts once it can write; its daemons run on."""
     place = parts.base.context.place
-    if place.is_writable_again():
+    if await place.is_writable_again():
         parts.base.life.request_stop("update")
     elif not place.read_only:
-        place.refill_reserve()
+        await place.look_after_disk()
 
 
 def status_line(parts: Parts) -> str:
@@ -170,19 +171,20 @@ def stop_at_end_of_stdin(life: Shutdown) -> None:
         life.request_stop("console_exit")
 
 
-def delete_expired(parts: Parts) -> None:
+async def delete_expired(parts: Parts) -> None:
     """Deletes the old output of commands, the files of former daemons, old copies and downloads, and old jobs.
     docs/reference/files.md has the table of all limits."""
     workload, chains = parts.workload, parts.workload.chains
     steps: list[Callable[[], object]] = [
-        lambda: failed_commands.delete_old(parts.base.context.place.path),
+        lambda: write_in_order(failed_commands.delete_old, parts.base.context.place.path),
         workload.jobs.forget_unlisted,
         workload.last_copies.delete_old,
-        lambda: workload.data.store.delete_abandoned(time.time()),
+        lambda: write_in_order(workload.data.store.delete_abandoned, time.time()),
     ]
     if not chains.spec_missing:  # else every daemon would seem to have left
         steps += [workload.engine.daemons.delete_former, lambda: workload.snapshots.delete_old(chains.spec)]
     for step in steps:
         # An OSError is no failure: the node's state says what is wrong with its disk.
         with contained("upkeep"), contextlib.suppress(OSError):
-            step()
+            if inspect.isawaitable(result := step()):
+                await result

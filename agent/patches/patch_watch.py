@@ -38,6 +38,7 @@ from agent.patches.package_state import (
 )
 from agent.process.event_log import wall_ms
 from agent.process.machine import machine
+from agent.process.system.disk_threads import write_in_order
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
 from agent.process.ticker import relaxed, tick
@@ -356,7 +357,7 @@ class PatchWatch:
         previous = RemoteCommand.find(folder)  # started before an agent restart
         if previous is not None:
             await previous.wait()
-        shutil.rmtree(folder, ignore_errors=True)
+        await write_in_order(shutil.rmtree, folder, ignore_errors=True)
         record = CommandRecord(f"refresh-{os.getpid()}-{now_ms}", "", "", "", now_ms)
         try:
             command = await RemoteCommand.start(
@@ -376,7 +377,7 @@ class PatchWatch:
         stamp = await self._stamp()
         if forced:
             with contextlib.suppress(OSError):
-                (self._folder / STATE_FILE).unlink()
+                await write_in_order((self._folder / STATE_FILE).unlink)
         elif self._is_current(stamp) or self._load_stored(stamp):
             return
         logger.debug("reading the pending upgrades (forced: %s)", forced)

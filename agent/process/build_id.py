@@ -190,10 +190,11 @@ class CodeWatch:
     async def check(self) -> None:
         """Checks the disk if something may have changed, in a thread: hundreds of files that were not read for a while take
         a slow disk a good part of a second."""
-        import asyncio
+
+        from agent.process.system.disk_threads import run_on_disk  # late: it loads asyncio
 
         if self._disk.may_have_changed():
-            await asyncio.to_thread(self._disk.current)
+            await run_on_disk(self._disk.current)
 
     @property
     def stale(self) -> str:

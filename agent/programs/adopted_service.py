@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,6 +30,7 @@ from agent.host.services.manager_watch import ServiceManager
 from agent.host.services.timer_jobs import OVERDUE_MS, TimerJob
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
+from agent.process.system.disk_threads import write_later
 from agent.process.system.small_files import write_file
 from agent.process.tasks import run_with_restarts
 from agent.programs.reconciler.actions import DispatchError
@@ -310,8 +312,7 @@ class AdoptedService:
             self.up = False
             self._send_signal("released", reason)
         if forget:
-            with contextlib.suppress(OSError):
-                self._file.unlink()
+            write_later(self._file, self._file.unlink)
 
     # --- observation
 
@@ -480,11 +481,17 @@ class AdoptedService:
         if note == self._note:
             return
         self._note = note
-        try:
-            self._file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            write_file(self._file, msgspec.json.encode(note), durable=False)
-        except OSError as error:
-            self._context.report_problem(self.spec.name, f"its status could not be saved: {error.strerror}")
+        write_later(
+            self._file, partial(_write_note, self._file, msgspec.json.encode(note)), self._report_unsaved
+        )
+
+    def _report_unsaved(self, error: OSError) -> None:
+        self._context.report_problem(self.spec.name, f"its status could not be saved: {error.strerror}")
+
+
+def _write_note(file: Path, note: bytes) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    write_file(file, note, durable=False)
 
 
 def read_note(file: Path) -> AdoptionNote | None:

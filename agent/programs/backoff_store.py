@@ -48,7 +48,7 @@ class BackoffStore:
         return [_shifted(daemon, shift_ms) for daemon in kept.daemons]
 
     def save(self, state: EngineState) -> None:
-        """Stores the backoffs if they changed. They are written to the file when this returns, so they survive a kill;
+        """Stores the backoffs if they changed. They are written to the file at once, so that they survive a kill;
         they are not flushed to the disk, because a power failure ends the daemons as well."""
         daemons = [
             msgspec.structs.replace(daemon, reason=daemon.reason[:REASON_CHARS])
@@ -59,7 +59,7 @@ class BackoffStore:
         self._last = daemons
         kept = _Kept(self._boot, wall_ms() - self._now_ms(), daemons)
         self._journal.set(CRASHES, msgspec.to_builtins(kept) if daemons else None)
-        self._journal.flush()
+        self._journal.start_commit()
 
 
 def _shifted(daemon: BackoffRestored, by_ms: int) -> BackoffRestored:

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
@@ -141,7 +142,7 @@ class Engine:
             on_failure=self._on_daemon_failure,
             admit=self._admit_class,
             adopted_units=self.adopting,
-            find_full_disk=find_full_disk,
+            find_full_disk=partial(find_full_disk, self._context.place.path),
             secret=context.place.secrets.secret,
         )
         self._disk_checks = Tasks("vitals")
@@ -203,7 +204,7 @@ class Engine:
         if handover is not None:
             self._kept_before_update = frozenset(read_operator_state(journal).ran)
             await self.publish(Started(True, handover.by, handover.op_id, survey=True))
-            journal.set_handover(None)
+            journal.clear_handover()
         else:
             await self.publish(Started(survey=True))
         self.loop.request_tick()  # maintenance times count from a tick: there must be one before the first op
@@ -315,7 +316,7 @@ class Engine:
         if event.signal in ("starting", "started"):
             event = msgspec.structs.replace(event, version=self.daemons.fingerprint(str(event.daemon)))
         elif event.signal == "crashed" and not event.full_disk:
-            event = with_full_disk(event, full_disk_among([self._context.place.path]))
+            event = with_full_disk(event, full_disk_among([self._context.place.path], test_write=False))
         self.publish_nowait(event)
         if event.signal == "started" and str(event.daemon) in self._awaiting_drain_finish:
             self._send_drain_finish(str(event.daemon))
@@ -532,16 +533,13 @@ class Engine:
         """Stores the operator settings. If the disk refuses, that is reported, and the settings stay in force."""
         if self._undisturbed:
             self._kept = self.kept_daemons()
-        try:
-            save_operator_state(self._context.journal, self.loop.life, self.loop.now_ms(), self._kept)
-        except Refused as error:
-            self._topics.write_refused.publish(error)
+        save_operator_state(self._context.journal, self.loop.life, self.loop.now_ms(), self._kept)
 
     async def _commit_maintenance(self, action: CommitMaintenanceTransition) -> None:
         """Stores this node's own maintenance transition durably, then publishes it as observed."""
         body = {"state": action.state.value, "reason": action.reason}
         try:
-            self._context.journal.append("maintenance.transition", body, at_ms=wall_ms(), durable=True)
+            await self._context.journal.append_durably("maintenance.transition", body, at_ms=wall_ms())
         except Refused as error:
             raise DispatchError(error.sentence, retry_after_ms=1000) from error
         before = self.loop.life.maintenance.state

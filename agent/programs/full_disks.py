@@ -14,19 +14,21 @@ from agent.programs.reconciler.state import EngineState
 from agent.spec.spec_file import DaemonSpec
 
 
-def full_disk_among(folders: list[Path]) -> FullDisk | None:
+def full_disk_among(folders: list[Path], *, test_write: bool = True) -> FullDisk | None:
     """Returns the first of these folders whose disk is full. Blocks."""
     for folder in folders:
         visit(folder)
-        if is_full(folder):
+        if is_full(folder, test_write=test_write):
             return FullDisk(folder, mount_of(folder))
     return None
 
 
-async def find_full_disk(spec: DaemonSpec) -> FullDisk | None:
+async def find_full_disk(node_folder: Path, spec: DaemonSpec) -> FullDisk | None:
     """Returns a full disk that a daemon probably writes to. None, too, if one of its folders doesn't answer."""
     try:
-        return await call_on_path(f"a folder of {spec.name}", lambda: full_disk_among(used_folders(spec)))
+        return await call_on_path(
+            f"a folder of {spec.name}", lambda: full_disk_among([*used_folders(spec), node_folder])
+        )
     except OSError:
         return None
 

@@ -41,6 +41,7 @@ from agent.mesh.network.duplicate_identity import PROCESS, TWINS, DuplicateIdent
 from agent.process.event_log import wall_ms
 from agent.process.home.own_keys import WatchedFingerprint
 from agent.process.shutdown import Shutdown
+from agent.process.system.disk_threads import is_stalled
 from agent.process.tasks import Tasks
 from agent.process.ticker import relaxed, tick_or_event
 from agent.programs.build_support import BuildSupport
@@ -166,9 +167,11 @@ class NodeChains:
         self._admin_changed: asyncio.Event = asyncio.Event()
         self._tasks = Tasks("chains", expected=(Refused,))
 
-    def _release_reserve(self) -> bool:
+    async def _release_reserve(self) -> bool:
         """Frees a piece of the disk reserve, unless the write failed for another reason than a full disk."""
-        return self._context.place.is_short_of_room() and self._context.journal.release_reserve()
+        if is_stalled() or not await self._context.place.is_short_of_room():
+            return False
+        return await self._context.journal.release_reserve()
 
     async def begin(self) -> None:
         """Folds the chains that are on disk. If that fails, daemons go on by this node's own copy of the spec."""
@@ -191,7 +194,7 @@ class NodeChains:
 
     async def follow_admin_chain(self) -> None:
         """Folds new records of the admin chain and applies them. Reports each problem once."""
-        self._restore.report_former_nodes()
+        await self._restore.report_former_nodes()
         saved_at = time.monotonic()
         reported: list[str] = []
         for problem in self._context.journal.problems:  # the event log has them; the engine did not exist yet

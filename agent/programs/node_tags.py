@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
@@ -61,6 +62,7 @@ class NodeTags:
         self._pool = pool
         self._spec = spec
         self._on_change = on_change
+        self._changing = asyncio.Lock()
         tags = merge_tags(context.settings.tag, _stored_changes(context))
         if tags != pool.swim.local.record.tags:
             pool.swim.update_self(time.monotonic(), tags=tags)  # before the node joins
@@ -86,9 +88,13 @@ class NodeTags:
         tags = {**self._pool.swim.local.record.tags, **args.add}
         return {key: value for key, value in tags.items() if key not in args.remove}
 
-    def change(self, op: Op) -> str | None:
+    async def change(self, op: Op) -> str | None:
         """Adds or replaces tags, removes others, and stores that. Returns a note if nothing changed. Refused if the node
         would have too many, or as by `check`."""
+        async with self._changing:
+            return await self._change(op)
+
+    async def _change(self, op: Op) -> str | None:
         # Two concurrent changes may each pass the first check, and together match a selector.
         self.check(op)
         given, record = self._context.settings.tag, self._pool.swim.local.record
@@ -104,7 +110,7 @@ class NodeTags:
             for key in sorted({*given, *wanted})
             if given.get(key) != wanted.get(key)
         }
-        self._context.journal.set(TAGS, changes or None, durable=True)
+        await self._context.journal.set_durably(TAGS, changes or None)
         self._pool.swim.update_self(time.monotonic(), tags=wanted)
         self._pool.flush()
         self._context.topics.own_record_changed.publish()

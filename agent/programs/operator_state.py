@@ -84,5 +84,4 @@ def save_operator_state(journal: Journal, life: NodeLifecycle, now_ms: int, ran:
         ran=sorted(ran) if life.cordoned else [],
     )
     idle = not life.cordon and maintenance.state is MaintenanceState.ACTIVE
-    journal.set(OVERRIDE, override, durable=True)
-    journal.set(STANDING, None if idle else msgspec.to_builtins(standing), durable=True)
+    journal.set_urgently({OVERRIDE: override, STANDING: None if idle else msgspec.to_builtins(standing)})

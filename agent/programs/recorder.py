@@ -8,17 +8,20 @@ as soon as they are folded, whole lines in one write, so the file of a killed pr
 
 from __future__ import annotations
 
+from collections import deque
 from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
 
+from agent.process.system.disk_threads import write_later
 from agent.programs.reconciler.inputs import Event, Id, encode_line
 from agent.programs.reconciler.tuning import EngineConfig
 from discovery.errors import LocalError
 
 LINES_MAX = 1000
 """Maximum of lines kept in memory; a flood of events between two ticks is written earlier."""
+BATCHES_MAX = 600
 
 
 class Recorder:
@@ -30,6 +33,8 @@ class Recorder:
         self.failed: str | None = None
         self.lost = 0
         self._lines: list[bytes] = []
+        self._batches: deque[list[bytes]] = deque()
+        """Lines that wait for the writer thread."""
         try:
             from agent.programs.reconciler.replay import RunHeader
 
@@ -52,25 +57,32 @@ class Recorder:
             self.flush()
 
     def flush(self) -> None:
-        """Writes the added events to the file, whole lines in one write."""
+        """Has the added events written to the file, whole lines in one write."""
         if not self._lines or self.failed is not None:
             return
-        lines, self._lines = self._lines, []
-        rest = memoryview(b"".join(lines))
-        try:
-            while rest:
-                rest = rest[self._file.write(rest) :]
-        except (OSError, ValueError) as error:
-            self.lost += len(lines) - 1
-            self._give_up(error)
+        if len(self._batches) >= BATCHES_MAX:
+            self._give_up(TimeoutError("the disk doesn't keep up"))
+            return
+        self._batches.append(self._lines)
+        self._lines = []
+        write_later(self, self._write_batches)
 
     def close(self) -> None:
-        """Writes the remaining events and closes the file."""
+        """Has the remaining events written, and the file closed."""
         self.flush()
-        try:
-            self._file.close()
-        except OSError as error:
-            self._give_up(error)
+        write_later(self._file, self._file.close, self._give_up)
+
+    def _write_batches(self) -> None:
+        while self._batches:
+            lines = self._batches.popleft()
+            rest = memoryview(b"".join(lines))
+            try:
+                while rest:
+                    rest = rest[self._file.write(rest) :]
+            except (OSError, ValueError) as error:
+                self.lost += len(lines) - 1
+                self._give_up(error)
+                return
 
     def _give_up(self, why: Exception) -> None:
         self.lost += 1

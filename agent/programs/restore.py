@@ -16,6 +16,7 @@ from agent.chain.journal.journal import OVERRIDE, STANDING, Journal, read_facts
 from agent.chain.replication.feed_store import FeedStore
 from agent.context.node_context import NodeContext
 from agent.process.event_log import wall_ms
+from agent.process.system.disk_threads import run_on_disk
 from agent.programs.engine import Engine
 from agent.programs.reconciler.inputs import AdminOp
 from agent.programs.reconciler.maintenance import EXITED_FROM
@@ -111,10 +112,10 @@ class OperatorStateRestore:
         self._seen = 0
         """Count of own records that other members had returned at the last check; a lost journal counts as one."""
 
-    def report_former_nodes(self) -> None:
+    async def report_former_nodes(self) -> None:
         """Reports settings of this host's node under its former name: under a new name it is another node."""
         me = self._context
-        if me.place.fresh and (others := former_nodes(me.place.path)):
+        if me.place.fresh and (others := await run_on_disk(former_nodes, me.place.path)):
             why = (
                 f"{', '.join(others)} ran in this configuration folder before; {me.name} is a new node "
                 f"without these settings"

@@ -86,7 +86,7 @@ class SecretSync:
             responses = await self._fanout.ask([member], SECRET_VALUES, request, CALL_S, needs="envelopes")
             for _, response in responses.given:
                 for envelope in response["envelopes"][:VALUES_PER_CALL]:
-                    with contextlib.suppress(OSError, RemoteError, Refused):
+                    with contextlib.suppress(RemoteError, Refused):
                         self._store.put(envelope if isinstance(envelope, bytes) else b"")
             if len(self._store.lacking()) < len(lacking):
                 self._pause_s = FIRST_PAUSE_S
@@ -125,12 +125,12 @@ class SecretSync:
         envelope = request["envelope"]
         if envelope is None:
             raise RemoteError("envelope: bytes expected")
+        self._store.put(envelope)
+        self._changed.publish()
         try:
-            self._store.put(envelope)
+            await self._store.wait_until_saved()
         except OSError as error:
             raise Refused("disk", f"the value can't be stored: {error.strerror}") from error
-        finally:
-            self._changed.publish()
         return {}
 
     def methods(self) -> dict[str, Handler]:

@@ -7,7 +7,6 @@ committed the spec then writes that down on the admin chain, for nodes that come
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -17,7 +16,6 @@ from agent.chain.journal.journal import Journal
 from agent.core.api.specs import UnconfirmedChange
 from agent.process.event_log import wall_ms
 from agent.process.system.deadline import Clocks, Deadline
-from discovery.errors import Refused
 
 TRIAL = "spec trial"
 CHECK_EVERY_S = 30.0
@@ -105,8 +103,7 @@ class SpecTrial:
         if trial == self._trial:
             return
         self._trial = trial
-        with contextlib.suppress(Refused):  # a full disk is reported elsewhere
-            self._journal.set(TRIAL, None if trial is None else msgspec.to_builtins(trial), durable=True)
+        self._journal.set_urgently({TRIAL: None if trial is None else msgspec.to_builtins(trial)})
 
     def _set_timer(self) -> None:
         delay_s = min(CHECK_EVERY_S, self.left_ms / 1000)

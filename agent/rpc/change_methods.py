@@ -124,7 +124,7 @@ class ChangeMethods:
         seem alive, because the caller may know of a death earlier. Of each node it returns one more than an answer holds."""
         rows: list[Row] = []
         if query.nodes is None or id_text(self._context.id) in query.nodes:
-            self._context.journal.flush()
+            await self._context.journal.catch_up()
             journal = self._chains.journal
             rows += self._rows(self._context.id, await _read(journal, journal.feed(), query, wanted))
             if query.brief:

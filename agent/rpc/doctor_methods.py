@@ -29,6 +29,7 @@ from agent.process.build_id import CodeWatch
 from agent.process.event_log import wall_ms
 from agent.process.host_text import with_host_text
 from agent.process.installation import RunningCode, running_code
+from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.interpreter import running_python
 from agent.programs.node_chains import NodeChains
 from agent.rpc.access_checks import access_checks
@@ -217,7 +218,7 @@ class SelfChecks:
         """Returns the results, one row each."""
         return [
             *self._rows(await running_code()),
-            await asyncio.to_thread(disk_check, self._context.place.path),
+            await run_on_disk(disk_check, self._context.place.path),
         ]
 
     def host(self) -> HostRuntime:

@@ -152,7 +152,8 @@ class OpMethods:
             raise Refused(str(result["code"]), f"invite: {result['reason']} ({result['code']})")
         by = "this machine" if link.login.kind == HOME else link.login.fingerprint
         author = verify_sshsig(request["message"], request["signature"], NAMESPACE).blob
-        return {**self._invitations.claim_token(str(result["op_id"]), by, author), "op_id": result["op_id"]}
+        token = await self._invitations.claim_token(str(result["op_id"]), by, author)
+        return {**token, "op_id": result["op_id"]}
 
     async def op(self, link: Link, request: OpRequest) -> OpResponse:
         """Judges an op for this node, or forwards the signed bytes to the node that it is for."""

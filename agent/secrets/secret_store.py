@@ -10,6 +10,7 @@ from pathlib import Path
 from agent.chain.admin.secrets import Contact, Secret
 from agent.core.ops.secret_args import CONTACTS_MAX, SECRETS_MAX
 from agent.process.masking import remember_secret
+from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.small_files import write_file
 from agent.secrets.envelope import ENVELOPE_MAX_BYTES, digest_of, readdress, unseal
 from discovery.errors import Refused, RemoteError
@@ -59,13 +60,12 @@ class SecretStore:
         for digest in self._envelopes.keys() - self._named - self._early_until.keys():
             del self._envelopes[digest]
             self._disk_differs = True
-        with contextlib.suppress(OSError):  # the next call tries again
-            self._save()
+        self._save_later()  # after an error the next call tries again
         return changed
 
     def put(self, envelope: bytes) -> None:
-        """Keeps a value. Raises RemoteError if this node can't read it, and Refused `max_role` or `busy`. After an
-        OSError the value is in memory alone, so that a host with a full disk can still send alerts."""
+        """Keeps a value. Raises RemoteError if this node can't read it, and Refused `max_role` or `busy`. The value
+        is saved in the background, so that a host with a full or stuck disk can still send alerts."""
         if not self.holder:
             raise Refused("max_role", "this node doesn't receive secrets or contacts")
         self.load()
@@ -77,7 +77,11 @@ class SecretStore:
                 )
             self._early_until[digest] = self._now_s() + EARLY_S
         self._envelopes[digest], self._disk_differs = envelope, True
-        self._save()
+        self._save_later()
+
+    async def wait_until_saved(self) -> None:
+        """Returns when all values are on disk. OSError; the values then are in memory alone."""
+        await write_in_order(self._save)
 
     def has(self, stored: Secret) -> bool:
         return stored.sha256 in self._envelopes
@@ -127,13 +131,21 @@ class SecretStore:
     def _files(self) -> list[Path]:
         return list(self._folder.iterdir()) if self._folder.is_dir() else []
 
+    def _save_later(self) -> None:
+        if self._disk_differs:
+            write_later(self._folder, self._save)
+
     def _save(self) -> None:
-        if not self._disk_differs:
-            return
-        files = {path.name for path in self._files()}
-        for name in files - self._envelopes.keys():
-            (self._folder / name).unlink(missing_ok=True)
-        for digest in self._envelopes.keys() - files:
-            self._folder.mkdir(exist_ok=True, mode=0o700)
-            write_file(self._folder / digest, self._envelopes[digest], durable=True)
-        self._disk_differs = False
+        """Makes the files match the values. Runs in the writer thread."""
+        self._disk_differs = False  # before the copy, so that a concurrent change isn't forgotten
+        envelopes = self._envelopes.copy()
+        try:
+            files = {path.name for path in self._files()}
+            for name in files - envelopes.keys():
+                (self._folder / name).unlink(missing_ok=True)
+            for digest in envelopes.keys() - files:
+                self._folder.mkdir(exist_ok=True, mode=0o700)
+                write_file(self._folder / digest, envelopes[digest], durable=True)
+        except OSError:
+            self._disk_differs = True
+            raise

@@ -55,7 +55,7 @@ class SshHello(msgspec.Struct, frozen=True):
 
 
 class PersistIncarnation(msgspec.Struct, frozen=True):
-    """Store this incarnation durably before any later effect is carried out."""
+    """Store this incarnation for the next start. Later effects don't wait for the disk."""
 
     incarnation: int
 

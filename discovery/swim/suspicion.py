@@ -523,7 +523,7 @@ class FailureDetector:
             self.refute(incarnation)
 
     def refute(self, incarnation: int) -> None:
-        """Refutes a claim: takes the next incarnation, stores it durably, and then announces it."""
+        """Refutes a claim: takes the next incarnation, has it stored, and announces it."""
         view = self.view
         if view.leaving or incarnation < view.local.record.incarnation or incarnation >= 2**62:
             return

@@ -69,7 +69,7 @@ def test_impostor_of_a_mesh_is_told_and_changes_nothing(ours: Fleet, theirs: Fle
     impostor.stop()
     place = theirs.home / "state" / "beta" / "fake"
     journal = Journal(place / "journal.db", read_identity(place / "identity_ed25519", "node key"))
-    journal.set(EPOCH_KEY, 4_000_000, durable=True)
+    journal.set_urgently({EPOCH_KEY: 4_000_000})
     journal.close()
     impostor = foreign_gateway(theirs, "fake", "beta", ours).start()
     assert impostor.wait("lease.changed", to="fake")["epoch"] > 4_000_000

@@ -136,7 +136,7 @@ class AuditReader:
         accepted alone. Oldest first, at most `most`, and no more than fit into a frame."""
         async with self._listing:
             self._used_at = self._clock()
-            self._journal.flush()
+            await self._journal.catch_up()
             base, last = self._journal.base.id, self._journal.committed.id
             after = max(base, self._local_read)
             async for record in self._listed(self._own, self._me, base, after, last):
@@ -216,7 +216,7 @@ class AuditReader:
 
     async def _index_journals(self) -> None:
         """Adds the new records of each journal that is kept here to the index."""
-        self._journal.flush()
+        await self._journal.catch_up()
         feeds = [(self._own, self._me, self._journal.base.id, self._journal.committed.id)]
         for chain in self._store.chains():
             if chain.startswith(NODE_CHAIN) and chain != self._own:

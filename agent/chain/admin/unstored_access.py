@@ -7,7 +7,7 @@ therefore use the disk reserve, and a revocation also applies from memory until 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 import msgspec
 
@@ -36,7 +36,7 @@ class UnstoredAccess:
         store: FeedReader,
         mesh: str,
         stored_state: Callable[[], AdminState],
-        release_reserve: Callable[[], bool],
+        release_reserve: Callable[[], Awaitable[bool]],
     ) -> None:
         self._store = store
         self._mesh = mesh
@@ -61,7 +61,7 @@ class UnstoredAccess:
         unstored = {fingerprint: cut for fingerprint, (_, cut) in self._revocations.items()}
         return msgspec.structs.replace(state, cuts=unstored | state.cuts)
 
-    def handle_refusal(self, chain: str, runs: Sequence[RecordRun]) -> bool:
+    async def handle_refusal(self, chain: str, runs: Sequence[RecordRun]) -> bool:
         """Notes the changes of access in runs that the disk refused. Returns True if space was freed for them."""
         if chain != ADMIN:
             return False
@@ -71,7 +71,7 @@ class UnstoredAccess:
                 logger.debug("operation %s %s: refused by the disk", event.verb, event.op_id)
                 self._note(writer, event)
                 changes_access = True
-        return changes_access and self._release_reserve()
+        return changes_access and await self._release_reserve()
 
     def _unstored_events(self, runs: Sequence[RecordRun]) -> Iterator[tuple[bytes, AdminEvent]]:
         """Yields the correctly signed changes of access that the store lacks, with their writers."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +18,10 @@ import msgspec
 
 from agent.chain.journal import journal_tables
 from agent.chain.journal.journal_log import JournalLog
-from agent.chain.record import DISPATCHED
+from agent.chain.journal.journal_tables import Statement
+from agent.chain.journal.journal_writer import Change
 from agent.process.system.disk_reserve import DiskReserve
+from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
 from discovery.errors import Refused
 
 OPS_KEPT_MS = 24 * 3600 * 1000
@@ -103,34 +105,41 @@ class Journal(JournalLog):
         """Returns the stored keys with a prefix."""
         return [key for key in self._facts if key.startswith(prefix)]
 
-    def set(self, key: str, value: Any, *, durable: bool = False) -> None:
-        """Stores a JSON value; None deletes it. An unchanged value costs nothing. If `durable`, the value is on
-        disk when this returns, or Refused is raised."""
-        text = None if value is None else msgspec.json.encode(value).decode()
-        if self._facts.get(key) == text and not (durable and key in self._pending_facts):
+    def set(self, key: str, value: Any) -> None:
+        """Stores a JSON value with the next commit; None deletes it. An unchanged value costs nothing."""
+        text = _fact_text(value)
+        if self._facts.get(key) == text:
             return
         if self._closed:
             self.counters["set_after_close"] += 1
             return
-        had = self._facts.get(key)
-        waited = dict(self._pending_facts)
         self._set_cached_fact(key, text)
         self._pending_facts[key] = text
-        if not durable:
-            self._flush_soon()
+        self._commit_soon()
+
+    def set_urgently(self, values: Mapping[str, Any]) -> None:
+        """Sets facts, and starts a durable commit without waiting for it. If the commit fails, the values stay in force,
+        and `on_refused` is called."""
+        changed = {key: value for key, value in values.items() if self._facts.get(key) != _fact_text(value)}
+        if not changed:
             return
-        try:
-            self._write([], durable=True)
-        except Refused:
-            self._set_cached_fact(key, had)
-            self._pending_facts = waited
-            raise
+        self._require_fsync()
+        for key, value in changed.items():
+            self.set(key, value)
+        self.start_commit()
+
+    async def set_durably(self, key: str, value: Any) -> None:
+        """Stores a JSON value, which is on disk when this returns. Refused `journal_full`; then nothing has changed."""
+        await self._write(Change(facts={key: _fact_text(value)}, durable=True))
 
     def next_incarnation(self) -> int:
-        """Returns the last incarnation + 1 for a process that starts now. It is on disk when this returns, unless the
+        """Returns the last incarnation + 1 for a process that starts now. Blocks until it is on disk, unless the
         journal is read-only: the next process then learns from the other members that its number is used."""
         incarnation = int(self.get(INCARNATION, 0)) + 1
-        self.set(INCARNATION, incarnation, durable=not self.read_only)
+        if self.read_only:
+            self.set(INCARNATION, incarnation)
+        else:
+            self._write_blocking(Change(facts={INCARNATION: _fact_text(incarnation)}, durable=True))
         return incarnation
 
     def next_start_ms(self, wall_ms: int) -> int:
@@ -142,22 +151,29 @@ class Journal(JournalLog):
         return start_ms
 
     def set_incarnation(self, incarnation: int) -> None:
-        """Raises the stored incarnation, on disk when this returns. A lower value changes nothing."""
+        """Raises the stored incarnation; a lower value changes nothing.
+
+        A refutation can't wait for the disk, so a power cut may lose the number. That is safe: the next process refutes
+        any record of its own that isn't older than its newest one, and so takes a higher number."""
         if incarnation > int(self.get(INCARNATION, 0)):
-            self.set(INCARNATION, incarnation, durable=True)
+            self.set_urgently({INCARNATION: incarnation})
 
     def handover(self) -> Handover | None:
         """Returns the state that an update left, if one was in progress when the last process ended."""
         handover: Handover | None = self.get(HANDOVER, kind=Handover)
         return handover
 
-    def set_handover(self, handover: Handover | None) -> None:
-        """Stores or deletes the state for the next process, on disk when this returns."""
-        self.set(HANDOVER, None if handover is None else msgspec.to_builtins(handover), durable=True)
+    async def set_handover(self, handover: Handover) -> None:
+        """Stores the state for the next process, on disk when this returns. Refused `journal_full`."""
+        await self.set_durably(HANDOVER, msgspec.to_builtins(handover))
+
+    def clear_handover(self) -> None:
+        """Deletes the state that an update left."""
+        self.set_urgently({HANDOVER: None})
 
     # -- ops
 
-    def accept_op(
+    async def accept_op(
         self,
         op_id: str,
         content: bytes,
@@ -170,7 +186,7 @@ class Journal(JournalLog):
         relieving: bool = False,
     ) -> OpEntry | None:
         """Records an op before it is applied, with one fsync, and returns None. If the op id is known, it
-        returns the earlier entry and changes nothing.
+        returns the earlier entry and changes nothing. Calls for the same op id must not overlap.
 
         `content` is the hash of the exact signed bytes, and `body` goes into the `control.op` record. On a full
         disk a `relieving` op uses the space that was kept free.
@@ -178,37 +194,37 @@ class Journal(JournalLog):
         known = self.find_op(op_id)
         if known is not None:
             return known
-        before = len(self._pending)
+        refuse_if_stalled("journal_full")  # else the op would be applied long after its operator has given up
         facts = {"op_id": op_id, "op": verb, "target": target, "operator": operator}
-        self._add_pending("control.op", facts | (body or {}), DISPATCHED, at_ms)
+        records = [self._draft("control.op", facts | (body or {}), at_ms=at_ms)]
         row = (op_id, content, verb, target, operator, at_ms)
-        statements: list[tuple[str, Sequence[Any]]] = [(journal_tables.INSERT_OP, row)]
-        if self._head.id % 128 == 0:
+        statements: list[Statement] = [(journal_tables.INSERT_OP, row)]
+        if (self._head.id + 1) % 128 == 0:
             statements += journal_tables.forget_ops(at_ms, OPS_KEPT_MS, OPS_MAX, OPS_NEVER_YOUNGER_MS)
         try:
-            self._write(statements, durable=True, undo_to=before)
+            await self._write(Change(records=records, statements=statements, durable=True))
         except Refused:
-            if not relieving or not self.release_reserve():
+            if not relieving or not await self.release_reserve():
                 raise
-            self._add_pending("control.op", facts | (body or {}), DISPATCHED, at_ms)
-            self._write(statements, durable=True, undo_to=before)
+            await self._write(Change(records=records, statements=statements, durable=True))
         return None
 
-    def release_reserve(self) -> bool:
+    async def release_reserve(self) -> bool:
         """Frees a piece of the reserve. Returns False if that can't help."""
-        return self.disk_reserve is not None and not self.read_only and self.disk_reserve.release()
+        if self.disk_reserve is None or self.read_only:
+            return False
+        return await write_in_order(self.disk_reserve.release)
 
     def finish_op(self, op_id: str, result: dict[str, Any], *, at_ms: int, durable: bool = False) -> None:
-        """Stores the result of an op. Without `durable` this never fails, and the result survives the end of
+        """Starts to store the result of an op; `commit` waits for that. Without `durable` the result survives the end of
         the process but no power cut."""
-        before = len(self._pending)
-        self._add_pending("control.result", result, DISPATCHED, at_ms)
+        if self._closed:
+            self.counters["append_after_close"] += 1
+            return
+        self._add_pending(self._draft("control.result", result, at_ms=at_ms))
         text = msgspec.json.encode(result).decode()
-        try:
-            self._write([(journal_tables.FINISH_OP, (at_ms, text, op_id))], durable=durable, undo_to=before)
-        except Refused:
-            if durable:
-                raise
+        self._pending_statements.append((journal_tables.FINISH_OP, (at_ms, text, op_id)))
+        self.start_commit(durable=durable)
 
     def find_op(self, op_id: str) -> OpEntry | None:
         """Returns the op accepted under an id, if any. Refused `journal_full` if the journal can't be read."""
@@ -216,7 +232,17 @@ class Journal(JournalLog):
             row = self._db.execute(journal_tables.SELECT_OP, (op_id,)).fetchone()
         except sqlite3.Error as error:
             raise Refused("journal_full", f"the journal can't be read: {error}") from error
+        # The file may lack the result, or after damage the whole op.
+        for sql, values in self._pending_statements:
+            if sql == journal_tables.INSERT_WHOLE_OP and values[0] == op_id:
+                row = values
+            elif sql == journal_tables.FINISH_OP and values[2] == op_id and row is not None:
+                row = (*row[:6], *values[:2])
         return None if row is None else _entry(row)
+
+
+def _fact_text(value: Any) -> str | None:
+    return None if value is None else msgspec.json.encode(value).decode()
 
 
 def _entry(row: Sequence[Any]) -> OpEntry:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import sqlite3
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -47,6 +47,7 @@ from agent.chain.verify import (
     verify_run,
 )
 from agent.process.event_log import wall_ms
+from agent.process.system.disk_threads import refuse_if_stalled
 from discovery.error_log import log_error
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity, id_text, node_id, verify
@@ -94,6 +95,10 @@ class _FileDamaged(sqlite3.DatabaseError):
     """Raised if SQLite's own check finds the structure of the file damaged."""
 
 
+async def _make_no_room(chain: str, runs: Sequence[RecordRun]) -> bool:
+    return False
+
+
 class FeedStore(FeedReader):
     """The feeds of a node of `mesh` in the file `path`. Raises LocalError if the path can't be used.
     `wrote_before`: the node had such a file before, so a missing or empty one was lost. `read_only`: as of `ChainFile`.
@@ -118,7 +123,7 @@ class FeedStore(FeedReader):
         """Messages about feeds that continue in a format which this build does not read, by chain and writer."""
         self.unwritable: set[str] = set()
         """Chains whose newest records the disk has refused, so that this node knows less of them than others."""
-        self.make_room: Callable[[str, Sequence[RecordRun]], bool] = lambda chain, runs: False
+        self.make_room: Callable[[str, Sequence[RecordRun]], Awaitable[bool]] = _make_no_room
         """Called with the runs of another node that the disk has refused. Returns True if it freed space for them."""
         self.changed: Topic[[str]] = Topic()
         """Called on the event loop when a chain has new records."""
@@ -181,15 +186,16 @@ class FeedStore(FeedReader):
         while True:
             try:
                 with self._noting_refusal(chain):
+                    refuse_if_stalled("journal_full")
                     taken = await self._jobs.run(lambda: self._take(chain, parcels), durable)
                 break
             except Refused as error:
                 # Whatever filled the disk may take the freed space first, so one retry isn't enough.
-                if error.code != "journal_full" or not self.make_room(chain, parcels):
+                if error.code != "journal_full" or not await self.make_room(chain, parcels):
                     raise
         if taken.behind and chain in self.unwritable:
             # These runs follow records that the disk refused earlier, so they can't be stored either.
-            self.make_room(chain, parcels)
+            await self.make_room(chain, parcels)
         if taken.added:
             self.unwritable.discard(chain)
         return taken

@@ -8,10 +8,12 @@ import contextlib
 import queue
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
 
+from agent.process.system.disk_threads import run_watched
 from discovery.errors import Refused
 
 T = TypeVar("T")
@@ -102,7 +104,7 @@ class GroupCommit:
                     ended = True
                     break
                 jobs.append(following)
-            self._commit(jobs)
+            run_watched(partial(self._commit, jobs))
             if ended:
                 break
         self._end()

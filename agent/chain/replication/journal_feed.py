@@ -3,6 +3,7 @@ store does not hold it."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
@@ -28,6 +29,8 @@ class JournalFeed:
         self._problems_seen = -1
         self._missing: list[Span] = []
         self._resumed_at: int | None = None
+        self._resuming = asyncio.Lock()
+        """Several holders may report one fork at the same time; one record ends it."""
 
     def on_commit(self, call: Callable[[], None]) -> None:
         """Sets the function to call after records were committed."""
@@ -56,7 +59,7 @@ class JournalFeed:
         own = self.hashes(self.chain, self._pub, link.id, link.id)
         return link.id > self._journal.committed.id or own not in ([], [link])
 
-    def end_fork(self, parcels: Sequence[RecordRun]) -> None:
+    async def end_fork(self, parcels: Sequence[RecordRun]) -> None:
         """Resumes the journal above the foreign records in a holder's runs, if this node's key has signed them and no
         earlier record has ended their fork. Refused `journal_full`."""
         top = 0
@@ -64,14 +67,15 @@ class JournalFeed:
             with contextlib.suppress(RemoteError):
                 record, digest = verify_record(blob, sig, pub=self._pub, verify=verify)
                 top = max(top, record.id) if self.is_foreign(Link(record.id, digest)) else top
-        if top and top >= self.resumed_at():
-            self._journal.resume_above(top)
-            self._resumed_at = None
+        async with self._resuming:
+            if top and top >= self.resumed_at():
+                await self._journal.resume_above(top)
+                self._resumed_at = None
 
-    def fill(self, parcels: Sequence[RecordRun]) -> int:
+    async def fill(self, parcels: Sequence[RecordRun]) -> int:
         """Restores lost records from the runs of a member that holds them. Returns how many."""
         mine = [row for parcel in parcels if parcel.writer == self._pub for row in parcel.rows]
-        return self._journal.fill(mine)
+        return await self._journal.fill(mine)
 
     def feed(self) -> Feed:
         """Returns the state of the feed. Its size in bytes is not computed."""

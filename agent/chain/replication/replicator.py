@@ -231,7 +231,7 @@ class Replicator(FeedServer):
                 chain=journal.chain, wants=[(pub, theirs.link)], spans=[(pub, [(number, number)])]
             )
             response = await self._call(member, CHAIN_PULL, request, CALL_TIMEOUT_S)
-            journal.end_fork(response.parcels)
+            await journal.end_fork(response.parcels)
         return Link(journal.resumed_at() - 1, bytes(32)) if journal.resumed_at() > number else theirs.link
 
     def _confirm(self, chain: str, node: int, number: int) -> None:
@@ -532,7 +532,8 @@ class Replicator(FeedServer):
         except QuarterdeckError:
             self.counters["pull_failed"] += 1
             return
-        self.counters["journal_mended"] += journal.fill(runs)
+        restored = await journal.fill(runs)
+        self.counters["journal_mended"] += restored
 
     async def stop(self) -> None:
         """Cancels all work in the background."""

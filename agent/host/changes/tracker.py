@@ -18,6 +18,7 @@ from agent.host.changes.change import CHANGES_KIND, record_bodies
 from agent.host.changes.damper import Damper
 from agent.process.event_log import wall_ms
 from agent.process.machine import machine
+from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.path_calls import PathHangs, call_on_path
 from agent.process.ticker import due, is_calm
 
@@ -105,7 +106,7 @@ class ChangeTracker:
                 for body in record_bodies(self._damper.take(found, now_ms)):
                     self._context.journal.append(CHANGES_KIND, body)
             if looks:
-                await asyncio.to_thread(self._watch.save)
+                await run_on_disk(self._watch.save)
 
     def unread(self) -> list[Unread]:
         """Returns an entry while no change is noted."""

@@ -33,6 +33,7 @@ from agent.host.hardware.signs import (
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.reader import Reader, ReaderFailed
+from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.path_calls import call_on_path, which
 from agent.process.system.small_files import write_file
 from agent.process.tasks import Tasks
@@ -287,7 +288,7 @@ class HardwareMonitor:
             self._publish()
             if _lasting(found) != _lasting(last):
                 with contextlib.suppress(OSError):  # the node's state says what is wrong with its disk
-                    await asyncio.to_thread(write_file, self._file, msgspec.json.encode(found), durable=True)
+                    await run_on_disk(write_file, self._file, msgspec.json.encode(found), durable=True)
 
     def _publish(self) -> None:
         names = [each.name for each in self._found.devices if each.state == "failing"]

@@ -17,6 +17,7 @@ from agent.mesh.admission.genesis_file import first_operator_lines
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, write_edited
 from agent.process.home.own_keys import back_up
+from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.small_files import locked_folder
 from agent.process.system.textfiles import decode_text
 from discovery.errors import LocalError
@@ -79,7 +80,7 @@ class CopiedLineCleanup:
             return
         own_key = self._authority.own_key()
         try:
-            disabled, backup = await asyncio.to_thread(_rewrite, self._home, own_key, self._known_copies())
+            disabled, backup = await run_on_disk(_rewrite, self._home, own_key, self._known_copies())
         except (OSError, LocalError) as error:
             logger.debug("copied lines stay in effect: %s", error)
             self.obstacle = f"the file can't be changed: {error}"

@@ -164,6 +164,8 @@ class OpProcessor:
         self._nonces = Nonces(monotonic, os.urandom)
         self._limit = RefusalLimit(monotonic)
         self._applying: dict[str, tuple[bytes, asyncio.Task[_Outcome]]] = {}
+        self._accepting: dict[str, AuthorizedOp] = {}
+        """The ops that wait for the disk, by id. No other op may use their ids or nonces meanwhile."""
 
     @property
     def applier(self) -> Applier:
@@ -179,7 +181,7 @@ class OpProcessor:
 
     def spend_nonce(self, nonce: str) -> bool:
         """Returns True if this node issued the nonce and it was unused. The nonce is then used."""
-        known = self._nonces.is_valid(nonce)
+        known = self._is_nonce_unused(nonce)
         self._nonces.spend(nonce)
         return known
 
@@ -208,7 +210,7 @@ class OpProcessor:
         except Refused as error:
             return self._refused_answer(error, message, signer, carrier)
 
-    def begin_attended(
+    async def begin_attended(
         self, message: bytes, signature: str, carrier: Carrier, peer_addr: str
     ) -> AuthorizedOp:
         """Authorises and records an op that runs while its caller waits; `finish_attended` records the result.
@@ -218,14 +220,29 @@ class OpProcessor:
         try:
             signer = check_signature(message, signature, self._verify)
             authorized = self._authorize(message, signer, peer_addr)
-            if authorized.recorded or self._accept_op(authorized, message, signature, carrier):
+            if authorized.recorded:
                 raise Refused(
                     "repeated", f"command {authorized.op.op_id} was received before and runs only once"
                 )
+            accepting = self._start_accept(authorized, message, signature, carrier)
+            try:
+                await asyncio.shield(accepting)
+            except asyncio.CancelledError:
+                accepting.add_done_callback(partial(self._finish_abandoned, authorized, carrier))
+                raise
             return authorized
         except Refused as error:
             self._refused_answer(error, message, signer, carrier)
             raise
+
+    def _finish_abandoned(
+        self, authorized: AuthorizedOp, carrier: Carrier, accepting: asyncio.Task[None]
+    ) -> None:
+        """Records the result of an attended op whose caller left while the disk stored it."""
+        if not accepting.cancelled() and accepting.exception() is None:
+            self.finish_attended(
+                authorized, carrier, REFUSED, "not started: the client disconnected", "interrupted"
+            )
 
     def finish_attended(
         self,
@@ -260,7 +277,7 @@ class OpProcessor:
 
     def _authorize(self, message: bytes, signer: Signer, peer_addr: str | None) -> AuthorizedOp:
         state = self._applier.state
-        known = self._nonces.is_valid
+        known = self._is_nonce_unused
         context = AuthorizationContext(
             self._mesh, self._target, self._authority, self._find_op, known, state, self._max_role
         )
@@ -269,10 +286,16 @@ class OpProcessor:
             self._check(authorized.op)
         return authorized
 
+    def _is_nonce_unused(self, nonce: str) -> bool:
+        is_claimed = any(each.op.message.nonce == nonce for each in self._accepting.values())
+        return not is_claimed and self._nonces.is_valid(nonce)
+
     def _find_op(self, op_id: str) -> OpEntry | None:
         applying = self._applying.get(op_id)
         if applying is not None:
             return OpEntry(op_id, applying[0], "", "", "", 0, None, None)
+        if (accepting := self._accepting.get(op_id)) is not None:
+            return OpEntry(op_id, accepting.content, "", "", "", 0, None, None)
         return self._journal.find_op(op_id)
 
     async def _repeated_answer(self, authorized: AuthorizedOp, entry: OpEntry) -> OpAnswer:
@@ -297,12 +320,14 @@ class OpProcessor:
     ) -> OpAnswer:
         op = authorized.op
         operator = authorized.operator
-        if (entry := self._accept_op(authorized, message, signature, carrier)) is not None:
-            return await self._repeated_answer(authorized, entry)
+        accepting = self._start_accept(authorized, message, signature, carrier)
         armored = signature.decode("ascii") if isinstance(signature, bytes) else signature
-        task = asyncio.get_running_loop().create_task(
-            self._apply(op, operator, carrier, message, armored, content), name=f"command {op.verb}"
-        )
+
+        async def apply_once_accepted() -> _Outcome:
+            await accepting
+            return await self._apply(op, operator, carrier, message, armored, content)
+
+        task = asyncio.get_running_loop().create_task(apply_once_accepted(), name=f"command {op.verb}")
         self._applying[op.op_id] = (authorized.content, task)
         task.add_done_callback(lambda _: self._applying.pop(op.op_id, None))
         try:
@@ -310,10 +335,21 @@ class OpProcessor:
         finally:
             task.add_done_callback(_run_after_answer)
 
-    def _accept_op(
+    def _start_accept(
         self, authorized: AuthorizedOp, message: bytes, signature: str | bytes, carrier: Carrier | None
-    ) -> OpEntry | None:
-        """Records the op on disk and spends its nonce, or returns the earlier entry."""
+    ) -> asyncio.Task[None]:
+        """Returns the task that records a new op on disk and spends its nonce. The task raises Refused `journal_full`."""
+        op_id = authorized.op.op_id
+        self._accepting[op_id] = authorized
+        task = asyncio.get_running_loop().create_task(
+            self._accept_op(authorized, message, signature, carrier)
+        )
+        task.add_done_callback(lambda _: self._accepting.pop(op_id))
+        return task
+
+    async def _accept_op(
+        self, authorized: AuthorizedOp, message: bytes, signature: str | bytes, carrier: Carrier | None
+    ) -> None:
         op = authorized.op
         operator = authorized.operator
         body = {
@@ -325,7 +361,7 @@ class OpProcessor:
         }
         if isinstance(op.args, RunArgs | CopyArgs):
             body["command"] = str(op.args)
-        entry = self._journal.accept_op(
+        entry = await self._journal.accept_op(
             op.op_id,
             authorized.content,
             verb=op.verb,
@@ -335,9 +371,9 @@ class OpProcessor:
             body=body,
             relieving=VERBS[op.verb].relieves_disk,
         )
-        if entry is None:
-            self._nonces.spend(op.message.nonce)
-        return entry
+        if entry is not None:
+            raise Refused("repeated", f"command {op.op_id} was received before and runs only once")
+        self._nonces.spend(op.message.nonce)
 
     async def _apply(
         self,
@@ -374,16 +410,16 @@ class OpProcessor:
         logger.debug("operation %s %s: %s", op.verb, op.op_id, code or applied.result)
         result = self._result(op.op_id, op.verb, applied.result, applied.reason or None, code, applied.state)
         result["recorded"] = recorded
+        ends_process = VERBS[op.verb].ends_process
+        self._journal.finish_op(op.op_id, {**result}, at_ms=self._wall_ms(), durable=ends_process)
         try:
-            self._journal.finish_op(
-                op.op_id, {**result}, at_ms=self._wall_ms(), durable=VERBS[op.verb].ends_process
-            )
+            await self._journal.commit()  # also of the facts that the op has changed
         except Refused as error:
-            self.counters["result_not_durable"] += 1
-            result["reason"] = "; ".join(filter(None, (result["reason"], error.sentence)))
+            if ends_process:
+                self.counters["result_not_durable"] += 1
+                result["reason"] = "; ".join(filter(None, (result["reason"], error.sentence)))
         if self._ledger is not None and recorded is not None:
-            last = VERBS[op.verb].ends_process
-            await self._ledger.result(op.op_id, op.verb, applied.result, result["reason"], last=last)
+            await self._ledger.result(op.op_id, op.verb, applied.result, result["reason"], last=ends_process)
         explained = "; ".join(filter(None, (op.reason, result["reason"]))) or None
         self._emit_result({**result, "reason": explained}, operator.comment, carrier, operator.fingerprint)
         return result, applied.after_answer
@@ -394,7 +430,7 @@ class OpProcessor:
             return await write()
         except Refused as error:
             relieving = error.code == "journal_full" and VERBS[op.verb].relieves_disk
-            if not relieving or not self._journal.release_reserve():
+            if not relieving or not await self._journal.release_reserve():
                 raise
         return await write()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import contextlib
 import logging
 from collections.abc import Collection, Iterable
 
@@ -52,8 +51,7 @@ def restore_genesis(home: Home, mesh: str, journal: Journal) -> tuple[str, str |
     path = home.mesh_genesis_file(mesh)
     text = load_genesis(home, mesh)
     if text:
-        with contextlib.suppress(Refused):  # on a full disk the next start stores the copy
-            journal.set(GENESIS_FACT, text, durable=True)
+        journal.set_urgently({GENESIS_FACT: text})
         return text, None
     copy = str(journal.get(GENESIS_FACT, ""))
     if not copy:

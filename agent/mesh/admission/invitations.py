@@ -14,6 +14,7 @@ are remembered for a day, so that the refusal can say which it was (`invitation_
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import binascii
 import hashlib
@@ -159,7 +160,7 @@ class Facts(Protocol):
     """Storage of the invitations: the node's journal."""
 
     def get(self, key: str, default: Any = None) -> Any: ...
-    def set(self, key: str, value: Any, *, durable: bool = False) -> None: ...
+    async def set_durably(self, key: str, value: Any) -> None: ...
 
 
 class MeshFacts(TypedDict):
@@ -235,6 +236,8 @@ class Invitations:
         self._expires_at: dict[bytes, float] = {}
         """Expiry of each open invitation in seconds since boot, so that neither a change of the clock nor a
         sleeping host extends one."""
+        self._storing = asyncio.Lock()
+        """Held from the check of an invitation until it is on disk, so that two hosts can't use the same one."""
         self._refusals_at: deque[float] = deque()
         now, now_ms = monotonic(), wall()
         for entry in facts.get(INVITATIONS_FACT, []):
@@ -256,7 +259,7 @@ class Invitations:
         self._check_request(ttl_ms)
         self._reserved[op_id] = (ttl_ms, operator)
 
-    def claim_token(self, op_id: str, by: str, author: bytes) -> InvitationToken:
+    async def claim_token(self, op_id: str, by: str, author: bytes) -> InvitationToken:
         """Returns the token of an op, once: a later reader of the op gets none. Refused `op_id_reused`, and as
         by `invite`."""
         promised = self._reserved.pop(op_id, None)
@@ -265,14 +268,13 @@ class Invitations:
                 "op_id_reused",
                 "invite: this command has already returned its token; get another one with `qd invite`",
             )
-        return self.invite(promised[0], by, author, promised[1], op_id)
+        return await self.invite(promised[0], by, author, promised[1], op_id)
 
-    def invite(
+    async def invite(
         self, ttl_ms: int, by: str, author: bytes, operator: str | None = None, op_id: str | None = None
     ) -> InvitationToken:
         """Returns a new token. `by` is the login that asked; `author`, `operator` and `op_id` belong to its op.
         Refused `bad_ttl`, `too_many_invitations` or `journal_full`."""
-        self._check_request(ttl_ms)
         made_ms = self._wall()
         addrs = list(self._addrs())[:ADDRS_MAX]
         token = Token(
@@ -285,8 +287,12 @@ class Invitations:
         given = Invitation(
             token.key().pub, made_ms, made_ms + ttl_ms, by, author=author, mesh_key=self._rules.current_key()
         )
-        self._store({**self._invitations, given.pub: given})
-        self._expires_at[given.pub] = self._monotonic() + ttl_ms / 1000
+        expires_at = self._monotonic() + ttl_ms / 1000
+        async with self._storing:
+            self._check_request(ttl_ms)
+            self._forget_spent()
+            await self._store(given)
+            self._expires_at[given.pub] = expires_at
         event_fields = {"by": by, "operator": operator, "op_id": op_id, "expires_at_ms": given.expires_ms}
         self._emit("admission.invited", **event_fields, key=pub_fingerprint(given.pub))
         return {
@@ -303,7 +309,6 @@ class Invitations:
             raise Refused(
                 "bad_ttl", "invite: an invitation is valid for 1 s to 24 h; use a --ttl in that range"
             )
-        self._forget_spent()
         if self.open_count >= OPEN_MAX:
             raise Refused(
                 "too_many_invitations",
@@ -324,18 +329,21 @@ class Invitations:
         state = "expired" if given is None else self._state(given)
         return MeshPreview(**self._bundles.preview(), state=state, wall_ms=self._wall())
 
-    def redeem(self, pub: bytes, addr: Addr) -> JoinBundle:
+    async def redeem(self, pub: bytes, addr: Addr) -> JoinBundle:
         """Uses an invitation and returns the data for the new host. Refused `invitation_used`,
         `invitation_expired`, `invitation_withdrawn`, `invitation_unknown` or `journal_full`; then the invitation is
         unchanged."""
-        given = self._invitations.get(pub)
-        state = "unknown" if given is None else self._state(given)
-        if given is None or state != "open":
-            self._count_refusal(f"invitation_{state}", addr, pub)
-            raise Refused(f"invitation_{state}", self._refusal_text(given, state))
-        bundle = self._bundles.bundle()
-        used = msgspec.structs.replace(given, used_ms=self._wall(), used_from=addr[0])
-        self._store({**self._invitations, pub: used})
+        async with self._storing:
+            given = self._invitations.get(pub)
+            state = "unknown" if given is None else self._state(given)
+            if given is None or state != "open":
+                self._count_refusal(f"invitation_{state}", addr, pub)
+                raise Refused(f"invitation_{state}", self._refusal_text(given, state))
+            bundle = self._bundles.bundle()
+            await self._store(msgspec.structs.replace(given, used_ms=self._wall(), used_from=addr[0]))
+        if self._rules.withdrawal(given) is not None:  # a slow write leaves time for a revocation
+            self._count_refusal("invitation_withdrawn", addr, pub)
+            raise Refused("invitation_withdrawn", self._refusal_text(given, "withdrawn"))
         self._emit("admission.joined", by=given.by, addr=addr_text(addr), key=pub_fingerprint(pub))
         return bundle
 
@@ -348,7 +356,7 @@ class Invitations:
         return self.preview(_join_key(link))
 
     async def _serve_join(self, link: Link, request: Empty) -> JoinBundle:
-        return self.redeem(_join_key(link), link.addr)
+        return await self.redeem(_join_key(link), link.addr)
 
     # --- storage
 
@@ -380,10 +388,13 @@ class Invitations:
         for given in {g.pub: g for g in (*old, *spent[: max(0, len(spent) - SPENT_MAX)])}.values():
             del self._invitations[given.pub], self._expires_at[given.pub]
 
-    def _store(self, given: dict[bytes, Invitation]) -> None:
-        """Stores the invitations on disk, or raises Refused and changes nothing."""
-        self._facts.set(INVITATIONS_FACT, [msgspec.to_builtins(g) for g in given.values()], durable=True)
-        self._invitations = given
+    async def _store(self, changed: Invitation) -> None:
+        """Stores a new or changed invitation on disk, or raises Refused and changes nothing."""
+        invitations = {**self._invitations, changed.pub: changed}
+        await self._facts.set_durably(
+            INVITATIONS_FACT, [msgspec.to_builtins(g) for g in invitations.values()]
+        )
+        self._invitations[changed.pub] = changed
 
     def _count_refusal(self, code: str, addr: Addr, pub: bytes) -> None:
         self.counters[code] += 1

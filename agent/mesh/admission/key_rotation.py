@@ -34,6 +34,7 @@ from agent.mesh.admission.keyring import (
 )
 from agent.process.event_log import wall_ms
 from agent.process.system.boottime import boottime_s
+from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.process.ticker import relaxed, tick_or_event
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
@@ -108,6 +109,8 @@ class KeyRotation:
         """Set when the ring changed, and with it the deadlines."""
         self._driver_event = asyncio.Event()
         """Set when the ring changed or a member received it, to wake the driver."""
+        self._writing = asyncio.Lock()
+        """Held while this node changes the file."""
         self._drives_until = 0.0
         self._version = file.version()
         self._file_checked_at = boottime_s()
@@ -170,7 +173,9 @@ class KeyRotation:
 
     # --- rotation
 
-    def rotate(self, retire_ms: int | None = None, by: str | None = None, op_id: str | None = None) -> str:
+    async def rotate(
+        self, retire_ms: int | None = None, by: str | None = None, op_id: str | None = None
+    ) -> str:
         """Starts a rotation that this node drives, and returns a sentence about it. Refused if one is in
         progress or the key can't be stored."""
         retire_ms = DEFAULT_RETIRE_MS if retire_ms is None else retire_ms
@@ -178,15 +183,17 @@ class KeyRotation:
             raise Refused("bad_retire", "an old key can stay valid for 1 s to 7 days")
         self._signer()
         self._check_file(at_once=True)
-        return self._start(start_rotation(self._ring, os.urandom(KEY_BYTES), retire_ms), by, op_id)
+        async with self._writing:
+            return await self._start(start_rotation(self._ring, os.urandom(KEY_BYTES), retire_ms), by, op_id)
 
-    def rotate_for_lock_out(self, generation: int, by: str, op_id: str) -> str:
+    async def rotate_for_lock_out(self, generation: int, by: str, op_id: str) -> str:
         """Starts the rotation that ends a lock-out, and returns a sentence about it. Refused as by `rotate`."""
         self._signer()
-        return self._start(start_lock_out(self._ring, os.urandom(KEY_BYTES), generation), by, op_id)
+        async with self._writing:
+            return await self._start(start_lock_out(self._ring, os.urandom(KEY_BYTES), generation), by, op_id)
 
-    def _start(self, ring: Ring, by: str | None, op_id: str | None) -> str:
-        self._advance(advance_keys(self._kept(), ring, wall_ms()), durable=True)
+    async def _start(self, ring: Ring, by: str | None, op_id: str | None) -> str:
+        await self._store_and_adopt(advance_keys(self._kept(), ring, wall_ms()))
         if self._ring.order != ring.order:
             raise Refused("rotating", f"the key of mesh {ring.mesh} is already being rotated")
         self._drives_until = float("inf")
@@ -249,7 +256,7 @@ class KeyRotation:
         return [m for m in self._present() if self._member_rings.get(m.id, (-1, b"")) < self._ring.order]
 
     def _switch(self, reason: str) -> None:
-        self._advance(advance_keys(self._kept(), switch_ring(self._ring), wall_ms()), durable=False)
+        self._adopt_and_store(advance_keys(self._kept(), switch_ring(self._ring), wall_ms()))
         self._emit_stage("switched", reason=reason)
 
     def _retire(self) -> None:
@@ -257,18 +264,21 @@ class KeyRotation:
         if all(at > now for at in self._retires_at.values()):
             return
         self._adopt(self._kept().without_retired(wall_ms()))
+        self._tasks.spawn(self._retire_in_file())
+
+    async def _retire_in_file(self) -> None:
         try:
-            self._file.retire(wall_ms() + FILE_SLACK_MS)
+            async with self._writing:
+                await write_in_order(self._file.retire, wall_ms() + FILE_SLACK_MS)
         except LocalError as error:
             self._emit_stage("retired", reason=f"but could not be removed from its file: {error}")
         else:
             self._emit_stage("retired")
-        self._version = self._file.version()
 
     def _check_file(self, *, at_once: bool = False) -> None:
         """Adopts a newer ring that another process wrote to the file."""
         now = boottime_s()
-        if now - self._file_checked_at < FILE_CHECK_S and not at_once:
+        if self._writing.locked() or (now - self._file_checked_at < FILE_CHECK_S and not at_once):
             return
         self._file_checked_at = now
         version = self._file.version()
@@ -287,17 +297,29 @@ class KeyRotation:
             if not shares_a_key:
                 self.replaced.publish()
 
-    def _advance(self, kept: KeptKeys, *, durable: bool) -> None:
-        """Stores and adopts a ring, or adopts a newer one that the file already has. A switch is adopted even
-        if it can't be written: the file then has the previous step, which opens the same packets."""
+    async def _store_and_adopt(self, kept: KeptKeys) -> None:
+        """Stores and then adopts a ring, or adopts a newer one that the file already has. Refused `not_kept`. The caller
+        holds `_writing`."""
         try:
-            kept = self._file.advance(kept, wall_ms())
+            kept = await write_in_order(self._file.advance, kept, wall_ms())
         except LocalError as error:
-            if durable:
-                raise Refused("not_kept", str(error)) from error
-            self._emit("keys.problem", reason=str(error))
-        self._version = self._file.version()
+            raise Refused("not_kept", str(error)) from error
+        if kept.ring.order > self._ring.order:  # else a switch has overtaken the write
+            self._adopt(kept)
+
+    def _adopt_and_store(self, kept: KeptKeys) -> None:
+        """Adopts a switch without waiting for the disk. Until the write the file has the previous step, which opens the same
+        packets."""
+
+        async def store() -> None:
+            try:
+                async with self._writing:
+                    await self._store_and_adopt(kept)
+            except Refused as error:
+                self._emit("keys.problem", reason=error.sentence)
+
         self._adopt(kept)
+        self._tasks.spawn(store())
 
     def _emit_stage(self, stage: str, **fields: object) -> None:
         self._emit("keys.rotated", generation=self._ring.generation, stage=stage, **fields)
@@ -324,12 +346,12 @@ class KeyRotation:
         node = link.login.node
         if node is None:
             raise Refused("login", "not a member")
-        return self.respond(node, request)
+        return await self.respond(node, request)
 
-    def respond(self, node: int, request: KeyringMessage) -> KeyringMessage:
+    async def respond(self, node: int, request: KeyringMessage) -> KeyringMessage:
         """Returns this node's side of a key exchange. Raises Refused if the member's ring can't be accepted."""
         if isinstance(ring := request.get("ring"), bytes):
-            self._receive(ring)
+            await self._receive(ring)
         theirs = _parse_order(request.get("note"))
         if theirs is not None:
             self._set_member_ring(node, theirs)
@@ -350,7 +372,7 @@ class KeyRotation:
             if order is None:
                 raise RemoteError("invalid response to the mesh key exchange")
             if isinstance(ring := response.get("ring"), bytes):
-                self._receive(ring)
+                await self._receive(ring)
         except QuarterdeckError as error:
             self._exchange_errors[member.id] = str(error)
             return
@@ -366,13 +388,21 @@ class KeyRotation:
         self._asked_at[node] = now
         self._tasks.spawn(self._exchange(member))
 
-    def _receive(self, data: bytes) -> None:
+    async def _receive(self, data: bytes) -> None:
         """Adopts the ring of a member if it is newer. A next key is on disk before this node reports that it
         has it."""
         kept = unpack_ring(data, self._ring.mesh, self._signer().pub, verify, wall_ms())
-        if kept.ring.order > self._ring.order:
-            self._advance(kept, durable=kept.ring.spreading)
-            self._emit_stage(_stage(kept.ring), source="member")
+        if kept.ring.order <= self._ring.order:
+            return
+        if kept.ring.spreading:
+            refuse_if_stalled("not_kept")
+            async with self._writing:
+                if kept.ring.order <= self._ring.order:
+                    return  # another member sent it first
+                await self._store_and_adopt(kept)
+        else:
+            self._adopt_and_store(kept)
+        self._emit_stage(_stage(kept.ring), source="member")
 
     def _set_member_ring(self, node: int, order: RingOrder) -> None:
         if self._member_rings.get(node) != order:

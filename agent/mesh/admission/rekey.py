@@ -63,7 +63,7 @@ def replace_node_key(home: Home, mesh: str, node: str) -> Rekeyed:
         with Journal(next_journal, new) as journal:
             for fact in FACTS_KEPT_ON_REKEY:
                 journal.set(fact, facts.get(fact))
-            journal.append("node.rekeyed", {"before": before}, durable=True)
+            journal.append_blocking("node.rekeyed", {"before": before})
         try:
             if key.exists():
                 write_private(folder / f"identity_ed25519.{aside}", key.read_bytes())

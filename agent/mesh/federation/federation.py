@@ -285,10 +285,7 @@ class Federation:
         now, mesh = time.monotonic(), self._context.mesh
         match effect:
             case lease_effects.PersistEpoch(epoch=epoch):
-                try:
-                    self._context.journal.set(EPOCH_KEY, epoch, durable=True)
-                except Refused as error:
-                    self._topics.write_refused.publish(error)
+                self._context.journal.set_urgently({EPOCH_KEY: epoch})
             case lease_effects.BroadcastClaim(body=body, age_s=age_s, stand_in=stand_in):
                 self._swim.broadcast_note(_topic(stand_in), mesh, body, now, age_s)
             case lease_effects.SendClaim(nodes=nodes, body=body, age_s=age_s, stand_in=stand_in):

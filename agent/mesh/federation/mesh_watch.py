@@ -16,7 +16,6 @@ from agent.mesh.federation.watch_sync import WatchSync
 from agent.mesh.federation.watch_table import MeshState, WatchedMesh, WatchTable
 from agent.process.event_log import wall_ms
 from discovery.directory import MeshEntry
-from discovery.errors import Refused
 from discovery.member import Addr, Member
 
 _log = logging.getLogger(__name__)
@@ -100,15 +99,11 @@ class MeshWatch:
     def _store(self, names: Iterable[str]) -> None:
         if not self._is_host:
             return
-        try:
-            for name in names:
-                entry = self.table.entries.get(name)
-                text = None if entry is None else msgspec.json.encode(entry).decode()
-                self._journal.set(FACT_PREFIX + name, text)
-            self._journal.flush()
-        except Refused as error:
-            # A full disk is reported elsewhere, and the other members have a copy.
-            _log.debug("watched meshes not stored: %s", error)
+        for name in names:
+            entry = self.table.entries.get(name)
+            text = None if entry is None else msgspec.json.encode(entry).decode()
+            self._journal.set(FACT_PREFIX + name, text)
+        self._journal.start_commit()
 
     async def close(self) -> None:
         self._store(self.table.entries)  # for the exact times of the last sightings

@@ -143,7 +143,7 @@ class Inventory:
                 self._member_gone(node)
                 left = True
         if left:
-            self._context.journal.flush()  # so that the change survives a kill
+            self._context.journal.start_commit()  # so that the change survives a kill
         if came or left:
             self._invalidate()
         return came

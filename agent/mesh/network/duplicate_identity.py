@@ -70,8 +70,7 @@ async def refuse_duplicate(me: NodeContext, addrs: Sequence[Addr], own_calls: Ca
             raise LocalError(
                 f"node {name}: already runs at {addr_text(addr)} with the same key, so this disk is a copy; {cure}"
             )
-    with contextlib.suppress(Refused):  # a full disk
-        journal.set(LAST_ADDRS, own_addrs, durable=True)
+    journal.set_urgently({LAST_ADDRS: own_addrs})
 
 
 async def _has_own_key(addr: Addr, identity: Identity) -> bool:

@@ -40,6 +40,9 @@ class DiskReserve:
             return False
         return not disk.f_blocks or (disk.f_bavail if os.geteuid() else disk.f_bfree) * disk.f_frsize >= size
 
+    def is_complete(self) -> bool:
+        return all(os.path.exists(piece) for piece in self._pieces)  # noqa: PTH110 - never raises
+
     def reserve(self) -> None:
         """Writes the missing pieces while there is plenty of space. The bytes are random: some file systems store others
         without using space."""

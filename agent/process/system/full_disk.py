@@ -22,9 +22,10 @@ class FullDisk(NamedTuple):
     mount: Path
 
 
-def is_full(folder: Path) -> bool:
+def is_full(folder: Path, *, test_write: bool = True) -> bool:
     """Returns True if ordinary users have no room left on the disk of a folder: less than 8 MiB, or than a hundredth of a
-    small disk. A disk that can't be asked has room."""
+    small disk. A disk that can't be asked has room. Only `test_write` finds a used-up quota, but it can wait for
+    the disk."""
     try:
         disk = os.statvfs(folder)
     except OSError:
@@ -33,7 +34,9 @@ def is_full(folder: Path) -> bool:
         return False
     if disk.f_bavail * disk.f_frsize < min(FREE_MIN_BYTES, disk.f_blocks * disk.f_frsize // 100):
         return True
-    return bool(disk.f_files and not disk.f_ffree) or write_error(folder) in DISK_FULL_ERRNOS
+    if disk.f_files and not disk.f_ffree:
+        return True
+    return test_write and write_error(folder) in DISK_FULL_ERRNOS
 
 
 def write_error(folder: Path, *, flush: bool = False) -> int | None:

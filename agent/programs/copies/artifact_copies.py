@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from agent.core.api.artifacts import ARTIFACT, Artifact, ArtifactRequest
 from agent.core.ops.message import NAMESPACE
+from agent.process.system.disk_threads import run_on_disk
 from agent.programs.copies.blob_fetch import BlobSource, LinkSource, WantedBlob, fetch
 from agent.programs.copies.blobs import ArtifactEntry, BlobStore
 from agent.programs.copies.data_context import DataContext
@@ -83,7 +84,7 @@ class ArtifactCopies:
         """
         entry, nodes = await self._latest_put(name, sources)
         if entry.replicas and self.store.entry(name) is None:
-            await asyncio.to_thread(self.store.save_entry, entry)
+            await run_on_disk(self.store.save_entry, entry)
         found = [self._source(node) for node in nodes]
         await self.fetch_entry(entry, found, lambda done: progress(done, entry.size))
 
@@ -91,7 +92,7 @@ class ArtifactCopies:
         """Deletes a copy. Its removal is announced before its bytes are deleted."""
         if self._context.own_holdings.remove("artifact", name):
             self._changed()
-        await asyncio.to_thread(self.store.delete_entry, name)
+        await run_on_disk(self.store.delete_entry, name)
 
     # --- fetching
 
@@ -115,13 +116,13 @@ class ArtifactCopies:
                         on_bad=lambda source, chunk: self._report_bad_chunk(source, entry.name, chunk),
                     )
                     try:
-                        await asyncio.to_thread(store.add_blob, part)
+                        await run_on_disk(store.add_blob, part)
                     except RemoteError as error:
-                        part.discard()
+                        await run_on_disk(part.discard)
                         raise Refused("corrupt", f"{entry.name}: {error}") from error
                     finally:
                         part.close()
-                await asyncio.to_thread(store.save_entry, entry)
+                await run_on_disk(store.save_entry, entry)
         finally:
             if not lock.locked():
                 self._fetch_locks.pop(entry.hash, None)

@@ -28,6 +28,7 @@ from agent.core.api.artifacts import (
     SuspectChunkRequest,
 )
 from agent.core.ops.exec_args import SIZE_MAX_BYTES
+from agent.process.system.disk_threads import run_on_disk
 from agent.programs.copies.chunks import HASH_BYTES, check_list, chunk_count, chunk_length
 from agent.programs.copies.partial_file import BadChunk, PartialFile
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
@@ -140,7 +141,7 @@ async def fetch(
     wrong_lists: set[bytes] = set()
     while True:
         hashes = await _fetch_list(want, sources, wrong_lists)
-        part = await asyncio.to_thread(open_part, hashes)
+        part = await run_on_disk(open_part, hashes)
         try:
             await part.in_thread(part.open)
             progress(part.verified)

@@ -7,7 +7,6 @@ of one chunk and of its link's window.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
@@ -24,6 +23,7 @@ from agent.core.api.artifacts import (
     SuspectChunkRequest,
 )
 from agent.core.ops.exec_args import SIZE_MAX_BYTES
+from agent.process.system.disk_threads import run_on_disk
 from agent.programs.copies.blobs import BlobStore
 from agent.programs.copies.chunks import CHUNK_BYTES, HASH_BYTES, is_hash
 from discovery.errors import Refused, RemoteError
@@ -72,7 +72,7 @@ class BlobServer:
         """Returns the chunk hashes from the requested chunk on, as many as fit into one response."""
         hash = self._published_hash(request["hash"])
         first = self._in_range("from", request.get("from", 0))
-        hashes = await asyncio.to_thread(self._store.chunk_list, hash)
+        hashes = await run_on_disk(self._store.chunk_list, hash)
         at = first * HASH_BYTES
         return {"size": self._store.size(hash), "list": hashes[at : at + LIST_PAGE_BYTES]}
 
@@ -83,7 +83,7 @@ class BlobServer:
         end = offset + self._in_range("length", request.get("length", SIZE_MAX_BYTES))
         with self._reader_slot(link.login):
             while offset < end:
-                data = await asyncio.to_thread(self._store.read, hash, offset, min(CHUNK_BYTES, end - offset))
+                data = await run_on_disk(self._store.read, hash, offset, min(CHUNK_BYTES, end - offset))
                 if not data:
                     return
                 for at in range(0, len(data), PIECE_BYTES):

@@ -14,6 +14,7 @@ from agent.chain.replication import rendezvous
 from agent.chain.replication.rendezvous import ReplicaPlacement, node_chain
 from agent.core.api.copies import KEEP_COPIES, KEPT_COPY, KeepCopiesRequest, KeptCopyRequest, KeptCopyResponse
 from agent.mesh.network.router import Router
+from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
 from agent.programs.copies.copy_files import CopyFiles
 from agent.programs.copies.member_fitness import copy_keepers
 from discovery.bounded_dict import BoundedDict
@@ -91,9 +92,9 @@ class LastCopies:
             return False
         return True
 
-    def delete_old(self) -> None:
+    async def delete_old(self) -> None:
         """Deletes the copies that are too old, also when no node sends any more. OSError."""
-        self._files.delete_old()
+        await write_in_order(self._files.delete_old)
 
     async def find(self, node: int, part: str) -> Copy | None:
         """Returns the newest copy of a part, or None if nobody has one. The nodes that most likely have one are asked first,
@@ -131,8 +132,9 @@ class LastCopies:
         node = link.login.node
         if node is None:
             raise RemoteError("only members may store copies")
+        refuse_if_stalled()
         for name, data, append in request["parts"]:
-            self._files.write(node, name, data, append=append)
+            await write_in_order(self._files.write, node, name, data, append=append)
         return {}
 
     async def _kept(self, link: Link, request: KeptCopyRequest) -> KeptCopyResponse:

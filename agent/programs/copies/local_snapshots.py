@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES
+from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.small_files import write_file
 from agent.programs.copies.snapshot_version import SnapshotVersion
 from agent.programs.supervisor import safe_files
@@ -33,6 +34,7 @@ class LocalSnapshots:
     def __init__(self, daemons: Supervisor, node_id: int) -> None:
         self._daemons = daemons
         self._node_id = node_id
+        self._replacing: set[str] = set()
         self._known = BoundedDict[str, _Known]()
         self.moving: frozenset[str] = frozenset()
         """Daemons of the spec that take their snapshots along. No others have a version."""
@@ -46,12 +48,12 @@ class LocalSnapshots:
 
     def version(self, name: str) -> SnapshotVersion | None:
         """Returns the version of a daemon's present snapshot, after a look at its file; None for a daemon that saves none or
-        doesn't take it along, and while its snapshot is too large.
+        doesn't take it along, and while its snapshot is too large or being replaced.
 
         The version rises when the daemon was started, and when it has saved another snapshot."""
         if name not in self.moving or not self._daemons.has_snapshots(name):
             return None
-        if self.size(name) > SNAPSHOT_MAX_BYTES:
+        if name in self._replacing or self.size(name) > SNAPSHOT_MAX_BYTES:
             return None
         known = self._known.get(name) or self._read(name)
         file, run = _identify(self._daemons.snapshot_file(name)), self._daemons.run_id(name)
@@ -78,14 +80,14 @@ class LocalSnapshots:
         except FileNotFoundError:
             return b""
 
-    def replace(self, name: str, version: SnapshotVersion, data: bytes) -> None:
+    async def replace(self, name: str, version: SnapshotVersion, data: bytes) -> None:
         """Replaces the snapshot of a daemon that doesn't run, by one of another host. OSError."""
         path = self._daemons.snapshot_file(name)
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        if data:
-            write_file(path, data, durable=True)
-        else:
-            path.unlink(missing_ok=True)
+        self._replacing.add(name)
+        try:
+            await write_in_order(_replace_file, path, data)
+        finally:
+            self._replacing.discard(name)
         self._store(name, _Known(version, "", _identify(path)))
 
     def age_ms(self, name: str) -> int:
@@ -97,8 +99,9 @@ class LocalSnapshots:
         if self._known.get(name) == known:
             return
         self._known[name] = known
-        with contextlib.suppress(OSError):  # a full disk: the version in memory counts until the agent ends
-            write_file(self._record_file(name), msgspec.json.encode(known), durable=False)
+        # On a full disk the version in memory counts until the agent ends.
+        path = self._record_file(name)
+        write_later(path, partial(write_file, path, msgspec.json.encode(known), durable=False))
 
     def _read(self, name: str) -> _Known:
         try:
@@ -117,3 +120,11 @@ def _identify(path: Path) -> tuple[int, int, int]:
     except OSError:
         return 0, 0, 0
     return info.st_ino, info.st_mtime_ns, info.st_size
+
+
+def _replace_file(path: Path, data: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    if data:
+        write_file(path, data, durable=True)
+    else:
+        path.unlink(missing_ok=True)

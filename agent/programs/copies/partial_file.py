@@ -6,7 +6,6 @@ the download did, and needs no record that may be wrong after a power cut.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hashlib
 import os
@@ -14,6 +13,8 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from agent.process.system.disk_threads import run_on_disk, running_loop
+from agent.process.system.path_calls import release_later
 from agent.programs.copies import disk_errors
 from agent.programs.copies.chunks import CHUNK_BYTES, chunk_count, chunk_length, chunk_matches
 from discovery.errors import LocalError, RemoteError
@@ -79,7 +80,7 @@ class PartialFile:
 
     async def in_thread(self, work: Callable[[], None]) -> None:
         """Runs work on this file outside the event loop."""
-        await asyncio.to_thread(work)
+        await run_on_disk(work)
 
     def open(self) -> None:
         """Opens the file and keeps the chunks that match. Refused after a disk error, or if the disk lacks space for
@@ -116,7 +117,7 @@ class PartialFile:
             self._add_chunk(data)
 
     def _add_chunk(self, data: bytes | bytearray) -> None:
-        if self._handle is None:
+        if self._handle is None or self._closing:
             raise LocalError("the part is closed")
         index = self.next_chunk
         if len(data) != chunk_length(self.size, index) or not chunk_matches(self.hashes, index, data):
@@ -162,13 +163,18 @@ class PartialFile:
         self.close()
 
     def close(self) -> None:
-        """Closes the file and keeps it on disk."""
+        """Closes the file and keeps it on disk. On the event loop this doesn't wait for a write that is under way."""
         self._closing = True
-        with self._lock:
-            for handle in (self._handle, self._seed_handle):
-                if handle is not None:
-                    os.close(handle)
-            self._handle = self._seed_handle = None
+        if self._lock.acquire(blocking=running_loop() is None):
+            try:
+                for handle in (self._handle, self._seed_handle):
+                    if handle is not None:
+                        os.close(handle)
+                self._handle = self._seed_handle = None
+            finally:
+                self._lock.release()
+        else:
+            release_later(self.close)
 
     def discard(self) -> None:
         """Closes the file and deletes it."""

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from agent.process.system.disk_threads import run_on_disk
 from agent.programs.copies.blobs import ArtifactEntry, BlobStore
 from agent.programs.copies.chunks import CHUNK_BYTES, chunk_count
 from discovery.errors import QuarterdeckError, Refused
@@ -70,14 +71,14 @@ class Scrub:
         """Checks one artifact completely, at the configured speed. Returns True if it is intact."""
         store, due = self._store, time.monotonic()
         try:
-            hashes = await asyncio.to_thread(store.verified_list, entry)
+            hashes = await run_on_disk(store.verified_list, entry)
         except Refused as error:
-            return error.code == "unknown" or self._report_damage(entry, None)
+            return error.code == "unknown" or await self._report_damage(entry, None)
         for index in range(chunk_count(entry.size)):
             if not store.has(entry.hash):
                 return True
-            if not await asyncio.to_thread(store.check_chunk, entry.hash, index, hashes):
-                return self._report_damage(entry, index)
+            if not await run_on_disk(store.check_chunk, entry.hash, index, hashes):
+                return await self._report_damage(entry, index)
             due = max(due, time.monotonic()) + CHUNK_BYTES / self._bytes_per_s
             await asyncio.sleep(max(0.0, due - time.monotonic()))
         return True
@@ -89,17 +90,17 @@ class Scrub:
             if entry is None or chunk >= chunk_count(entry.size):
                 continue
             try:
-                hashes = await asyncio.to_thread(self._store.verified_list, entry)
-                sound = await asyncio.to_thread(self._store.check_chunk, hash, chunk, hashes)
+                hashes = await run_on_disk(self._store.verified_list, entry)
+                sound = await run_on_disk(self._store.check_chunk, hash, chunk, hashes)
             except QuarterdeckError:
                 continue
             if not sound:
-                self._report_damage(entry, chunk)
+                await self._report_damage(entry, chunk)
 
-    def _report_damage(self, entry: ArtifactEntry, chunk: int | None) -> bool:
+    async def _report_damage(self, entry: ArtifactEntry, chunk: int | None) -> bool:
         if self._store.has(entry.hash):
             self.damaged += 1
             self._store.counters["bad_chunk"] += 1
-            self._store.quarantine(entry.hash)
+            await run_on_disk(self._store.quarantine, entry.hash)
             self._on_damage(entry, chunk)
         return False

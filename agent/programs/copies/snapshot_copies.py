@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Collection, Iterable
+from functools import partial
 
 from agent.chain.replication import rendezvous
 from agent.core.api.copies import (
@@ -20,6 +21,7 @@ from agent.core.api.copies import (
 )
 from agent.daemons.daemon_api import SNAPSHOT_MAX_BYTES
 from agent.mesh.network.router import Router
+from agent.process.system.disk_threads import refuse_if_stalled, run_on_disk, write_in_order, write_later
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.programs.copies.disk_errors import disk_refusal
 from agent.programs.copies.local_snapshots import LocalSnapshots
@@ -75,8 +77,8 @@ class SnapshotCopies:
     def delete_old(self, spec: FleetSpec) -> None:
         """Deletes the copies that this spec has no use for, as `SnapshotFiles.clean` does."""
         moving = {daemon.name for daemon in spec.daemon if daemon.moves_snapshot}
-        with contextlib.suppress(OSError):  # a read-only disk
-            self._files.clean(moving, {daemon.name for daemon in spec.daemon} - moving)
+        staying = {daemon.name for daemon in spec.daemon} - moving
+        write_later(self._files, partial(self._files.clean, moving, staying))
 
     # --- asking other nodes
 
@@ -125,7 +127,7 @@ class SnapshotCopies:
     async def fetch(self, node: int, name: str) -> tuple[SnapshotVersion, bytes]:
         """Returns the newest snapshot that a node has."""
         if node == self._swim.local.id:
-            if (kept := self._files.read(name)) is None:
+            if (kept := await run_on_disk(self._files.read, name)) is None:
                 raise RemoteError("the copy on this node is damaged")
             return kept
         if (member := self._swim.present.get(node)) is None:
@@ -264,10 +266,11 @@ class SnapshotCopies:
         if newest is None or newest < offered:
             if (own := self._own.version(name)) is not None and own.replaced_by(offered):
                 self.replaced.publish(name, offered.node)
+            refuse_if_stalled()
             newest, data = await self.fetch(link.login.node or 0, name)
             async with self._writing:
                 if (kept := self._files.version(name)) is None or kept[0] < newest:
-                    await asyncio.to_thread(self._files.write, name, newest, data)
+                    await write_in_order(self._files.write, name, newest, data)
         return {"newest": newest.encode()}
 
     async def _serve_snapshot(self, link: Link, request: SnapshotRequest) -> AsyncGenerator[object, None]:
@@ -276,10 +279,10 @@ class SnapshotCopies:
         own, kept = self._own.version(name), self._files.version(name)
         if own is not None and (kept is None or kept[0] <= own):
             try:
-                version, data = own, await asyncio.to_thread(self._own.read, name)
+                version, data = own, await run_on_disk(self._own.read, name)
             except OSError as error:
                 raise disk_refusal(error, "the snapshot") from error
-        elif (found := await asyncio.to_thread(self._files.read, name)) is not None:
+        elif (found := await run_on_disk(self._files.read, name)) is not None:
             version, data = found
         else:
             raise RemoteError("no snapshot")

@@ -122,7 +122,7 @@ class SnapshotRestore:
             else:
                 try:
                     version, data = await self._copies.fetch(choice.node, name)
-                    self._own.replace(name, version, data)
+                    await self._own.replace(name, version, data)
                     self.origins[name] = Origin(self._name_of(version.node), choice.age_ms)
                     return
                 except QuarterdeckError:

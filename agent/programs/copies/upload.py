@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from pathlib import Path
@@ -17,6 +16,7 @@ from agent.core.api.artifacts import (
     SuspectChunkRequest,
 )
 from agent.core.ops.exec_args import SIZE_MAX_BYTES
+from agent.process.system.disk_threads import run_on_disk
 from agent.programs.copies.blob_server import LIST_PAGE_BYTES, PIECE_BYTES
 from agent.programs.copies.chunks import CHUNK_BYTES, HASH_BYTES, ChunkHasher, list_digest
 from discovery.errors import LocalError, Refused, RemoteError
@@ -97,7 +97,7 @@ class UploadSource:
         end = min(self.size, offset + length)
         while offset < end:
             try:
-                data = await asyncio.to_thread(os.pread, self._handle, min(CHUNK_BYTES, end - offset), offset)
+                data = await run_on_disk(os.pread, self._handle, min(CHUNK_BYTES, end - offset), offset)
             except OSError as error:
                 raise Refused("disk", f"{self.path.name}: {error.strerror}") from error
             if not data:

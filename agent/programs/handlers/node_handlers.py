@@ -116,10 +116,10 @@ class NodeHandlers:
         self._invitations.reserve_token(op.op_id, op.args_as(Invite).ttl_ms, by)
 
     async def _tag(self, op: Op, by: str) -> str | None:
-        return self._tags.change(op)
+        return await self._tags.change(op)
 
     async def _rotate_key(self, op: Op, by: str) -> ApplyResult:
-        reason = self._keys.rotate(op.args_as(Retire).retire_ms, by, op.op_id)
+        reason = await self._keys.rotate(op.args_as(Retire).retire_ms, by, op.op_id)
         return ApplyResult("accepted", self._engine.loop.life.state.word, reason)
 
     def _check_lock_out(self, op: Op) -> None:
@@ -132,7 +132,7 @@ class NodeHandlers:
         await self._lock_outs.wait_until_confirmed(args.lock_out, args.generation)
 
     async def _finish_lock_out(self, op: Op, by: str) -> ApplyResult:
-        reason = self._keys.rotate_for_lock_out(op.args_as(FinishLockOutArgs).generation, by, op.op_id)
+        reason = await self._keys.rotate_for_lock_out(op.args_as(FinishLockOutArgs).generation, by, op.op_id)
         return ApplyResult("accepted", self._engine.loop.life.state.word, reason)
 
     async def _kill(self, op: Op, by: str) -> ApplyResult:
@@ -255,7 +255,7 @@ class NodeHandlers:
             await _run(check, SELF_CHECK_TIMEOUT_S, "self-check of the code on disk")
             if life.stopping:
                 raise Refused("leaving", "the node is leaving")
-            me.journal.set_handover(
+            await me.journal.set_handover(
                 Handover(op_id=op.op_id, earlier=earlier.word, by=by, started_ms=wall_ms(), build=me.build)
             )
         except Refused as error:

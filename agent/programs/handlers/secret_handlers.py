@@ -74,6 +74,7 @@ class SecretHandlers:
             await self._check_contact(args, value)
         try:
             me.place.secrets.put(content)
+            await me.place.secrets.wait_until_saved()
         except OSError as error:
             raise Refused("disk", f"{me.name} can't store it: {error.strerror}; check its disk") from error
 

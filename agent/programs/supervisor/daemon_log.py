@@ -7,21 +7,33 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import partial
 from itertools import islice
 from pathlib import Path
+from typing import BinaryIO
 
 from agent.host.log_query import escaped
 from agent.process.host_text import host_text
 from agent.process.system.cause_line import LINES_READ, cause_line
+from agent.process.system.disk_threads import (
+    is_waiting,
+    run_on_disk,
+    write_in_order,
+    write_later,
+    writes_done,
+)
 from agent.process.system.small_files import write_file
 from agent.programs.supervisor import safe_files
 from agent.programs.supervisor.log_line import LogLine, log_line
 from agent.programs.supervisor.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
 from agent.programs.supervisor.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
+
+logger = logging.getLogger(__name__)
 
 MEMORY_LINES = 2048
 MEMORY_BYTES = 1 << 20
@@ -79,28 +91,32 @@ class DaemonLog:
         self._file_readers = 0
         self._reload()
 
-    def open(self) -> int:
+    async def open(self) -> int:
         """Returns a descriptor for a daemon to append to. Its file is read until `release`. OSError."""
-        self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._drop_hole()
-        fd, replaced = safe_files.open_or_replace(self.path, os.O_WRONLY | os.O_APPEND)
+        if self._data_begin and self._fd is None and self._rotation is None:
+            self._rotation = asyncio.ensure_future(self._drop_hole())
+            await asyncio.wait([self._rotation])
+        file, replaced = await write_in_order(_open_to_append, self.path)
         if replaced:
             self.failure = "its log was a link or not a regular file; a new file replaced it"
-        self._attach(fd)
-        return fd
+        with file:
+            self._attach(file.fileno())
+            return os.dup(file.fileno())
 
-    def _drop_hole(self) -> None:
+    async def _drop_hole(self) -> None:
         """Replaces a file that begins with a hole, before a process starts to write. An OSError is ignored."""
-        if not self._data_begin or self._fd is not None or self._rotation is not None:
-            return
-        with contextlib.suppress(OSError):
-            if _file_id(self.path.lstat()) == self.file and (
-                removed := drop_hole(self.path, self._rotate_bytes)
-            ):
+        try:
+            if _file_id(self.path.lstat()) != self.file:
+                return
+            if removed := await run_on_disk(drop_hole, self.path, self._rotate_bytes):
                 self.file = _file_id(self.path.lstat())
                 self._shift_offsets(Rotated(removed, 0))
                 self._appended_marks = None
                 self._save_timestamps()
+        except OSError as error:
+            logger.debug("the hole in %s stays: %s", self.path, error)
+        finally:
+            self._rotation = None
 
     def adopt(self, pid: int, file: FileId | None) -> None:
         """Attaches to the output of a process that an earlier agent has started. `file` is its log file, if known."""
@@ -220,6 +236,7 @@ class DaemonLog:
             await asyncio.wait([self._rotation])
         self._appended_marks = None
         self._save_timestamps()
+        await writes_done()
 
     def _save_timestamps(self) -> None:
         """Saves the time of new lines at once, because a kill of the agent leaves no time for it later.
@@ -227,18 +244,18 @@ class DaemonLog:
         Not flushed to the disk: the lines aren't either."""
         if self.file is None or not self._timestamps:
             return
-        try:
-            if self._appended_marks is None or self._appended_marks >= MARKS_MAX:
-                self._appended_marks = None
-                write_file(self._timestamps_path, self._timestamps.dump(self.file), durable=False)
-                self._appended_marks = 0
-            else:
-                fd = safe_files.open_file(self._timestamps_path, os.O_WRONLY | os.O_APPEND)
-                with os.fdopen(fd, "wb") as file:
-                    file.write(self._timestamps.dump_new())
-                self._appended_marks += 1
-        except OSError:
-            self._appended_marks = None
+        path = self._timestamps_path
+        # A write that still waits is replaced, so the new one must contain its marks.
+        if self._appended_marks is None or self._appended_marks >= MARKS_MAX or is_waiting(path):
+            self._appended_marks = 0
+            write = partial(write_file, path, self._timestamps.dump(self.file), durable=False)
+        else:
+            self._appended_marks += 1
+            write = partial(_append, path, self._timestamps.dump_new())
+        write_later(path, write, self._on_timestamps_error)
+
+    def _on_timestamps_error(self, error: OSError) -> None:
+        self._appended_marks = None
 
     @property
     def _timestamps_path(self) -> Path:
@@ -338,19 +355,16 @@ class DaemonLog:
 
     def _start_rotation(self) -> None:
         """Rotates the file in a thread. Removes the timestamps file, whose offsets are wrong from then on."""
-        with contextlib.suppress(OSError):
-            self._timestamps_path.unlink()
+        write_later(self._timestamps_path, self._timestamps_path.unlink)
         self._appended_marks = None
         fd = None if self._fd is None else os.dup(self._fd)
-        rotation = asyncio.get_running_loop().run_in_executor(
-            None, rotate, self.path, OLD_FILES, OLD_FILE_MAX_BYTES, fd, self._offset
-        )
-        self._rotation = asyncio.ensure_future(self._finish_rotation(rotation))
+        self._rotation = asyncio.ensure_future(self._rotate(fd))
 
-    async def _finish_rotation(self, rotation: asyncio.Future[Rotated]) -> None:
+    async def _rotate(self, fd: int | None) -> None:
         try:
-            rotated = await rotation
-            self._save_old_timestamps(rotated)
+            await writes_done()
+            rotated = await run_on_disk(rotate, self.path, OLD_FILES, OLD_FILE_MAX_BYTES, fd, self._offset)
+            await write_in_order(self._save_old_timestamps, rotated)
             self._shift_offsets(rotated)
             self.rotations += 1
         except OSError as error:
@@ -375,6 +389,18 @@ class DaemonLog:
         self._timestamps.cut(rotated.removed)
         self._offset = max(0, self._offset - rotated.removed)
         self._data_begin = rotated.data_begin
+
+
+def _open_to_append(path: Path) -> tuple[BinaryIO, bool]:
+    """Opens a log as `open_or_replace` does. A file object closes itself if the caller was cancelled meanwhile."""
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    fd, replaced = safe_files.open_or_replace(path, os.O_WRONLY | os.O_APPEND)
+    return os.fdopen(fd, "wb", buffering=0), replaced
+
+
+def _append(path: Path, data: bytes) -> None:
+    with os.fdopen(safe_files.open_file(path, os.O_WRONLY | os.O_APPEND), "wb") as file:
+        file.write(data)
 
 
 class _Follower:

@@ -29,6 +29,7 @@ from agent.process.process_id import (
     stat_of,
 )
 from agent.process.run_program import release_process
+from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.full_disk import FullDisk
 from agent.process.system.path_calls import call_on_path
 from agent.programs.reconciler.actions import DispatchError
@@ -131,10 +132,10 @@ class DaemonProcess:
         path = context.run_file(spec.name)
         try:
             process._open_notify_socket()
-            output = log.open()
+            output = await log.open()
             try:
                 run.log_file = log.file
-                run.write(path)
+                await write_in_order(run.writer(path))
                 pid, fd = await launch(spec, process._env, output)
             finally:
                 os.close(output)
@@ -542,8 +543,8 @@ class DaemonProcess:
         )
 
     def _remove_files(self) -> None:
-        with contextlib.suppress(OSError):
-            self._context.run_file(self.run.daemon).unlink()
+        path = self._context.run_file(self.run.daemon)
+        write_later(path, path.unlink)
         self.log.release()
         if self.notify_socket is not None:
             self.notify_socket.close()
@@ -580,13 +581,14 @@ class DaemonProcess:
         self._context.on_failure(self.run.daemon, reason)
 
     def _write_run_file(self) -> None:
-        try:
-            self.run.write(self._context.run_file(self.run.daemon))
-        except OSError as error:
-            self._report_failure(
-                f"the list of running daemons could not be saved: {error.strerror}; a restarted "
-                f"agent may have to search for it"
-            )
+        path = self._context.run_file(self.run.daemon)
+        write_later(path, self.run.writer(path), self._report_unsaved_run)
+
+    def _report_unsaved_run(self, error: OSError) -> None:
+        self._report_failure(
+            f"the list of running daemons could not be saved: {error.strerror}; a restarted "
+            f"agent may have to search for it"
+        )
 
     def _signal_main(self, number: signal.Signals) -> bool:
         return self._main_fd is not None and signal_one(self._main_fd, number)

@@ -6,6 +6,7 @@ import contextlib
 import os
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -15,6 +16,7 @@ from agent.core.rights import COMMAND_LOG_PREFIX
 from agent.host.log_query import escaped
 from agent.process.host_text import host_text
 from agent.process.masking import Source, mask
+from agent.process.system.disk_threads import write_later
 from agent.process.system.small_files import write_file
 
 LOG_PREFIX = COMMAND_LOG_PREFIX
@@ -42,13 +44,12 @@ def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
 
 def kept_lines(node_folder: Path, op_id: str) -> Sequence[str]:
     """Returns the lines of a command; empty if none are kept."""
-    delete_old(node_folder)
+    write_later(node_folder / FOLDER, partial(delete_old, node_folder))
+    path = node_folder / FOLDER / op_id
     try:
-        return (
-            msgspec.json.decode((node_folder / FOLDER / op_id).read_bytes(), type=list[str])
-            if is_op_id(op_id)
-            else []
-        )
+        if not is_op_id(op_id) or time.time() - path.stat().st_mtime > KEPT_S:
+            return []
+        return msgspec.json.decode(path.read_bytes(), type=list[str])
     except (OSError, msgspec.MsgspecError):
         return []
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO, TypeVar
 
 from agent.host.log_query import LogQuery
+from agent.process.system.disk_threads import run_on_disk
 from agent.programs.supervisor import safe_files
 from agent.programs.supervisor.daemon_log import LINE_MAX_BYTES, OLD_FILES, DaemonLog, decode_line
 from agent.programs.supervisor.log_line import LogLine
@@ -44,7 +45,7 @@ async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine, N
         async with log.unrotated() as end:
             unfinished = () if query.follow else log.unfinished_line()
             lines = read_files(log.path, end, query, unfinished)
-            while part := await asyncio.to_thread(lambda: list(islice(lines, LINES_PER_TURN))):
+            while part := await run_on_disk(lambda: list(islice(lines, LINES_PER_TURN))):
                 for line in part:
                     yield line
         if new_lines is None or first_new is None:

@@ -16,6 +16,8 @@ import hashlib
 import os
 import secrets
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -66,12 +68,13 @@ class RunFile(msgspec.Struct, kw_only=True):
     secret_names: dict[str, str] = {}
     """In the file: `secrets` of the spec, at a place where earlier versions ignore it."""
 
-    def write(self, path: Path) -> None:
-        """Writes the file, whole or not at all. Leaves out keys that earlier versions refuse. OSError."""
+    def writer(self, path: Path) -> Callable[[], None]:
+        """Returns a function that writes the present state to the file, whole or not at all, or raises OSError. Leaves out
+        keys that earlier versions refuse."""
         fields = msgspec.to_builtins(self) | {"secret_names": self.spec.secrets}
         for key in LATER_KEYS:
             del fields["spec"][key]
-        write_file(path, msgspec.json.encode(fields), durable=False)
+        return partial(write_file, path, msgspec.json.encode(fields), durable=False)
 
 
 def new_run(spec: DaemonSpec) -> RunFile:

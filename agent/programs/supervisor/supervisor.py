@@ -12,6 +12,7 @@ import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,7 @@ import msgspec
 from agent.core.daemon_health import DaemonHealth
 from agent.daemons.daemon_controls import DaemonControl
 from agent.process.process_id import boot_id, kill_run, leader_among, processes_of_run, stat_of
+from agent.process.system.disk_threads import run_on_disk, write_in_order, write_later, writes_done
 from agent.process.system.full_disk import FullDisk
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.reconciler.daemon_state import same_process
@@ -137,7 +139,7 @@ class Supervisor:
         self.set_specs(specs)
         folder = self._context.folder
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        await asyncio.to_thread(self._lock.acquire)
+        await run_on_disk(self._lock.acquire)
         runs = [run for path in sorted(folder.glob("*/run.json")) if (run := read_run(path)) is not None]
         runs = [
             run for run in runs if run.daemon not in self._processes
@@ -203,11 +205,12 @@ class Supervisor:
         try:
             if spec is None:
                 raise DispatchError(f"daemon {name}: no spec of that name")
-            self._context.daemon_folder(name).mkdir(parents=True, exist_ok=True, mode=0o700)
             self._starting[name] = spec
             if spec.entry_point and spec.resources is None:
                 from agent.programs.supervisor.class_requirements import read_requirements
 
+                folder = self._context.daemon_folder(name)
+                await write_in_order(folder.mkdir, parents=True, exist_ok=True, mode=0o700)
                 resources = await read_requirements(self._context, spec)
                 if name not in self._starting or not self._admit(name, resources):
                     return  # stopped meanwhile, or held back by the engine
@@ -357,7 +360,10 @@ class Supervisor:
     def delete_former(self) -> None:
         """Deletes the files of daemons that left the spec long ago."""
         self._close_former_logs()
-        former_daemons.delete_former(self._context.folder, {*self._specs, *self._processes, *self._starting})
+        present = {*self._specs, *self._processes, *self._starting}
+        write_later(
+            self._context.folder, partial(former_daemons.delete_former, self._context.folder, present)
+        )
 
     def run_id(self, name: str) -> str | None:
         """Returns the id of the process of a daemon; None while none runs."""
@@ -394,6 +400,7 @@ class Supervisor:
             process.detach()
         for log in self._logs.values():
             await log.flush()
+        await writes_done()  # the next agent reads the run files
         self._lock.release()
 
     # --- helpers

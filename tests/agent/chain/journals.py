@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import sqlite3
 from pathlib import Path
 
 import pytest
 
-from agent.chain import Journal
+from agent.chain import Journal, OpEntry
 from discovery.identity import Identity
 
 ME = Identity.from_seed(b"j" * 32)
@@ -21,8 +22,14 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "state" / "journal.db"
 
 
-def reserve(journal: Journal, op_id: str = OP, content: bytes = b"c" * 32, at_ms: int = 1000) -> object:
-    return journal.accept_op(op_id, content, verb="kill", target="t" * 16, operator="ops1", at_ms=at_ms)
+async def accept(journal: Journal, op_id: str = OP, at_ms: int = 1000) -> OpEntry | None:
+    return await journal.accept_op(
+        op_id, b"c" * 32, verb="kill", target="t" * 16, operator="ops1", at_ms=at_ms
+    )
+
+
+def reserve(journal: Journal, op_id: str = OP, at_ms: int = 1000) -> OpEntry | None:
+    return asyncio.run(accept(journal, op_id, at_ms))
 
 
 @contextlib.contextmanager

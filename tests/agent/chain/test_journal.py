@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from agent.chain import Failed, Handover, Journal, sqlite_file
-from agent.chain.journal import journal_log, journal_tables
+from agent.chain.journal import journal_file, journal_tables, journal_writer
 from agent.chain.record import EmptyRecord
 from discovery.errors import LocalError, Refused
 from tests.agent.chain.journals import ME, OP, kinds, raw, reserve
@@ -25,7 +25,7 @@ from tests.agent.chain.journals import path as path
 def test_records_appended_are_there_after_reopening(path: Path) -> None:
     with Journal(path, ME) as journal:
         journal.append("a", {"n": 1}, at_ms=5)
-        journal.append("b", None, Failed("no route", 10), at_ms=6, durable=True)
+        journal.append("b", None, Failed("no route", 10), at_ms=6)
     with Journal(path, ME) as journal:
         a, b = journal.tail(10)
         assert (a.id, a.kind, a.body, a.emitted_at_ms) == (1, "a", {"n": 1}, 5)
@@ -37,7 +37,7 @@ def test_records_appended_are_there_after_reopening(path: Path) -> None:
 
 def test_file_is_private(path: Path) -> None:
     with Journal(path, ME) as journal:
-        journal.append("a", durable=True)
+        journal.append_blocking("a")
         for file in path.parent.iterdir():
             assert file.stat().st_mode & 0o077 == 0, file
 
@@ -65,7 +65,7 @@ def test_durable_append_takes_what_waits_along_in_order(path: Path) -> None:
     async def scenario() -> None:
         with Journal(path, ME) as journal:
             journal.append("first")
-            journal.append("second", durable=True)
+            await journal.append_durably("second")
             with raw(path) as db:
                 assert db.execute("SELECT count(*) FROM records").fetchone() == (2,)
             assert kinds(journal) == ["first", "second"]
@@ -88,7 +88,7 @@ def test_many_records_are_cut_at_the_old_end_and_stay_verifiable(path: Path) -> 
             journal.append("event", {"n": n})
         report = journal.verify()
         assert report.ok, report.damage
-        assert report.records <= 50 + journal_log.PRUNE_SLACK_RECORDS + 2
+        assert report.records <= 50 + journal_writer.PRUNE_SLACK_RECORDS + 2
         assert journal.tail(1)[0].body == {"n": 1399}
     with Journal(path, ME, keep_records=50) as journal:
         assert not journal.problems
@@ -102,7 +102,7 @@ def test_closed_journal_counts_appends_and_refuses_durable_ones(path: Path) -> N
     journal.append("late")
     assert journal.counters["append_after_close"] == 1
     with pytest.raises(Refused):
-        journal.append("late", durable=True)
+        journal.append_blocking("late")
 
 
 def test_empty_record_is_told_apart() -> None:
@@ -133,7 +133,7 @@ def test_incarnation_grows_by_one_a_start_and_is_never_lowered(path: Path) -> No
 def test_facts_survive_reopening_and_none_forgets(path: Path) -> None:
     with Journal(path, ME) as journal:
         journal.set("cordoned", True)
-        journal.set("remembered", [["10.0.0.1", 7420]], durable=True)
+        asyncio.run(journal.set_durably("remembered", [["10.0.0.1", 7420]]))
         journal.set("last_port", 7420)
         journal.set("last_port", None)
     with Journal(path, ME) as journal:
@@ -144,21 +144,21 @@ def test_facts_survive_reopening_and_none_forgets(path: Path) -> None:
 
 def test_unchanged_fact_costs_no_write(path: Path) -> None:
     with Journal(path, ME) as journal:
-        journal.set("cordoned", True, durable=True)
-        before = journal._db.total_changes
+        journal.set_urgently({"cordoned": True})
+        before = journal._file.writer.db.total_changes
         for _ in range(20):
-            journal.set("cordoned", True, durable=True)
-        assert journal._db.total_changes == before
+            journal.set_urgently({"cordoned": True})
+        assert journal._file.writer.db.total_changes == before
 
 
 def test_handover_is_kept_until_taken_up(path: Path) -> None:
     left = Handover(op_id=OP, earlier="draining", by="ops1", started_ms=9, build="0123456789ab")
     with Journal(path, ME) as journal:
         assert journal.handover() is None
-        journal.set_handover(left)
+        asyncio.run(journal.set_handover(left))
     with Journal(path, ME) as journal:
         assert journal.handover() == left
-        journal.set_handover(None)
+        journal.clear_handover()
     with Journal(path, ME) as journal:
         assert journal.handover() is None
 
@@ -183,12 +183,16 @@ def test_ops_are_forgotten_by_age_and_number_but_never_young(path: Path) -> None
         for n in range(20):
             reserve(journal, f"OP{n}", at_ms=1000 * n)
         for sql, params in journal_tables.forget_ops(20_000, 15_000, 5, 3_000):
-            journal._db.execute(sql, params)
-        left = [row[0] for row in journal._db.execute("SELECT op_id FROM ops ORDER BY received_ms")]
+            journal._file.writer.db.execute(sql, params)
+        left = [
+            row[0] for row in journal._file.writer.db.execute("SELECT op_id FROM ops ORDER BY received_ms")
+        ]
         assert left == [f"OP{n}" for n in range(15, 20)]
         for sql, params in journal_tables.forget_ops(20_000, 15_000, 1, 3_000):
-            journal._db.execute(sql, params)
-        left = [row[0] for row in journal._db.execute("SELECT op_id FROM ops ORDER BY received_ms")]
+            journal._file.writer.db.execute(sql, params)
+        left = [
+            row[0] for row in journal._file.writer.db.execute("SELECT op_id FROM ops ORDER BY received_ms")
+        ]
         assert left == ["OP17", "OP18", "OP19"]
 
 
@@ -202,7 +206,7 @@ def test_write_ahead_log_cut_anywhere_gives_a_whole_chain_of_what_was_written_be
     copy = tmp_path / "copy.db"
     with Journal(path, ME) as journal:
         for n in range(50):
-            journal.append("event", {"n": n}, durable=True)
+            journal.append_blocking("event", {"n": n})
         copy.write_bytes(path.read_bytes())
         ahead = Path(f"{path}-wal").read_bytes()
         Path(f"{copy}-wal").write_bytes(ahead[: int(len(ahead) * part)])
@@ -211,11 +215,12 @@ def test_write_ahead_log_cut_anywhere_gives_a_whole_chain_of_what_was_written_be
         kept = [r.body for r in journal.tail(100)]
         assert kept == [{"n": n} for n in range(len(kept))]
         assert 0 < len(kept) < 50
-        journal.append("after", durable=True)
+        journal.append_blocking("after")
         assert journal.verify().ok
 
 
 CHILD = """
+import asyncio
 import sys
 from pathlib import Path
 from agent.chain import Journal
@@ -223,8 +228,9 @@ from discovery.identity import Identity
 journal = Journal(Path(sys.argv[1]), Identity.from_seed(b"j" * 32))
 n = 0
 while True:
-    number = journal.append("sure", {"n": n}, durable=True)
-    journal.accept_op(f"{sys.argv[2]}-{n}", b"c" * 32, verb="kill", target="t", operator="o", at_ms=n)
+    journal.append_blocking("sure", {"n": n})
+    number = journal.head.id
+    asyncio.run(journal.accept_op(f"{sys.argv[2]}-{n}", b"c" * 32, verb="kill", target="t", operator="o", at_ms=n))
     print(n, number, flush=True)
     n += 1
 """
@@ -258,18 +264,16 @@ def test_kill_9_at_any_moment_loses_no_acknowledged_record(path: Path) -> None:
             assert journal.verify().ok
 
 
-def test_checkpoint_aside_empties_the_wal_without_losing_anything(path: Path) -> None:
+def test_checkpoint_empties_the_wal_without_losing_anything(path: Path) -> None:
     async def scenario() -> None:
         with Journal(path, ME) as journal:
             for n in range(600):
                 journal.append("event", {"n": n, "pad": "x" * 8000})
-            journal.flush()
-            if journal._checkpointing is not None:
-                await journal._checkpointing
+            await journal.commit()
             assert journal.verify().ok
             assert path.stat().st_size > sqlite_file.CHECKPOINT_BYTES
 
     monkey = pytest.MonkeyPatch()
     with monkey.context() as patch:
-        patch.setattr(journal_log, "CHECKPOINT_COMMITS", 2)
+        patch.setattr(journal_file, "CHECKPOINT_COMMITS", 1)
         asyncio.run(scenario())

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from agent.chain import Journal
-from agent.chain.journal import journal_log, journal_tables
+from agent.chain.journal import journal_tables, journal_writer
 from agent.chain.replication.feed_reader import FetchRequest
 from agent.chain.replication.journal_feed import JournalFeed
 from agent.chain.verify import Link
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity
-from tests.agent.chain.journals import ME, OP, OTHER, Failing, kinds, raw, reserve
+from tests.agent.chain.journals import ME, OP, OTHER, Failing, accept, kinds, raw, reserve
 from tests.agent.chain.journals import path as path
 
 
@@ -45,7 +45,7 @@ def test_altered_record_is_named_set_aside_and_the_chain_goes_on(path: Path) -> 
             "last": 90,
             "reason": "its bytes don't fit the writer's signature",
         }
-        journal.append("after", durable=True)
+        journal.append_blocking("after")
         report = journal.verify()
         assert report.ok, report.damage
         assert report.records == 99 + 2
@@ -86,8 +86,8 @@ def test_torn_or_missing_record_is_named_once_and_the_journal_lives(
         db.execute(statement)
     with Journal(path, ME) as journal:
         assert any(f"record {seq}" in p and reason in p for p in journal.problems), journal.problems
-        number = journal.append("after", durable=True)
-        assert 100 < number < 110
+        journal.append_blocking("after")
+        assert 100 < journal.head.id < 110
         assert journal.verify().ok, journal.verify().damage
     with Journal(path, ME) as journal:
         assert journal.problems == []
@@ -156,7 +156,7 @@ def test_record_of_a_newer_format_is_kept_named_and_a_hole_to_others(path: Path)
         assert journal.problems == [
             "journal: chain record of version 2, this build reads 1; update this node"
         ]
-        journal.append("after", durable=True)
+        journal.append_blocking("after")
         assert journal.verify().ok
         assert [r.id for r in journal.tail(10)] == [1, 2, 4]
         feed = JournalFeed(journal, ME.pub, "node/me")
@@ -200,7 +200,8 @@ def test_database_with_a_broken_page_keeps_facts_and_ops(path: Path) -> None:
         entry = journal.find_op(OP)
         assert entry is not None
         assert entry.result == {"result": "done"}
-        assert journal.append("after", durable=True) > 400
+        journal.append_blocking("after")
+        assert journal.head.id > 400
         assert journal.verify().ok, journal.verify().damage
 
 
@@ -211,7 +212,8 @@ def test_table_laid_out_otherwise_is_moved_aside(path: Path) -> None:
         db.execute("CREATE TABLE records (empty_one)")
     with Journal(path, ME) as journal:
         assert "moved to" in journal.problems[0]
-        assert journal.append("a", durable=True) > 2
+        journal.append_blocking("a")
+        assert journal.head.id > 2
         assert kinds(journal) == ["chain.damage", "a"] and journal.verify().ok
 
 
@@ -239,7 +241,7 @@ def test_altered_meta_does_not_end_the_agent(path: Path) -> None:
         with raw(path) as db:
             db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (key, value))
         with Journal(path, ME) as journal:
-            journal.append("after", durable=True)
+            journal.append_blocking("after")
             assert journal.verify().ok, (key, journal.verify().damage)
 
 
@@ -317,18 +319,18 @@ def test_database_found_broken_on_a_full_disk_refuses_and_recovers(
     async def scenario() -> None:
         with Journal(path, ME) as journal:
             journal.next_incarnation()
-            reserve(journal, "EARLIER")
+            await accept(journal, "EARLIER")
             journal.append("waits")
             journal.set("cordoned", True)
-            journal._db = Broken(journal._db)
+            journal._file.writer.db = Broken(journal._file.writer.db)
             with monkeypatch.context() as patch:
-                patch.setattr(journal_log.sqlite3, "connect", connect)
+                patch.setattr(sqlite3, "connect", connect)
                 with pytest.raises(Refused):
-                    journal.append("sure", durable=True)
-            made[-1].failing = False
-            journal._db = made[-1]
+                    await journal.append_durably("sure")
+            for connection in made:
+                connection.failing = False
             assert kinds(journal) == ["chain.damage", "waits"]
-            journal.append("after", durable=True)
+            journal.append_blocking("after")
             assert kinds(journal) == ["chain.damage", "waits", "after"]
             assert journal.verify().ok
         with Journal(path, ME) as journal:
@@ -342,14 +344,14 @@ def test_database_found_broken_on_a_full_disk_refuses_and_recovers(
 def test_database_found_broken_while_running_is_replaced_and_nothing_that_waits_is_lost(path: Path) -> None:
     with Journal(path, ME, keep_records=50) as journal:
         assert journal.next_incarnation() == 1
-        journal.append("before", durable=True)
-        journal._db = Broken(journal._db)
+        journal.append_blocking("before")
+        journal._file.writer.db = Broken(journal._file.writer.db)
         assert reserve(journal) is None
         assert kinds(journal) == ["chain.damage", "control.op"]
         assert journal.next_incarnation() == 2
         assert journal.verify().ok, journal.verify().damage
         assert "moved to" in journal.problems[0]
-        for n in range(journal_log.PRUNE_SLACK_RECORDS + 100):
+        for n in range(journal_writer.PRUNE_SLACK_RECORDS + 100):
             journal.append("event", {"n": n})
         assert journal.verify().ok, journal.verify().damage
     with Journal(path, ME) as journal:

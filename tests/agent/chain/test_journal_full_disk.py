@@ -16,10 +16,10 @@ from tests.agent.chain.journals import path as path
 
 def test_full_disk_refuses_durable_writes_and_changes_nothing(path: Path, caplog) -> None:
     with Journal(path, ME) as journal:
-        journal.append("a", durable=True)
-        journal._db = broken = Failing(journal._db)
+        journal.append_blocking("a")
+        journal._file.writer.db = broken = Failing(journal._file.writer.db)
         for write in (
-            lambda: journal.append("b", durable=True),
+            lambda: journal.append_blocking("b"),
             lambda: reserve(journal),
             journal.next_incarnation,
         ):
@@ -31,7 +31,8 @@ def test_full_disk_refuses_durable_writes_and_changes_nothing(path: Path, caplog
         assert journal.get("incarnation") is None
         broken.failing = False
         assert journal.find_op(OP) is None
-        assert journal.append("c", durable=True) == 2
+        journal.append_blocking("c")
+        assert journal.head.id == 2
         assert journal.verify().ok
         assert kinds(journal) == ["a", "c"]
     with Journal(path, ME) as journal:
@@ -41,7 +42,7 @@ def test_full_disk_refuses_durable_writes_and_changes_nothing(path: Path, caplog
 def test_full_disk_never_fails_a_plain_append_and_what_waited_is_kept_for_later(path: Path) -> None:
     async def scenario() -> None:
         with Journal(path, ME) as journal:
-            journal._db = broken = Failing(journal._db)
+            journal._file.writer.db = broken = Failing(journal._file.writer.db)
             for n in range(5):
                 journal.append("event", {"n": n})
             assert journal.flush() is False
@@ -57,14 +58,16 @@ def test_full_disk_never_fails_a_plain_append_and_what_waited_is_kept_for_later(
 def test_full_disk_for_long_keeps_memory_bounded_and_the_chain_whole(path: Path) -> None:
     async def scenario() -> None:
         with Journal(path, ME) as journal:
-            journal.append("kept", durable=True)
-            journal._db = broken = Failing(journal._db)
+            journal.append_blocking("kept")
+            journal._file.writer.db = broken = Failing(journal._file.writer.db)
+            journal.append("finds the disk full")
+            assert not journal.flush()
             for n in range(journal_log.PENDING_MAX + 500):
                 journal.append("event", {"n": n})
             assert journal.counters["append_dropped"] == journal_log.PENDING_MAX
             assert journal.counters["append_failed"] < 10
             broken.failing = False
-            journal.append("after", durable=True)
+            journal.append_blocking("after")
             assert journal.verify().ok
             assert kinds(journal, 1) == ["after"]
 
@@ -79,12 +82,12 @@ def test_place_that_cannot_be_made_is_a_local_error(tmp_path: Path) -> None:
 
 def test_real_full_file_system_refuses_and_recovers(path: Path) -> None:
     with Journal(path, ME) as journal:
-        journal.append("a", durable=True)
-        limit = int(journal._db.execute("PRAGMA page_count").fetchone()[0])
-        journal._db.execute(f"PRAGMA max_page_count = {limit}")
+        journal.append_blocking("a")
+        limit = int(journal._file.writer.db.execute("PRAGMA page_count").fetchone()[0])
+        journal._file.writer.db.execute(f"PRAGMA max_page_count = {limit}")
         with pytest.raises(Refused, match="full"):
             for _ in range(200):
-                journal.append("big", {"x": "y" * 2000}, durable=True)
-        journal._db.execute("PRAGMA max_page_count = 100000")
-        journal.append("after", durable=True)
+                journal.append_blocking("big", {"x": "y" * 2000})
+        journal._file.writer.db.execute("PRAGMA max_page_count = 100000")
+        journal.append_blocking("after")
         assert journal.verify().ok

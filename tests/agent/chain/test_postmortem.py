@@ -47,7 +47,8 @@ def test_last_minutes_of_a_node_that_burnt_down_are_read_from_its_holders(tmp_pa
             lost.journal.append("daemon.changed", {"name": "old", "state": "running"}, at_ms=NOW_MS + 21)
             lost.journal.append("daemon.changed", {"name": "old", "state": "gone"}, at_ms=NOW_MS + 22)
             moved = {"from": "alive", "to": "degraded", "reason": "cpu over 95 %", "by": None, "op_id": None}
-            lost.journal.append("node.state_changed", moved, at_ms=NOW_MS + 23, durable=True)
+            lost.journal.append("node.state_changed", moved, at_ms=NOW_MS + 23)
+            lost.journal.flush()
             keepers = rendezvous.holders(chain, [n.identity.id for n in nodes])
             assert len(keepers) == 3 and lost.identity.id not in keepers
             await net.tick()
@@ -117,14 +118,15 @@ def test_journal_with_damaged_and_cut_records_is_followed_all_the_same(tmp_path:
     async def scenario() -> None:
         async with mesh(tmp_path, 2) as (net, [one, two]):
             for n in range(50):
-                one.journal.append("event", {"n": n}, at_ms=n, durable=n == 49)
+                one.journal.append("event", {"n": n}, at_ms=n)
+            one.journal.flush()
             await net.tick()
             await async_wait_until(
                 lambda: two.store.head_of(one.chain, one.identity.pub).id == 50, step_s=0.005
             )
-            one.journal._db.execute("UPDATE records SET blob = x'01' WHERE id = 50")
+            one.journal._file.writer.db.execute("UPDATE records SET blob = x'01' WHERE id = 50")
             one.journal.verify(repair=True)
-            one.journal.append("after", durable=True)
+            one.journal.append_blocking("after")
             await net.tick()
             await async_wait_until(
                 lambda: two.store.head_of(one.chain, one.identity.pub).id == 52, step_s=0.005
@@ -160,7 +162,7 @@ def test_newest_of_the_journal_is_with_its_holders_before_the_next_tick(
             assert net.calls.count("chain_push") <= 4, "all of them together"
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
-            one.journal.append("event", durable=True)
+            one.journal.append_blocking("event")
             assert one.replicas._journal_due is None, "who has stopped tells nobody"
 
     asyncio.run(scenario())
@@ -170,7 +172,8 @@ def test_journal_that_was_deleted_goes_on_for_its_holders(tmp_path: Path) -> Non
     async def scenario() -> None:
         async with mesh(tmp_path, 2) as (net, [one, two]):
             for n in range(9):
-                one.journal.append("event", {"n": n}, at_ms=n, durable=n == 8)
+                one.journal.append("event", {"n": n}, at_ms=n)
+            one.journal.flush()
             await net.tick()
             await async_wait_until(
                 lambda: two.store.head_of(one.chain, one.identity.pub).id == 9, step_s=0.005
@@ -184,7 +187,7 @@ def test_journal_that_was_deleted_goes_on_for_its_holders(tmp_path: Path) -> Non
             )
             assert "the file was missing" in one.journal.problems[0] and one.journal.verify().ok
             one.replicas._journal = JournalFeed(one.journal, one.identity.pub, one.chain)
-            one.journal.append("after", durable=True)
+            one.journal.append_blocking("after")
             async with asyncio.timeout(LIMIT_S):
                 while two.store.head_of(one.chain, one.identity.pub) != one.journal.committed:
                     await net.tick()
@@ -202,18 +205,19 @@ def test_records_that_a_journal_lost_come_back_from_a_holder(tmp_path: Path) -> 
     async def scenario() -> None:
         async with mesh(tmp_path, 2) as (net, [one, two]):
             for n in range(80):
-                one.journal.append("event", {"n": n}, at_ms=n, durable=n == 79)
+                one.journal.append("event", {"n": n}, at_ms=n)
+            one.journal.flush()
             await net.tick()
             await async_wait_until(
                 lambda: two.store.head_of(one.chain, one.identity.pub).id == 80, step_s=0.005
             )
-            one.journal._db.execute("UPDATE records SET blob = x'01' WHERE id IN (20, 21, 80)")
-            one.journal._db.execute("DELETE FROM records WHERE id = 50")
+            one.journal._file.writer.db.execute("UPDATE records SET blob = x'01' WHERE id IN (20, 21, 80)")
+            one.journal._file.writer.db.execute("DELETE FROM records WHERE id = 50")
             one.journal.verify(repair=True)
-            one.journal.append("after", durable=True)
+            one.journal.append_blocking("after")
             assert one.journal.missing() == [(20, 21), (50, 50), (80, 80)]
             foreign = forged(two.identity, 50)
-            assert one.journal.fill([foreign, (b"", b"")]) == 0
+            assert await one.journal.fill([foreign, (b"", b"")]) == 0
             one.replicas._mended_at -= 10
             await net.tick()
             await async_wait_until(lambda: one.journal.missing() == [], step_s=0.005)
@@ -276,7 +280,8 @@ async def restarted(net: Net, node: Node, journal: bytes | None = None) -> Node:
 async def written(net: Net, node: Node, kind: str, count: int, holders: list[Node]) -> None:
     """Appends records to a journal, and waits until these holders have its newest one."""
     for n in range(count):
-        node.journal.append(kind, {"n": n}, durable=n == count - 1)
+        node.journal.append(kind, {"n": n})
+    node.journal.flush()
     await net.tick()
     pub = node.identity.pub
     await async_wait_until(
@@ -298,7 +303,7 @@ def test_journal_that_was_restored_from_a_snapshot_goes_on_for_its_holders(
             await written(net, one, "lost", 20, [two, three])
             one = await restarted(net, one, snapshot)
             for n in range(since_restore):
-                one.journal.append("early", {"n": n}, durable=True)
+                one.journal.append_blocking("early", {"n": n})
             for holder in (two, three) if is_frozen else ():  # as by a node of 0.4.0
                 runs = one.replicas._source(one.chain).fetch_spans(
                     one.chain, one.identity.pub, [(11, 11)], 999
@@ -336,12 +341,12 @@ def test_fork_is_ended_only_for_and_by_a_record_with_the_writers_signature(tmp_p
         async with mesh(tmp_path, 2) as (net, [one, two]):
             await written(net, one, "common", 5, [two])
             pub, start = one.identity.pub, Link(0, bytes(32))
-            JournalFeed(one.journal, pub, one.chain).end_fork(
+            await JournalFeed(one.journal, pub, one.chain).end_fork(
                 [RecordRun(pub, start, [forged(two.identity, 99)])]
             )
             assert one.journal.head.id == 5
             await two.store.take(one.chain, [RecordRun(pub, start, [forged(one.identity, 5)])], durable=False)
-            one.journal.resume_above(5)
+            await one.journal.resume_above(5)
             ((_, blob, sig),) = one.journal.rows(6, 6, 1)
             for signature, is_frozen in ((sign(record_hash(blob), two.identity.sign), True), (sig, False)):
                 await two.store.take(one.chain, [RecordRun(pub, start, [(blob, signature)])], durable=False)

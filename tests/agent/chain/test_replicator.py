@@ -364,7 +364,7 @@ def test_chains_are_listed_with_what_is_kept_and_what_is_missing(tmp_path: Path)
             await one.replicas.commit("notes", "n", {"text": "x"})
             await one.commit(node_op("cordon", 1, NODES[3]))
             await async_wait_until(lambda: alike([one, two]) and alike([one, two], "notes"), step_s=0.005)
-            one.journal.append("event", durable=True)
+            one.journal.append_blocking("event")
             await net.tick()
             await async_wait_until(
                 lambda: two.store.head_of(one.chain, one.identity.pub).id == 1, step_s=0.005

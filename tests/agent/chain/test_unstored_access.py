@@ -50,15 +50,15 @@ def test_only_an_admins_revocation_applies_before_it_is_stored(tmp_path, signed,
         runs = (await parcels_of(made, tmp_path))[A.pub]
         store = FeedStore(tmp_path / "chains.db", READER, MESH)
         chain = chain_over(store)
-        unstored = UnstoredAccess(store, MESH, chain.state, lambda: True)
+        unstored = UnstoredAccess(store, MESH, chain.state, lambda: asyncio.sleep(0, True))
         try:
-            assert unstored.handle_refusal(ADMIN, runs) == uses_reserve
+            assert await unstored.handle_refusal(ADMIN, runs) == uses_reserve
             assert (fingerprint(OPS2) in unstored.state().cuts) == is_revoked
 
             await store.take(ADMIN, runs, durable=False)
 
             assert unstored.state() == chain.state()
-            assert not unstored.handle_refusal(ADMIN, runs), "stored records need no space"
+            assert not await unstored.handle_refusal(ADMIN, runs), "stored records need no space"
         finally:
             await store.close()
 

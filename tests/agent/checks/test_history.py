@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import msgspec
@@ -69,7 +70,7 @@ def test_history_of_a_host_whose_clock_is_ahead_changes_nothing() -> None:
 
 def test_damaged_file_is_passed_over_and_a_refused_write_is_no_error(tmp_path: Path) -> None:
     files, stored = CheckFiles(tmp_path / "checks"), Stored({"shop": lived("up")[0]})
-    assert files.write(WHOLE, stored) and files.write(RECENT, stored)
+    assert asyncio.run(files.write(WHOLE, stored)) and asyncio.run(files.write(RECENT, stored))
     (tmp_path / "checks" / WHOLE).write_bytes(b"x\x01 cut")
     assert list(files.read()) == [stored]
-    assert not CheckFiles(tmp_path / "checks" / WHOLE / "below a file").write(WHOLE, stored)
+    assert not asyncio.run(CheckFiles(tmp_path / "checks" / WHOLE / "below a file").write(WHOLE, stored))

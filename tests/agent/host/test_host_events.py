@@ -50,7 +50,7 @@ def test_boot_has_its_outage_if_the_clock_is_right(
     monkeypatch.setattr(host_events, "is_clock_synchronised", lambda: is_synchronised)
     with Journal(tmp_path / "journal.db", NODE) as journal:
         journal.append(VITALS_KIND, {}, at_ms=wall_ms() - 639_000)
-        journal.set(host_events.RUNNING_FACT, "another boot", durable=True)
+        journal.set_urgently({host_events.RUNNING_FACT: "another boot"})
         events = HostEvents(journal)
         events.begin()
         asyncio.run(events.follow_boot(others))

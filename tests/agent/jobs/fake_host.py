@@ -215,7 +215,7 @@ class FakeHost:
         self.member.state = State.DEAD
         if manager is not None:
             if is_clean:
-                manager.note_stop()
+                await manager.note_stop()
             await manager.close()
 
     def restart_agent(self, *, is_clean=True):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -24,13 +25,13 @@ def test_concurrent_changes_cannot_match_a_selector_together() -> None:
     def update_self(now: float, tags: dict[str, str]) -> None:
         local.record = msgspec.structs.replace(local.record, tags=tags)
 
-    context: Any = Mock(settings=SimpleNamespace(tag={}), journal=Mock(get=Mock(return_value={})))
+    context: Any = Mock(settings=SimpleNamespace(tag={}), journal=AsyncMock(get=Mock(return_value={})))
     pool: Any = Mock(swim=SimpleNamespace(local=local, update_self=update_self))
     tags = NodeTags(context, pool, lambda: SPEC, lambda: None)
     first, second = (Op(Mock(), "tag", Tags(add), "operate") for add in ({"role": "db"}, {"zone": "a"}))
     tags.check(first)
     tags.check(second)
-    tags.change(first)
+    asyncio.run(tags.change(first))
     with pytest.raises(Refused, match="needs role admin"):
-        tags.change(second)
+        asyncio.run(tags.change(second))
     assert local.record.tags == {"role": "db"}

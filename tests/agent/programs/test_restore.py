@@ -67,7 +67,7 @@ def test_settings_of_a_node_under_its_former_name_are_reported(tmp_path: Path) -
     home = Home.open(tmp_path)
     for name, standing in (("web1", {"cordoned": True}), ("web2", {}), ("web3", {"cordoned": True})):
         place = NodeFolder(load({"mesh": "lab", "name": name}, home.config, {}), home)
-        place.journal.set(STANDING, standing, durable=True)
+        place.journal.set_urgently({STANDING: standing})
         place.journal.close()
         if name != "web3":  # the node runs now
             place._lock.close()

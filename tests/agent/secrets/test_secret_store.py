@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -71,8 +72,9 @@ def test_value_that_the_disk_refuses_is_usable_and_written_later(tmp_path: Path)
     store, envelope = SecretStore(tmp_path / "gone" / "secrets", ME, holder=True), seal(b"hunter2", ME.pub)
     secrets = {"db": Secret(digest_of(envelope), "ops", 1, ())}
     store.follow(secrets, {})
+    store.put(envelope)
     with pytest.raises(OSError):
-        store.put(envelope)
+        asyncio.run(store.wait_until_saved())
     assert store.secret("db") == b"hunter2"
     (tmp_path / "gone").mkdir()
     store.follow(secrets, {})

@@ -140,7 +140,10 @@ class Checks:
         )
         code = None
         try:
-            processor.begin_attended(message, sshsig.sign(message, key, NAMESPACE), login, OFFICE[0])
+            signature = sshsig.sign(message, key, NAMESPACE)
+            self._world.loop.run_until_complete(
+                processor.begin_attended(message, signature, login, OFFICE[0])
+            )
         except Refused as error:
             code = error.code
         assert code == "console", (

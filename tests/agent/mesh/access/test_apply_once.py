@@ -9,9 +9,11 @@ import pytest
 
 from agent.core.ops.message import Op, decode_op
 from agent.mesh.access.processor import ApplyResult
+from agent.process.system.disk_threads import STALLED_AFTER_S
 from discovery.lifecycle import State
 from tests.agent.mesh.access.op_fixtures import ADMIN, NOW, OBSERVER, TARGET, Desk
 from tests.agent.mesh.access.op_fixtures import desk as desk
+from tests.stuck_writer import stuck_writer
 
 
 def test_nonce_serves_once_and_not_after_its_time(desk: Desk) -> None:
@@ -128,7 +130,7 @@ def test_caller_that_goes_away_does_not_stop_the_op(desk: Desk) -> None:
 def test_op_cut_off_by_the_end_of_the_process_is_unknown_and_not_applied_again(desk: Desk) -> None:
     message = desk.op("drain")
     op = decode_op(message)
-    desk.journal.accept_op(
+    accepting = desk.journal.accept_op(
         op.op_id,
         hashlib.sha256(message).digest(),
         verb="drain",
@@ -136,7 +138,27 @@ def test_op_cut_off_by_the_end_of_the_process_is_unknown_and_not_applied_again(d
         operator="ops1",
         at_ms=NOW,
     )
+    asyncio.run(accepting)
     desk.restart()
     answer = asyncio.run(desk.submit(message))
     assert (answer["result"], answer["code"]) == ("unknown", "interrupted")
     assert desk.node.applied == []
+
+
+def test_op_that_waits_for_the_disk_is_not_applied_yet_and_keeps_its_id_and_nonce(desk: Desk) -> None:
+    async def scenario() -> None:
+        nonce = desk.control.challenge()["nonce"]
+        message = desk.op("drain", nonce=nonce)
+        with stuck_writer():
+            first = asyncio.create_task(desk.submit(message))
+            repeated = asyncio.create_task(desk.submit(message))
+            await asyncio.sleep(10)
+            assert (await desk.submit(desk.op("drain", nonce=nonce)))["code"] == "unknown_nonce"
+            assert not first.done() and desk.node.applied == []
+            await asyncio.sleep(STALLED_AFTER_S)
+            assert (await desk.submit(desk.op("drain")))["code"] == "journal_full"
+            first.cancel()
+        assert (await repeated)["result"] == "done"
+        assert len(desk.node.applied) == 1
+
+    asyncio.run(scenario())

@@ -122,7 +122,7 @@ def test_result_of_a_kill_is_on_disk_before_the_node_ends(desk: Desk) -> None:
         assert (await ended).result == answer
 
     asyncio.run(scenario())
-    assert desk.journal._file.synchronous == "FULL"
+    assert desk.journal._file.writer.synchronous == "FULL"
 
 
 def test_kill_takes_effect_even_when_its_caller_went_away(desk: Desk) -> None:
@@ -196,7 +196,7 @@ def test_kill_is_answered_even_when_its_result_cannot_be_kept(
     def full(*args: Any, **kw: Any) -> None:
         raise Refused("journal_full", "the journal can't be written")
 
-    monkeypatch.setattr(desk.journal, "finish_op", full)
+    monkeypatch.setattr(desk.journal, "commit", full)
     answer = asyncio.run(desk.submit(desk.op("kill")))
     assert answer["result"] == "done"
     assert "can't be written" in answer["reason"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import time
 from collections import Counter
@@ -182,11 +183,11 @@ class Desk:
 
     def invite(self, ttl_ms: int = 600_000) -> bytes:
         """The public key of a new invitation."""
-        return decode_token(self.desk.invite(ttl_ms, "ops1", AUTHOR)["token"]).key().pub
+        return decode_token(asyncio.run(self.desk.invite(ttl_ms, "ops1", AUTHOR))["token"]).key().pub
 
     def refused(self, pub: bytes) -> str:
         with pytest.raises(Refused) as caught:
-            self.desk.redeem(pub, FROM)
+            asyncio.run(self.desk.redeem(pub, FROM))
         return caught.value.code
 
     @property
@@ -203,7 +204,7 @@ def test_invitation_is_good_once(desk: Desk) -> None:
     pub = desk.invite()
     assert desk.desk.admits_key(pub, FROM)
     assert desk.desk.preview(pub).state == "open"
-    assert desk.desk.redeem(pub, FROM) == desk.bundles.contents
+    assert asyncio.run(desk.desk.redeem(pub, FROM)) == desk.bundles.contents
     assert desk.desk.admits_key(pub, FROM), "it may still come in, to be told"
     assert desk.desk.preview(pub).state == "used"
     assert desk.refused(pub) == "invitation_used"
@@ -213,10 +214,10 @@ def test_invitation_is_good_once(desk: Desk) -> None:
 
 def test_second_use_is_told_when_and_from_where_it_was_used(desk: Desk) -> None:
     pub = desk.invite()
-    desk.desk.redeem(pub, FROM)
+    asyncio.run(desk.desk.redeem(pub, FROM))
     desk.pass_s(180)
     with pytest.raises(Refused, match=r"used 3 min ago from 192\.0\.2\.7"):
-        desk.desk.redeem(pub, FROM)
+        asyncio.run(desk.desk.redeem(pub, FROM))
 
 
 def test_invitation_expires_by_the_agents_clock(desk: Desk) -> None:
@@ -247,12 +248,12 @@ def test_unknown_invitation_does_not_come_in_and_is_counted(desk: Desk) -> None:
 
 def test_invitations_outlive_a_restart(desk: Desk) -> None:
     fresh, used, short = desk.invite(), desk.invite(), desk.invite(60_000)
-    desk.desk.redeem(used, FROM)
+    asyncio.run(desk.desk.redeem(used, FROM))
     desk.pass_s(61)
     desk.restart()
     assert desk.refused(used) == "invitation_used"
     assert desk.refused(short) == "invitation_expired"
-    assert desk.desk.redeem(fresh, FROM) == desk.bundles.contents
+    assert asyncio.run(desk.desk.redeem(fresh, FROM)) == desk.bundles.contents
     desk.restart()
     assert desk.refused(fresh) == "invitation_used"
 
@@ -266,7 +267,7 @@ def test_restart_with_the_clock_set_back_gives_no_more_than_the_whole_time(desk:
 
 
 def test_journal_holds_nothing_that_admits(desk: Desk) -> None:
-    given = decode_token(desk.desk.invite(600_000, "ops1", AUTHOR)["token"])
+    given = decode_token(asyncio.run(desk.desk.invite(600_000, "ops1", AUTHOR))["token"])
     desk.journal.close()
     kept = b"".join(path.read_bytes() for path in desk.place.iterdir())
     for secret in (given.secret, given.secret.hex().encode(), base64.b64encode(given.secret)):
@@ -283,9 +284,9 @@ def test_invitation_that_cannot_be_marked_as_used_stays_good(
         raise Refused("journal_full", "the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(desk.journal, "set", full)
+        patch.setattr(desk.journal, "set_durably", full)
         assert desk.refused(pub) == "journal_full"
-    assert desk.desk.redeem(pub, FROM) == desk.bundles.contents
+    assert asyncio.run(desk.desk.redeem(pub, FROM)) == desk.bundles.contents
 
 
 def test_only_so_many_invitations_are_open(desk: Desk) -> None:
@@ -293,11 +294,11 @@ def test_only_so_many_invitations_are_open(desk: Desk) -> None:
     with pytest.raises(Refused) as caught:
         desk.invite()
     assert caught.value.code == "too_many_invitations"
-    desk.desk.redeem(pubs[0], FROM)
+    asyncio.run(desk.desk.redeem(pubs[0], FROM))
     desk.invite()
     desk.pass_s(601)
     assert desk.desk.open_count == 0
-    assert desk.desk.invite(1000, "ops1", AUTHOR)["open"] == 1
+    assert asyncio.run(desk.desk.invite(1000, "ops1", AUTHOR))["open"] == 1
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 999, 24 * 3600 * 1000 + 1, -5])
@@ -317,11 +318,11 @@ def test_spent_invitations_are_forgotten_after_a_day(desk: Desk) -> None:
 def test_signed_invitation_brings_one_token(desk: Desk) -> None:
     admission = desk.desk
     admission.reserve_token("one", 60_000, "ops1")
-    given = admission.claim_token("one", "this home", AUTHOR)
+    given = asyncio.run(admission.claim_token("one", "this home", AUTHOR))
     assert (given["ttl_ms"], given["open"]) == (60_000, 1)
     for op_id in ("one", "never promised"):
         with pytest.raises(Refused) as caught:
-            admission.claim_token(op_id, "this home", AUTHOR)
+            asyncio.run(admission.claim_token(op_id, "this home", AUTHOR))
         assert caught.value.code == "op_id_reused"
     with pytest.raises(Refused) as caught:
         admission.reserve_token("two", 0, "ops1")
@@ -497,7 +498,30 @@ def test_invitation_ends_in_time_though_the_host_slept(desk: Desk, monkeypatch: 
         rules=desk.rules,
         emit=lambda kind, **fields: None,
     )
-    pub = decode_token(asleep.invite(600_000, "ops1", AUTHOR)["token"]).key().pub
+    pub = decode_token(asyncio.run(asleep.invite(600_000, "ops1", AUTHOR))["token"]).key().pub
     assert asleep.preview(pub).state == "open"
     slept_s = 8 * 3600.0
     assert asleep.preview(pub).state == "expired"
+
+
+def test_invitation_is_used_once_although_two_hosts_wait_for_the_disk(desk: Desk) -> None:
+    pub = desk.invite()
+
+    async def redeem_twice() -> list[Any]:
+        return await asyncio.gather(*(desk.desk.redeem(pub, FROM) for _ in range(2)), return_exceptions=True)
+
+    bundle, refusal = asyncio.run(redeem_twice())
+    assert bundle == desk.bundles.contents and refusal.code == "invitation_used"
+
+
+def test_invitation_whose_author_is_revoked_during_the_write_gives_no_bundle(desk: Desk) -> None:
+    pub = desk.invite()
+
+    async def scenario() -> None:
+        redeeming = asyncio.create_task(desk.desk.redeem(pub, FROM))
+        await asyncio.sleep(0)
+        desk.rules.revoked = AUTHOR
+        with pytest.raises(Refused, match="revoked"):
+            await redeeming
+
+    asyncio.run(scenario())

@@ -272,7 +272,7 @@ class Mesh:
             if member.id in self.cut or node in self.cut:
                 raise Unreachable(f"n{member.id}: no answer")
             assert method.name == "keyring"
-            return self.nodes[member.id].respond(node, params)
+            return await self.nodes[member.id].respond(node, params)
 
         def emit(kind: str, **fields: Any) -> None:
             if kind == "keys.rotated":
@@ -319,7 +319,7 @@ def rotating(place: Path, test: Callable[[Mesh], Awaitable[None]], count: int = 
 def test_rotation_reaches_everybody_and_then_switches(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
         mesh.run()
-        mesh.nodes[1].rotate(60_000)
+        await mesh.nodes[1].rotate(60_000)
         await mesh.until(lambda: mesh.settled(2), "all have switched")
         await mesh.until(lambda: not mesh.nodes[1].status()["waiting_for"], "the driver knows")
         assert all(reported == [("spreading", 1), ("switched", 2)] for reported in mesh.reported.values())
@@ -333,7 +333,7 @@ def test_rotation_reaches_everybody_and_then_switches(tmp_path: Path) -> None:
 def test_rotation_in_a_mesh_of_one_switches_at_once(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
         mesh.run()
-        mesh.nodes[1].rotate()
+        await mesh.nodes[1].rotate()
         await mesh.until(lambda: mesh.settled(2), "it has switched")
 
     rotating(tmp_path, test, 1)
@@ -347,7 +347,7 @@ def test_member_that_does_not_answer_holds_the_switch_until_it_is_gone(
     async def test(mesh: Mesh) -> None:
         mesh.run()
         mesh.cut = {3}
-        mesh.nodes[1].rotate()
+        await mesh.nodes[1].rotate()
         await mesh.until(lambda: mesh.generations() == [1, 1, 0], "two have the next key")
         await asyncio.sleep(0.1)
         assert mesh.generations() == [1, 1, 0]
@@ -369,8 +369,8 @@ def test_rotation_whose_driver_died_is_taken_over(tmp_path: Path, monkeypatch: p
 
     async def test(mesh: Mesh) -> None:
         mesh.run(1, 2)
-        mesh.nodes[3].rotate()
-        mesh.nodes[2].respond(3, {"note": mesh.nodes[3].note(), "ring": mesh.nodes[3].packed_ring()})
+        await mesh.nodes[3].rotate()
+        await mesh.nodes[2].respond(3, {"note": mesh.nodes[3].note(), "ring": mesh.nodes[3].packed_ring()})
         mesh.members[3].present = False
         mesh.cut = {3}
         mesh.nodes[1].heard(2, mesh.nodes[2].note(), act=True)
@@ -385,7 +385,7 @@ def test_driver_that_restarts_in_the_middle_goes_on(tmp_path: Path, monkeypatch:
 
     async def test(mesh: Mesh) -> None:
         mesh.run(2, 3)
-        mesh.nodes[1].rotate()
+        await mesh.nodes[1].rotate()
         mesh.nodes[1] = mesh.make(1)
         assert mesh.nodes[1].ring.spreading
         mesh.run(1)
@@ -396,14 +396,14 @@ def test_driver_that_restarts_in_the_middle_goes_on(tmp_path: Path, monkeypatch:
 
 def test_two_rotations_at_once_settle_on_one_key(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
-        mesh.nodes[1].rotate()
-        mesh.nodes[2].rotate()
+        await mesh.nodes[1].rotate()
+        await mesh.nodes[2].rotate()
         assert mesh.nodes[1].ring.order != mesh.nodes[2].ring.order
         mesh.run()
         await mesh.until(lambda: mesh.settled(2), "all have switched to the same")
         with pytest.raises(Refused):
-            mesh.nodes[1].rotate(10)
-        mesh.nodes[1].rotate()
+            await mesh.nodes[1].rotate(10)
+        await mesh.nodes[1].rotate()
         await mesh.until(lambda: mesh.settled(4), "and it can be rotated again")
 
     rotating(tmp_path, test)
@@ -411,9 +411,9 @@ def test_two_rotations_at_once_settle_on_one_key(tmp_path: Path) -> None:
 
 def test_rotation_while_one_is_under_way_is_refused(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
-        mesh.nodes[1].rotate()
+        await mesh.nodes[1].rotate()
         with pytest.raises(Refused) as caught:
-            mesh.nodes[1].rotate()
+            await mesh.nodes[1].rotate()
         assert caught.value.code == "rotating"
 
     rotating(tmp_path, test)
@@ -421,8 +421,8 @@ def test_rotation_while_one_is_under_way_is_refused(tmp_path: Path) -> None:
 
 def test_packet_under_the_next_key_makes_a_node_switch(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
-        mesh.nodes[1].rotate()
-        mesh.nodes[2].respond(1, {"note": mesh.nodes[1].note(), "ring": mesh.nodes[1].packed_ring()})
+        await mesh.nodes[1].rotate()
+        await mesh.nodes[2].respond(1, {"note": mesh.nodes[1].note(), "ring": mesh.nodes[1].packed_ring()})
         opener = Opener(mesh.nodes[2].keyring(), "p")
         pool = SimpleNamespace(opener=opener, rotate=opener.rotate)
         mesh.nodes[2].bind(cast(Any, pool))
@@ -438,7 +438,7 @@ def test_packet_under_the_next_key_makes_a_node_switch(tmp_path: Path) -> None:
 def test_old_key_retires_from_ring_and_file(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
         mesh.run()
-        mesh.nodes[1].rotate(1000)
+        await mesh.nodes[1].rotate(1000)
         await mesh.until(lambda: mesh.settled(2), "all have switched")
         assert all(node.ring.old for node in mesh.nodes.values())
         await mesh.until(lambda: not any(n.ring.old for n in mesh.nodes.values()), "it retired")
@@ -451,10 +451,12 @@ def test_old_key_retires_from_ring_and_file(tmp_path: Path) -> None:
 
 def test_next_key_that_cannot_be_written_is_not_acknowledged(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
-        mesh.nodes[1].rotate()
+        await mesh.nodes[1].rotate()
         (mesh.files[2].path.parent / f".mesh.key.{os.getpid()}.tmp").mkdir()
         with pytest.raises(Refused) as caught:
-            mesh.nodes[2].respond(1, {"note": mesh.nodes[1].note(), "ring": mesh.nodes[1].packed_ring()})
+            await mesh.nodes[2].respond(
+                1, {"note": mesh.nodes[1].note(), "ring": mesh.nodes[1].packed_ring()}
+            )
         assert caught.value.code == "not_kept"
         assert mesh.nodes[2].ring.generation == 0
 
@@ -464,9 +466,9 @@ def test_next_key_that_cannot_be_written_is_not_acknowledged(tmp_path: Path) -> 
 def test_ring_that_another_identity_signed_changes_nothing(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
         liar = mesh.make(3, Identity.generate())
-        liar.rotate()
+        await liar.rotate()
         with pytest.raises(Refused) as caught:
-            mesh.nodes[1].respond(3, {"note": liar.note(), "ring": liar.packed_ring()})
+            await mesh.nodes[1].respond(3, {"note": liar.note(), "ring": liar.packed_ring()})
         assert caught.value.code == "other_identity"
         assert mesh.nodes[1].ring.generation == 0
 
@@ -491,7 +493,7 @@ def test_ring_in_the_file_that_another_node_of_the_home_wrote_is_taken_up(
 @pytest.mark.parametrize("params", [{}, {"note": 1}, {"note": ["x", b""]}, {"note": [1, 2], "ring": 5}])
 def test_nonsense_of_a_member_gets_our_ring_and_changes_nothing(tmp_path: Path, params) -> None:
     async def test(mesh: Mesh) -> None:
-        answer = mesh.nodes[1].respond(2, params)
+        answer = await mesh.nodes[1].respond(2, params)
         assert answer["note"] == mesh.nodes[1].note() and isinstance(answer["ring"], bytes)
 
     rotating(tmp_path, test)

@@ -22,7 +22,7 @@ def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_pa
     create_mesh(home, "lab")
     settings = load({"mesh": "lab", "name": "web1"}, home.config, {})
     place = NodeFolder(settings, home)
-    place.journal.set(STANDING, {"cordoned": True}, durable=True)
+    place.journal.set_urgently({STANDING: {"cordoned": True}})
     before = id_text(place.identity.id)
     with pytest.raises(Refused, match="still running"):
         replace_node_key(home, "lab", "web1")
@@ -57,7 +57,7 @@ def test_disk_that_was_copied_while_the_node_ran_gets_a_sound_journal(tmp_path: 
     create_mesh(original, "lab")
     settings = load({"mesh": "lab", "name": "web1"}, original.config, {})
     running = NodeFolder(settings, original)
-    running.journal.set(STANDING, {"cordoned": True}, durable=True)
+    running.journal.set_urgently({STANDING: {"cordoned": True}})
     shutil.copytree(tmp_path / "original", tmp_path / "clone")
     running.journal.close()
     running._lock.close()

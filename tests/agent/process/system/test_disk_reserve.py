@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -64,7 +65,7 @@ def reserved_bytes(disk: Path) -> int:
 
 def take(journal: Journal, op_id: str, *, relieving: bool) -> None:
     facts = {"verb": "drain", "target": "t", "operator": "ops1", "at_ms": AT_MS}
-    assert journal.accept_op(op_id, b"c", relieving=relieving, **facts) is None  # type: ignore[arg-type]
+    assert asyncio.run(journal.accept_op(op_id, b"c", relieving=relieving, **facts)) is None  # type: ignore[arg-type]
 
 
 def test_full_disk_accepts_ops_that_free_it_and_is_reserved_again_afterwards(disk: Path) -> None:

@@ -34,7 +34,11 @@ class Bench:
     def __init__(self) -> None:
         self.life = Shutdown()
         self.handovers: list[Any] = []
-        journal = SimpleNamespace(set_handover=self.handovers.append)
+
+        async def set_handover(handover: Any) -> None:
+            self.handovers.append(handover)
+
+        journal = SimpleNamespace(set_handover=set_handover)
         settings = SimpleNamespace(update_command=())
         me = SimpleNamespace(id=7, name="n", build="build", settings=settings, journal=journal)
         self.loop = MeshLoop(7, EngineConfig(), on_transition=lambda _: None, on_action=lambda _: True)

@@ -151,7 +151,7 @@ def test_rotation_during_writes_loses_no_line(
     async def play() -> None:
         path = tmp_path / "log"
         log = DaemonLog(path, rotate_bytes=20_000)
-        fd = log.open()
+        fd = await log.open()
         total = 0
         while log.rotations < 3:
             os.write(fd, b"%06d\n" % total)
@@ -198,7 +198,7 @@ for n in itertools.count():
 
     async def play() -> None:
         log = DaemonLog(path, rotate_bytes=50_000)
-        output = log.open()
+        output = await log.open()
         daemon = await asyncio.create_subprocess_exec(sys.executable, "-c", script, stdout=output)
         os.close(output)
         rotations, shown = 0, list[str]()
@@ -284,10 +284,10 @@ def test_log_with_hole_is_replaced_at_next_start(tmp_path: Path, monkeypatch: py
         earlier.write(b"of an earlier run\n")
         earlier.flush()
         log.poll()
-        os.close(log.open())
+        os.close(asyncio.run(log.open()))
         log.release()
         assert path.stat().st_size > 70_000, "a process that still writes to it is read on"
-    with os.fdopen(log.open(), "wb", buffering=0) as daemon:
+    with os.fdopen(asyncio.run(log.open()), "wb", buffering=0) as daemon:
         assert path.read_bytes() == rest + b"of an earlier run\n"
         assert path.stat().st_mode & 0o777 == 0o640
         daemon.write(b"of this one\n")
@@ -351,7 +351,7 @@ def test_log_lines_after_agent_restart_keep_their_time(tmp_path: Path) -> None:
     async def play() -> None:
         path, now_ms = tmp_path / "log", 1000
         first = DaemonLog(path, wall_ms=lambda: now_ms, rotate_bytes=10_000)
-        with os.fdopen(first.open(), "wb", buffering=0) as daemon:
+        with os.fdopen(await first.open(), "wb", buffering=0) as daemon:
             for n in range(2400):
                 daemon.write(b"%06d\n" % n)
                 now_ms += 1
@@ -460,7 +460,7 @@ def test_log_file_moved_or_deleted_is_reported_and_still_read_and_rotated(
 
 def test_log_file_emptied_is_reported_and_still_read(tmp_path: Path) -> None:
     log = DaemonLog(tmp_path / "log", wall_ms=lambda: 5)
-    with os.fdopen(log.open(), "wb", buffering=0) as daemon:
+    with os.fdopen(asyncio.run(log.open()), "wb", buffering=0) as daemon:
         daemon.write(b"one\ntwo\n")
         log.poll()
         os.truncate(tmp_path / "log", 0)

@@ -23,7 +23,7 @@ PARTS = 8
 async def written(path: Path, clock: list[int], *, rotate_bytes: int = 12_000) -> DaemonLog:
     """Returns a log of LINES lines that was rotated twice; `clock` is its clock in milliseconds."""
     log = DaemonLog(path, wall_ms=lambda: clock[0], rotate_bytes=rotate_bytes)
-    with os.fdopen(log.open(), "ab") as file:
+    with os.fdopen(await log.open(), "ab") as file:
         for part in range(PARTS):
             clock[0] = 1000 * (part + 1)
             size = LINES // PARTS

@@ -228,7 +228,7 @@ def test_process_missing_in_run_file_is_found_by_its_run_id(tmp_path: Path) -> N
             assert run is not None
             await first.supervisor.close()
             run.leader = None
-            run.write(path)
+            run.writer(path)()
             async with supervised(tmp_path, spec("sleep", "100")) as second:
                 assert second.supervisor.names() == ["d"]
                 assert second.pid() == pid
@@ -258,7 +258,7 @@ def test_pid_reused_by_other_process_is_not_adopted_or_signalled(tmp_path: Path,
                 leader=false,
             )
             (tmp_path / "d").mkdir()
-            run.write(tmp_path / "d" / "run.json")
+            run.writer(tmp_path / "d" / "run.json")()
             async with supervised(tmp_path, spec("sleep", "100")) as harness:
                 assert harness.supervisor.names() == []
                 assert [event.signal for event in harness.events] == ["crashed"], "nobody saw it end"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -42,7 +43,7 @@ def test_log_path_that_is_no_file_is_replaced(obstacle: tuple[CreateObstacle, Pa
     create(folder / "log", other)
     log = DaemonLog(folder / "log")
     assert log.tail(9) == []
-    fd = log.open()
+    fd = asyncio.run(log.open())
     os.write(fd, b"hello\n")
     os.close(fd)
     assert is_unchanged(other) and [line.line for line in log.tail(9)] == ["hello"]

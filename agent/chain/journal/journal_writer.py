@@ -1,0 +1,425 @@
+"""The commits of a journal: collects writes on the event loop, and runs one transaction at a time in the writer thread.
+
+All state belongs to the event loop. The thread gets a `Transaction`, and the loop takes over its result. Records that are
+appended meanwhile follow those being written, and are numbered again if a record before them is undone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import sqlite3
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from agent.chain.journal import journal_tables
+from agent.chain.journal.journal_file import JournalFile, Replacement, Transaction
+from agent.chain.journal.journal_tables import Statement
+from agent.chain.record import (
+    DISPATCHED,
+    Disposition,
+    Record,
+    decode,
+    encode,
+    genesis_hash,
+    record_hash,
+    sign,
+)
+from agent.chain.sqlite_file import is_damaged
+from agent.chain.verify import Link, unused_number
+from agent.process.system.disk_threads import block_until_writes_done, running_loop, write_in_order
+from discovery.errors import LocalError, Refused, RemoteError
+from discovery.identity import Identity
+
+logger = logging.getLogger(__name__)
+
+FLUSH_DELAY_S = 0.2
+FLUSH_AT_RECORDS = 64
+RETRY_DELAY_S = 5.0
+CATCH_UP_TIMEOUT_S = 1.0
+PRUNE_SLACK_RECORDS = 500
+
+
+class Change(msgspec.Struct, kw_only=True):
+    """Writes that are stored together or not at all. Their transaction also takes along all writes that wait."""
+
+    records: Sequence[Record] = ()
+    """Drafts, which are numbered when the transaction starts."""
+    facts: dict[str, str | None] = {}
+    statements: Sequence[Statement] = ()
+    durable: bool = False
+    follows: Callable[[Link], Link] | None = None
+    """Given the head, returns the link that the records follow instead."""
+    base: Link | None = None
+    """The new `base`, if the statements delete old records."""
+    may_replace_file: bool = True
+    error: Refused | None = None
+    """Set if the change has failed."""
+    done: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.records or self.facts or self.statements)
+
+
+class _Commit(msgspec.Struct):
+    """A running transaction. Its records are the first ones of `_pending`; those from `own_start` on belong to `change`."""
+
+    change: Change
+    transaction: Transaction
+    own_start: int
+    facts: dict[str, str | None]
+    statement_count: int
+    owed_fsync: bool
+
+
+class JournalWriter:
+    """The writing half of `JournalLog`, which describes the arguments and opens the file."""
+
+    def __init__(
+        self, path: Path, identity: Identity, now_ms: Callable[[], int], keep_records: int, read_only: str
+    ) -> None:
+        self.path = path
+        self.read_only = read_only
+        self.counters: Counter[str] = Counter()
+        self.problems: list[str] = []
+        """A line for people about each damage found since the journal was opened."""
+        self.on_commit: Callable[[], None] = lambda: None
+        """Called after records were committed."""
+        self.on_refused: Callable[[Refused], None] = lambda error: None
+        """Called if a commit has failed that `start_commit` asked to be durable."""
+        self._identity = identity
+        self._now_ms = now_ms
+        self._keep = keep_records
+        self._pending: list[tuple[int, bytes, bytes]] = []
+        self._pending_facts: dict[str, str | None] = {}
+        self._pending_statements: list[Statement] = []
+        self._owes_fsync = False
+        """True if the waiting writes need an fsync."""
+        self._is_refusal_reported = False
+        """True once `on_refused` was called for the writes that owe an fsync."""
+        self._facts: dict[str, str] = {}
+        self._changes: deque[Change] = deque()
+        """Changes whose transactions haven't started."""
+        self._running: _Commit | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._failing = False
+        self._file = JournalFile(path, identity.pub, now_ms, read_only=bool(read_only))
+        self._closed = False
+        self._head = self._committed = self._base = Link(0, genesis_hash(identity.pub))
+
+    @property
+    def _db(self) -> sqlite3.Connection:
+        return self._file.reader
+
+    def start_commit(self, *, durable: bool = False) -> None:
+        """Commits the waiting writes without the usual delay, and with an fsync if `durable`. Doesn't wait for the commit;
+        a timer repeats one that fails."""
+        self._cancel_timer()
+        if durable and self._has_pending():
+            self._require_fsync()
+        if not self._changes:  # any queued change takes the waiting writes along
+            self._submit(Change())
+
+    async def commit(self) -> None:
+        """Returns when all earlier writes are committed, with the fsync that `start_commit` asked for. Refused
+        `journal_full`."""
+        await self._write(Change())
+
+    async def catch_up(self) -> None:
+        """Commits the waiting writes for a reader. If the disk is slow or full, the reader does without them."""
+        with contextlib.suppress(Refused, TimeoutError):
+            await asyncio.wait_for(self.commit(), CATCH_UP_TIMEOUT_S)
+
+    def flush(self) -> bool:
+        """Blocks until the waiting writes are committed. Returns False if that failed."""
+        if self._closed:
+            return True
+        try:
+            self._write_blocking(Change())
+        except Refused:
+            return False
+        return True
+
+    def close(self) -> None:
+        """Commits the waiting records and closes the file. A second call does nothing."""
+        if self._closed:
+            return
+        self.flush()
+        self._closed = True
+        self._cancel_timer()
+        self._file.close()
+
+    # -- writing
+
+    def _drop_pending(self, keep: int) -> None:
+        """Drops all pending records after the first `keep`."""
+        del self._pending[keep:]
+        self._head = _link_of(self._pending[-1]) if self._pending else self._committed
+
+    def _draft(
+        self,
+        kind: str,
+        body: dict[str, Any] | None,
+        disposition: Disposition = DISPATCHED,
+        at_ms: int | None = None,
+    ) -> Record:
+        """Returns a record that has no place in the chain yet."""
+        when = self._now_ms() if at_ms is None else at_ms
+        return Record(
+            id=journal_tables.NUMBER_MAX,
+            kind=kind,
+            emitted_at_ms=max(0, when),
+            disposition=disposition,
+            prev=self._head.hash,
+            body=body,
+        )
+
+    def _add_pending(self, draft: Record) -> None:
+        number = self._head.id + 1
+        blob = _encode(msgspec.structs.replace(draft, id=number, prev=self._head.hash))
+        digest = record_hash(blob)
+        self._pending.append((number, blob, sign(digest, self._identity.sign)))
+        self._head = Link(number, digest)
+
+    def _add_again(self, rows: Sequence[tuple[int, bytes, bytes]]) -> None:
+        """Appends records that were pending, with new numbers, because the record before them is gone."""
+        for _, blob, _ in rows:
+            try:
+                self._add_pending(decode(blob))
+            except (RemoteError, LocalError):
+                self.counters["append_dropped"] += 1
+
+    def _require_fsync(self) -> None:
+        self._owes_fsync = True
+        self._is_refusal_reported = False
+
+    def _has_pending(self) -> bool:
+        return bool(self._pending or self._pending_facts or self._pending_statements)
+
+    async def _write(self, change: Change) -> None:
+        """Returns when the change is committed, or raises Refused. Cancelling the call doesn't withdraw the change."""
+        if change.is_empty and self._changes and self._changes[-1].is_empty:
+            change = self._changes[-1]  # keeps the queue of a stuck disk short
+        else:
+            self._submit(change)
+        await change.done.wait()
+        if change.error is not None:
+            raise change.error
+
+    def _write_blocking(self, change: Change) -> None:
+        """Blocks until the change is committed, or raises Refused."""
+        self._submit(change)
+        while self._running is not None:
+            block_until_writes_done()
+            self._finish(self._running)
+        if change.error is not None:
+            raise change.error
+
+    def _submit(self, change: Change) -> None:
+        for draft in change.records:
+            _encode(draft)  # the caller gets the LocalError, not the commit
+        if self._closed:
+            change.error = Refused("journal_full", "the journal is closed")
+            change.done.set()
+            return
+        self._changes.append(change)
+        self._start_next()
+
+    def _start_next(self) -> None:
+        """Starts the transaction of the next change, unless one is running."""
+        while self._running is None and self._changes:
+            change = self._changes.popleft()
+            if self._has_pending() or not change.is_empty:
+                self._start(change)
+            else:
+                change.done.set()
+
+    def _start(self, change: Change) -> None:
+        self._cancel_timer()
+        own_start = len(self._pending)
+        if change.follows is not None:
+            self._head = change.follows(self._head)
+        for draft in change.records:
+            self._add_pending(draft)
+        facts = self._pending_facts | change.facts
+        statements = [journal_tables.put_fact(key, text) for key, text in facts.items()]
+        statements += [*self._pending_statements, *change.statements]
+        if self._head != self._committed:
+            statements.append(journal_tables.put_link("head", self._head))
+        transaction = Transaction(list(self._pending), statements, durable=change.durable or self._owes_fsync)
+        commit = _Commit(
+            change,
+            transaction,
+            own_start,
+            dict(self._pending_facts),
+            len(self._pending_statements),
+            self._owes_fsync,
+        )
+        self._running = commit
+        self._owes_fsync = False
+        self._run(commit, self._file.write)
+
+    def _run(self, commit: _Commit, work: Callable[[Transaction], None]) -> None:
+        """Runs blocking work in the writer thread, or at once if no event loop runs. Then calls `_finish`."""
+        transaction = commit.transaction
+        if running_loop() is None:
+            work(transaction)
+            self._finish(commit)
+        else:
+            write_in_order(work, transaction).add_done_callback(lambda _: self._finish(commit))
+
+    def _finish(self, commit: _Commit) -> None:
+        """Takes over the result of a transaction, and starts the next one."""
+        if commit is not self._running:
+            return  # a blocking call has finished this commit
+        change, transaction = commit.change, commit.transaction
+        error = transaction.error
+        if error is not None and change.may_replace_file and is_damaged(error):
+            change.may_replace_file = False
+            self._file.close_reader()
+            self._running = msgspec.structs.replace(commit)
+            self._run(self._running, self._file.replace_after)
+            return
+        self._running = None
+        grew = error is None and bool(transaction.records)
+        if error is None:
+            self._apply(commit)
+            change.done.set()
+        else:
+            self._undo(commit)
+            self._retry_or_refuse(commit, error)
+        self._start_next()
+        if self._has_pending() and self._running is None and running_loop() is not None:
+            self._commit_soon()
+        if grew:
+            self.on_commit()
+
+    def _apply(self, commit: _Commit) -> None:
+        change, records = commit.change, commit.transaction.records
+        self._failing = False
+        if records:
+            self._committed = _link_of(records[-1])
+        del self._pending[: len(records)]
+        del self._pending_statements[: commit.statement_count]
+        for key, text in commit.facts.items():
+            if self._pending_facts[key] == text:  # else the fact has changed again
+                del self._pending_facts[key]
+        for key, text in change.facts.items():
+            if key not in self._pending_facts:
+                self._set_cached_fact(key, text)
+        self._base = change.base or self._base
+        is_too_long = self._committed.id - self._base.id > self._keep + PRUNE_SLACK_RECORDS
+        if is_too_long and not any(queued.base for queued in self._changes):
+            self._queue_pruning()
+
+    def _undo(self, commit: _Commit) -> None:
+        """Removes the records of a failed change. All other writes wait for the next commit."""
+        self._owes_fsync |= commit.owed_fsync
+        if commit.change.records:
+            later = self._pending[len(commit.transaction.records) :]
+            self._drop_pending(commit.own_start)
+            self._add_again(later)
+
+    def _retry_or_refuse(self, commit: _Commit, error: Exception) -> None:
+        change, replacement = commit.change, commit.transaction.replacement
+        if isinstance(replacement, Replacement):
+            replacement.rows.facts = self._facts
+            replacement.rows.head = self._committed
+            self._continue_in(replacement)
+            if change.base is None:  # the new file has nothing to prune
+                self._changes.appendleft(change)
+            return
+        if replacement is not None:
+            self.problems.append(
+                f"journal {self.path}: {error}, and a new one could not be created: {replacement}"
+            )
+        self.counters["append_failed"] += 1
+        if not self._failing:
+            logger.warning("can't write %s: %s", self.path, error)
+        self._failing = True
+        change.error = Refused("journal_full", f"the journal can't be written: {self.read_only or error}")
+        change.done.set()
+        if commit.owed_fsync and not self._is_refusal_reported:
+            self._is_refusal_reported = True
+            self.on_refused(change.error)
+
+    def _queue_pruning(self) -> None:
+        try:
+            found = self._db.execute(
+                "SELECT id, blob FROM records WHERE id <= ? ORDER BY id DESC LIMIT 1",
+                (self._committed.id - self._keep,),
+            ).fetchone()
+            if found is None:
+                return
+            base = Link(found[0], record_hash(found[1]))
+        except (sqlite3.Error, TypeError):
+            self.counters["prune_failed"] += 1
+            return
+        record = self._draft("chain.pruned", {"upto": base.id, "hash": base.hash})
+        statements = [
+            ("DELETE FROM records WHERE id <= ?", (base.id,)),
+            journal_tables.put_link("base", base),
+        ]
+        self._changes.append(Change(records=[record], statements=statements, base=base))
+
+    def _commit_soon(self) -> None:
+        """Commits after a delay, or at once if many records wait or no event loop runs."""
+        loop = running_loop()
+        is_crowded = len(self._pending) >= FLUSH_AT_RECORDS and not self._failing
+        if loop is None or is_crowded:
+            self.start_commit()
+        elif self._timer is None:
+            self._timer = loop.call_later(
+                RETRY_DELAY_S if self._failing else FLUSH_DELAY_S, self.start_commit
+            )
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _set_cached_fact(self, key: str, text: str | None) -> None:
+        if text is None:
+            self._facts.pop(key, None)
+        else:
+            self._facts[key] = text
+
+    # -- damage
+
+    def _continue_in(self, new: Replacement) -> None:
+        """Continues in a new file, with the rows of the damaged one that could be read."""
+        self.problems.append(
+            f"journal {self.path}: {new.reason}; moved to {new.aside.name} and started a new one"
+        )
+        self._facts = new.rows.facts
+        self._pending_facts = dict(new.rows.facts)
+        self._pending_statements[:0] = [(journal_tables.INSERT_WHOLE_OP, op) for op in new.rows.ops]
+        self._restart_chain(new.rows.head, {"reason": new.reason, "moved_to": new.aside.name})
+
+    def _restart_chain(self, after: Link | None, cause: dict[str, str]) -> None:
+        """Starts the chain of an empty file with a `chain.damage` record. Without `after`, the last number is unknown."""
+        after = after or Link(unused_number(self._now_ms()), genesis_hash(self._identity.pub))
+        waiting = self._pending
+        self._pending = []
+        self._base = self._committed = self._head = after
+        self.counters["journal_replaced"] += 1
+        self._add_pending(self._draft("chain.damage", {"first": None, "last": after.id, **cause}))
+        self._add_again(waiting)
+        self._pending_statements.append(journal_tables.put_link("base", after))
+
+
+def _encode(record: Record) -> bytes:
+    try:
+        return encode(record)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise LocalError(f"record {record.kind!r} can't be stored: {error}") from error
+
+
+def _link_of(row: tuple[int, bytes, bytes]) -> Link:
+    return Link(row[0], record_hash(row[1]))
