@@ -63,6 +63,8 @@ logger = logging.getLogger(__name__)
 
 COMMIT_WAIT_S = 0.5
 """Seconds to wait until another node has the record. The notification is sent even without that."""
+WRITE_WAIT_S = 3.0
+"""Seconds to wait for the whole write of a record, including this node's disk."""
 CONTACTS_CHECK_S = 10.0
 """Interval for rereading the contact files, which an operator may have edited."""
 SETTLE_S = 4.0
@@ -145,6 +147,7 @@ class AlertManager:
         self._created_s = time.monotonic()
         self._joined_s: float | None = None
         self._committing = asyncio.Lock()
+        self._overdue_writes: set[asyncio.Task[None]] = set()
 
     # --- updates
 
@@ -390,10 +393,33 @@ class AlertManager:
         """Writes alert records to the replicated log.
 
         If the write fails, an event is emitted and another host takes over. Without another host, this node still
-        notifies.
+        notifies. A slow disk delays the notifications by WRITE_WAIT_S at most; the records are in memory meanwhile.
         """
         if not (changed := list(alerts)):
             return
+        if self._overdue_writes:
+            self._unwritten.update(alert.id for alert in changed)
+        else:
+            writing = self._tasks.spawn(self._write_records(changed))
+            await asyncio.wait([writing], timeout=WRITE_WAIT_S)
+            if writing.done():
+                writing.result()  # raises the error of a bug
+                return
+            logger.debug("the disk is slow: continuing with %d alert records in memory", len(changed))
+            self._overdue_writes.add(writing)
+            writing.add_done_callback(self._end_overdue_write)
+        for alert in changed:
+            self._keep_in_memory(alert)
+
+    def _end_overdue_write(self, writing: asyncio.Task[None]) -> None:
+        self._overdue_writes.discard(writing)
+        if not writing.cancelled():
+            self._tasks.spawn(self._write_again())
+
+    def _keep_in_memory(self, alert: Alert) -> None:
+        self.known_alerts.put(merge_records(alert, self.known_alerts.alerts.get(alert.id, alert)))
+
+    async def _write_records(self, changed: list[Alert]) -> None:
         async with self._committing:
             for batch in record_batches(changed):
                 known = self.known_alerts.alerts
@@ -421,7 +447,7 @@ class AlertManager:
         has_changed = self._note_disk()
         for alert in alerts:
             if alert.id in self.known_alerts.alerts or self.is_notifier(alert.name):
-                self.known_alerts.put(alert)
+                self._keep_in_memory(alert)
                 self._unwritten.add(alert.id)
             else:
                 has_changed = True

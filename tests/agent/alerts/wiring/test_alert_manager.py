@@ -107,6 +107,26 @@ async def test_notifier_with_a_full_disk_keeps_updates_and_leaves_new_alerts_to_
     assert [(each.id, each.told_ms) for each in first.alerts.known_alerts.all_firing()] == [("x", 5)]
 
 
+@virtual_time
+async def test_notifier_with_a_stuck_disk_continues_from_memory_and_writes_later(cluster, monkeypatch):
+    first, second = await cluster.start(DISK, size=2)
+    disk_responds = asyncio.Event()
+    commit = first.chain.commit
+
+    async def stuck_commit(*arguments, **options):
+        await disk_responds.wait()
+        await commit(*arguments, **options)
+
+    monkeypatch.setattr(first.chain, "commit", stuck_commit)
+    await asyncio.wait_for(first.alerts.commit([ALERT]), 10)
+    await asyncio.wait_for(first.alerts.commit([replace(ALERT, told_ms=5)]), 0.1)
+    assert first.alerts.known_alerts.alerts["x"].told_ms == 5
+    disk_responds.set()
+    await asyncio.sleep(0.1)
+    await second.alerts.catch_up()
+    assert second.alerts.known_alerts.alerts["x"].told_ms == 5
+
+
 @pytest.mark.parametrize("reason", ["never sent", "rule is back", "contact is gone"])
 @virtual_time
 async def test_removed_rule_is_kept_only_by_a_notifier_that_owes_a_recovery(cluster, reason):
