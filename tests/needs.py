@@ -22,6 +22,7 @@ import pytest
 PLUGINS = "/usr/lib/nagios/plugins"
 PACKAGES = {
     f"{PLUGINS}/check_dummy": "monitoring-plugins-basic",
+    "cc": "gcc",
     "chattr": "e2fsprogs",
     "curl": "curl",
     "dbus-daemon": "dbus-daemon",

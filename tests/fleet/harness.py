@@ -26,7 +26,7 @@ from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home, RunEntry
 from agent.process.nursery import ForkedProcess
 from discovery.errors import Unreachable
-from tests.fleet import preloaded
+from tests.fleet import loop_writes, preloaded
 from tests.fleet.stand_in_apt import NO_SOURCES
 from tests.waiting import DEFAULT_WAIT_S, wait_until
 from tui.client.client import Client
@@ -86,6 +86,8 @@ class Agent:
             for raw in lines:
                 line = raw.decode("utf-8", "replace").rstrip("\n")
                 self.lines.append(line)
+                if line.startswith(loop_writes.PREFIX):
+                    self.fleet.loop_writes.add(line)
                 with contextlib.suppress(ValueError):
                     event = json.loads(line)
                     if isinstance(event, dict):
@@ -180,6 +182,7 @@ class Fleet:
     def __init__(self, home: Path, **env: str) -> None:
         self.home = home
         self.agents: dict[str, Agent] = {}
+        self.loop_writes: set[str] = set()
         self.env = {k: v for k, v in os.environ.items() if not k.startswith("QD_") and k != "SSH_AUTH_SOCK"}
         self.env |= {
             "QD_CPU_BUDGET": "100",
@@ -207,6 +210,9 @@ class Fleet:
                     os.kill(agent.pid, signal.SIGTERM)
         for agent in self.agents.values():
             agent.stop()
+        assert not self.loop_writes, "use agent.process.system.disk_threads for:\n" + "\n".join(
+            sorted(self.loop_writes)
+        )
 
     def qd(
         self, *words: str, home: Path | None = None, timeout_s: float = 60.0, **env: str

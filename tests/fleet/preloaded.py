@@ -26,6 +26,7 @@ from pathlib import Path
 import msgspec
 
 from agent.process.nursery import ForkedProcess, Nursery, serve
+from tests.fleet import loop_writes
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = [str(Path(sys.executable).with_name(name)) for name in ("qd", "qd-agent")]
@@ -121,6 +122,8 @@ def _run_program(argv: list[str]) -> object:
     if argv[:3] == IN_NAMESPACE:
         _enter_namespace(argv[3])
         argv = argv[4:]
+    if Path(argv[0]).name == "qd-agent":
+        loop_writes.install()
     sys.argv, sys.orig_argv = argv, [sys.executable, *argv]
     try:
         status: object = {"qd": main, "qd-agent": agent.cli.main}[Path(argv[0]).name]()

@@ -1,0 +1,107 @@
+"""Reports each write to a disk that an agent makes on its event loop, from the start of its gossip to its goodbye.
+
+`preloaded` installs this in every agent that it forks. A report is a line on stderr, and `Fleet` then fails the test.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import sqlite3
+import stat
+import sys
+import traceback
+from collections.abc import Callable
+from typing import Any
+
+PREFIX = "disk write on the event loop: "
+CHANGES = ("chmod", "chown", "link", "mkdir", "remove", "rename", "rmdir", "symlink", "truncate", "utime")
+AUDIT_EVENTS = frozenset(("open", *(f"os.{name}" for name in CHANGES)))
+WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
+DESCRIPTOR_CALLS = ("fsync", "fdatasync", "write", "pwrite", "writev")
+READING_SQL = ("SELECT", "WITH", "PRAGMA cache_size", "PRAGMA query_only", "--")
+IN_MEMORY = ("/proc/", "/sys/", "/dev/", "/run/", "/memfd:")
+CALLERS_SHOWN = 4
+
+_is_gossiping = False
+_write = os.write
+
+
+def install() -> None:
+    """Watches the node that this process is about to run."""
+    from agent.node import node
+
+    launch = node.launch
+    say_goodbye = node.say_goodbye
+
+    async def watched_launch(*arguments: Any) -> None:
+        global _is_gossiping
+        await launch(*arguments)
+        _is_gossiping = True
+
+    async def watched_goodbye(*arguments: Any) -> None:
+        global _is_gossiping
+        try:
+            await say_goodbye(*arguments)
+        finally:
+            _is_gossiping = False
+
+    node.launch = watched_launch
+    node.say_goodbye = watched_goodbye
+    sys.addaudithook(_audit)
+    sqlite3.connect = functools.partial(_connect, sqlite3.connect)
+    for name in DESCRIPTOR_CALLS:
+        setattr(os, name, functools.partial(_call_on_descriptor, getattr(os, name)))
+
+
+def _is_on_loop() -> bool:
+    return _is_gossiping and asyncio._get_running_loop() is not None
+
+
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    if event not in AUDIT_EVENTS or not _is_on_loop():
+        return
+    if event != "open" or arguments[2] & WRITING_FLAGS:
+        _report_file(event, arguments[0])
+
+
+def _call_on_descriptor(call: Callable[..., Any], descriptor: int, *arguments: Any) -> Any:
+    if _is_on_loop():
+        _report_file(call.__name__, descriptor)
+    return call(descriptor, *arguments)
+
+
+def _connect(
+    connect: Callable[..., sqlite3.Connection], *arguments: Any, **options: Any
+) -> sqlite3.Connection:
+    def trace(sql: str) -> None:
+        if _is_on_loop() and not sql.lstrip().startswith(READING_SQL):
+            _report(f"SQLite {sql.split()[0]}")
+
+    db = connect(*arguments, **options)
+    db.set_trace_callback(trace)
+    return db
+
+
+def _report_file(action: str, file: Any) -> None:
+    if isinstance(file, int):
+        mode = os.fstat(file).st_mode
+        if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):
+            return
+        file = os.readlink(f"/proc/self/fd/{file}")  # noqa: PTH115
+    path = os.fsdecode(file)
+    if not path.startswith(IN_MEMORY) and "__pycache__" not in path:
+        _report(f"{action} {path}")
+
+
+def _report(what: str) -> None:
+    modules = (
+        (frame.f_globals.get("__name__", ""), frame) for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+    callers = [
+        f"{name}:{frame.f_code.co_name}"
+        for name, frame in modules
+        if name.startswith(("agent.", "discovery."))
+    ]
+    _write(2, os.fsencode(f"{PREFIX}{what} by {' < '.join(callers[:CALLERS_SHOWN])}\n"))
