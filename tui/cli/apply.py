@@ -186,8 +186,8 @@ async def review_and_send(
     if now.unconfirmed is not None and not scope.more["dry_run"]:
         return _refused(goal, now, "unconfirmed", _unconfirmed_reason(now.unconfirmed))
     refusal = "" if proposal.is_earlier else why_refused(proposal.spec, now)
-    # A route to a contact that was removed since must not block an unrelated edit.
-    if not refusal and not proposal.is_edit:
+    # A route to a contact that was removed since must not block a rollback or an unrelated edit. Those get a warning.
+    if not refusal and not proposal.is_edit and not proposal.is_earlier:
         refusal = await why_routes_refused(goal, proposal.spec)
     if refusal:
         raise Fail(USAGE, f"{proposal.source}: {refusal}")

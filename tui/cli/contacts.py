@@ -28,7 +28,7 @@ from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.secrets import check_name, checked_value, print_outcome, read_value, remove_named
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
-from tui.ops.contacts import TEST_S, send_test, service_of
+from tui.ops.contacts import TEST_S, removal_warnings, send_test, service_of
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
@@ -201,13 +201,13 @@ async def _test(scope: Scope, name: str | None) -> int:
 @click.argument("name", shell_complete=contact_names)
 @scoped("yes", "timeout")
 def remove(scope: Scope, name: str) -> int:
-    """Remove the contact NAME, and delete its URL on every host.
+    """Remove the contact NAME, and delete its URL on every host. Warns about routes and alerts that use it.
 
     \b
     Example:
       qd contacts remove phone
     """
-    return run(remove_named(choose_mesh(scope), "contact", name))
+    return run(remove_named(choose_mesh(scope), "contact", name, removal_warnings))
 
 
 async def say_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:

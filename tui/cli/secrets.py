@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 import click
@@ -21,6 +22,7 @@ from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
+    from tui.client.client import Client
     from tui.ops.op_result import OpResult
 
 
@@ -113,13 +115,21 @@ def checked_value(what: str, noun: str, value: bytes) -> bytes:
     return value
 
 
-async def remove_named(scope: Scope, noun: str, name: str) -> int:
-    """Removes a secret or a contact."""
+async def remove_named(
+    scope: Scope,
+    noun: str,
+    name: str,
+    find_warnings: Callable[[Client, str], Awaitable[list[str]]] | None = None,
+) -> int:
+    """Removes a secret or a contact. The warnings come before the question, and also if nobody is asked."""
     from tui.ops.sender import Target
 
     command = f"{noun}s remove"
     check_name(command, name)
     async with await connect_to_mesh(scope) as client:
+        warnings = await find_warnings(client, name) if find_warnings else []
+        for warning in warnings:
+            say(f"! {warning}")
         question = f"remove the {noun} {name} from mesh {client.mesh}?"
         (result,) = await send_op(scope, f"remove_{noun}", [(Target.agent(client), {"name": name})], question)
     return print_outcome(scope, command, name, result, f"{noun} {name}: removed from mesh {client.mesh}")

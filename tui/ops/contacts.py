@@ -8,7 +8,7 @@ import msgspec
 
 from agent.core.api.alerts import TEST_CONTACT, ContactTestRequest, ContactTestResponse
 from agent.secrets.contact_url import PING_SCHEMES, scheme_of
-from discovery.errors import Refused, RemoteError
+from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.levels import if_old
 
 if TYPE_CHECKING:
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 TEST_S = 90.0
 """Timeout of a test notification. A host gives a service one minute."""
+SPEC_S = 5.0
 
 
 def service_of(url: str) -> str:
@@ -39,3 +40,25 @@ async def send_test(client: Client, name: str | None) -> ContactTestResponse:
         raise RemoteError(
             f"{client.name} sent an invalid response; is it running a different version?"
         ) from error
+
+
+async def removal_warnings(client: Client, name: str) -> list[str]:
+    """Returns a sentence for each route and alert of the active spec that sends to the contact `name`."""
+    from agent.spec.route_rules import broken_routes
+    from tui.ops.apply_spec import find_target, read_current
+
+    unchecked = f"can't check which routes and alerts use {name}"
+    try:
+        current = await read_current(await find_target(client, [], client.mesh), SPEC_S)
+    except QuarterdeckError as error:
+        return [f"{unchecked}: {error}"]
+    spec = current.spec
+    if spec is None:
+        return [f"{unchecked}: {current.unread}"]
+    others = {to for route in spec.route for to in route.to} - {name}
+    broken_alerts = [
+        f"alert {alert.name} can't notify {name} without that contact; change its `to` with `qd edit`"
+        for alert in spec.alert
+        if alert.enabled and name in (alert.to or ())
+    ]
+    return [*broken_routes(spec.route, others), *broken_alerts]

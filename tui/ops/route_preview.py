@@ -9,7 +9,7 @@ from agent.core.lists.checks import CHECKS, ports_of
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.listing import Query
 from agent.spec.route_plan import MeshFacts, route_warnings
-from agent.spec.route_rules import unknown_contact
+from agent.spec.route_rules import broken_routes, unknown_contact
 from agent.spec.selector import Matched, Selector, read_selector
 from agent.spec.spec_file import FleetSpec
 from discovery.errors import QuarterdeckError
@@ -36,7 +36,8 @@ async def preview_routes(
         ]
     hosts = list(filter(Selector().matches, nodes))
     hosts_by_check = await _hosts_by_check(client, mesh, new, hosts)
-    return route_warnings(old, new, MeshFacts(contacts, hosts, hosts_by_check, now_ms))
+    changes = route_warnings(old, new, MeshFacts(contacts, hosts, hosts_by_check, now_ms))
+    return [*broken_routes(new.route, contacts), *changes]
 
 
 async def _fetch_contacts(client: Client, mesh: str) -> dict[str, bool] | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from tests.tui.console.console_fixture import Console, console
 from tests.tui.console.fake_client import WALL_MS, event, first_frame, op
 from tests.tui.console.test_spec_editor import OLD, serve_spec
@@ -102,5 +104,20 @@ def test_console_that_may_only_look_shows_specs_and_restores_none() -> None:
             await here.press("b")
             await here.shows("spec: can't be changed in read-only mode")
             assert "Spec of mesh" not in here.text
+
+    asyncio.run(main())
+
+
+def test_rollback_to_a_route_without_its_contact_warns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(TEXTS, "01", f'{OLD}\n[[route]]\nto = ["boss"]\n')
+
+    async def main() -> None:
+        async with console(size=(130, 45)) as here:
+            serve_history(here)
+            here.client.lists["contacts"] = []
+            await here.press("E")
+            await here.shows("b roll back to previous")
+            await here.press("b")
+            await here.shows("Roll back to the spec", "route 1 can't notify boss without that contact")
 
     asyncio.run(main())
