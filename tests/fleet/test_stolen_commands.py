@@ -27,6 +27,7 @@ WITHOUT_LOGIN = {*LOCAL, *JOINING, *OVER_SSH}
 UNKNOWN_ID = "01ARZ3NDEKTSV4RRFFQ69G5FAV"
 ARGUMENTS = {
     "ack": "abcdef",
+    "alerts show": "abcdef",
     "append": "notes {file}",
     "apply": "{spec}",
     "check": "none",

@@ -132,6 +132,9 @@ def test_failed_unit_reaches_the_phone_with_its_cause(
     (message,) = wait_until(alerts, "the phone has the alert", 90)
     assert message["title"] == "service failed: shop.service on web-2"
     assert "exit status 3" in message["message"] and "qd logs web-2/shop.service" in message["message"]
+    wait_until(
+        lambda: re.search(r"phone +sent", user.types("qd alerts show ID", ID="shop")), "it is explained", 30
+    )
     hosts[1].output("systemctl reset-failed")
 
 

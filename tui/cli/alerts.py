@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shutil
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -12,13 +14,14 @@ import click
 from agent.core.api.alerts import TEST_ALERT, AlertTestRequest
 from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.checks import CHECKS
+from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from discovery.errors import Refused
 from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
-from tui.cli.common import document, out, run, scoped
-from tui.cli.help_layout import QdCommand
-from tui.cli.lists import print_list
+from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.help_layout import QdCommand, QdGroup
+from tui.cli.lists import print_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
 from tui.cli.send_op import reason_field, report, send_op
 from tui.cli.targets import matches_elsewhere
@@ -33,9 +36,11 @@ if TYPE_CHECKING:
     from tui.ops.sender import Target
 
 TEST_S = 80.0
+PIPED_CELLS = 1000
+"""Width of `qd alerts show` in a pipe, where each contact has to stay on one line."""
 
 
-@click.command(cls=QdCommand)
+@click.group(cls=QdGroup, invoke_without_command=True)
 @click.option(
     "--test",
     "name",
@@ -44,7 +49,8 @@ TEST_S = 80.0
 )
 @click.option("--rules", is_flag=True, help="Print the active rules as TOML, including the built-in ones.")
 @scoped()
-def alerts(scope: Scope, name: str | None, rules: bool) -> int:
+@click.pass_context
+def alerts(ctx: click.Context, scope: Scope, name: str | None, rules: bool) -> int:
     """List alerts: firing, acknowledged, silenced and resolved, with their age and who was notified.
 
     \b
@@ -53,6 +59,10 @@ def alerts(scope: Scope, name: str | None, rules: bool) -> int:
     """
     if rules and name is not None:
         raise Fail(USAGE, "alerts: --rules and --test are mutually exclusive; use only one")
+    if ctx.invoked_subcommand is not None:
+        if rules or name is not None:
+            raise Fail(USAGE, f"alerts {ctx.invoked_subcommand}: omit --rules and --test")
+        return OK
     if rules:
         return run(_rules(scope))
     return run(_alerts(scope) if name is None else _test(choose_mesh(scope), name))
@@ -72,6 +82,59 @@ async def _alerts(scope: Scope) -> int:
 async def all_alerts(scope: Scope, client: Client) -> Listing[ListedAlert]:
     """Returns the alerts of `--mesh`, or of all meshes."""
     return await client.fetch(ALERTS, Query(mesh=scope.mesh))
+
+
+@alerts.command("show")
+@click.argument("alert", metavar="ID")
+@scoped()
+def show(scope: Scope, alert: str) -> int:
+    """Show the timeline of one alert, and for each contact whether it was sent, held or left out, and why.
+
+    ID: an id from `qd alerts` or a prefix of one, or the affected host, check or service.
+
+    \b
+    Example:
+      qd alerts show k3f9a2
+    """
+    return run(_show(scope, alert))
+
+
+@retry_on_lost_link
+async def _show(scope: Scope, text: str) -> int:
+    from agent.views.alerts import AlertRow
+    from agent.views.spans import line_text
+    from tui.model.alert_page import NO_DECISIONS, alert_page
+
+    async with await scope.attach() as client:
+        row = await _explained_row(scope, client, text)
+    alert = AlertRow(row, 0.0)
+    if scope.json:
+        document(row)
+        if alert.fields.decisions is None:
+            say(f"decisions {NO_DECISIONS}")
+        return OK
+    mesh_option = ""
+    if mesh_choices(scope):
+        say(f"alert {alert.id} of mesh {alert.mesh}:")
+        mesh_option = f" --mesh {alert.mesh}"
+    cells = shutil.get_terminal_size().columns if is_terminal(sys.stdout) else PIPED_CELLS
+    out("\n".join(line_text(line).rstrip() for line in alert_page(alert, 0.0, cells, mesh_option)))
+    return OK
+
+
+async def _explained_row(scope: Scope, client: Client, text: str) -> Row:
+    """Returns the row of the alert that `text` selects, with its timeline and decisions if its sender provides them."""
+    listed = await all_alerts(scope, client)
+    try:
+        alert = _meant(text, listed.typed_rows(), or_resolved=True)
+    except Refused:
+        say_missing(listed)  # A host that didn't respond may have the alert.
+        raise
+    explained = await client.fetch(ALERTS, Query(mesh=alert.mesh, name=alert.id))
+    say_missing(explained)
+    # Agents up to 0.6.0 respond with all alerts. A pending alert may have ended since the first request.
+    rows = (*explained.rows, *listed.rows)
+    return next(row for row in rows if (row["mesh"], row["id"]) == (alert.mesh, alert.id))
 
 
 def _require_own_mesh(scope: Scope, client: Client, flag: str) -> None:
@@ -161,10 +224,16 @@ async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
     )
 
 
-def _meant(text: str, rows: Sequence[ListedAlert]) -> ListedAlert:
-    """Returns the alert whose id begins with `text`, or else whose subject it is. Refused `unknown`, `ambiguous`."""
+def _meant(text: str, rows: Sequence[ListedAlert], *, or_resolved: bool = False) -> ListedAlert:
+    """Returns the alert whose id begins with `text`, or else whose subject it is. Refused `unknown`, `ambiguous`.
+
+    With `or_resolved`, a subject without a current alert selects the alert that resolved last.
+    """
     exact = [row for row in rows if row.id == text]
     found = exact or [row for row in rows if text and row.id.startswith(text)] or _about(text, rows)
+    if not found and or_resolved:
+        resolved = [row for row in rows if _has_subject(row, text)]
+        found = sorted(resolved, key=lambda row: row.since_ms or 0)[:1]
     if not found:
         raise Refused("unknown", f"{text}: no such alert; `qd alerts` lists them")
     if len(found) > 1:
@@ -175,8 +244,12 @@ def _meant(text: str, rows: Sequence[ListedAlert]) -> ListedAlert:
 
 def _about(text: str, rows: Sequence[ListedAlert]) -> list[ListedAlert]:
     """Returns the alerts about a host, check or service that last. Those that were sent stand for the others."""
-    found = [row for row in rows if row.subject in (text, f"{text}.service") and row.state != "over"]
+    found = [row for row in rows if _has_subject(row, text) and row.state != "over"]
     return [row for row in found if row.told_at_ms] or found
+
+
+def _has_subject(row: ListedAlert, text: str) -> bool:
+    return row.subject in (text, f"{text}.service")
 
 
 @click.command(cls=QdCommand)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from agent.core.host_figures import FIGURES
 from agent.core.lists import LISTS
+from agent.core.lists.alerts import ALERTS
 from agent.core.lists.config import CONFIG, JSON_KEYS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec
@@ -36,6 +37,8 @@ def _of_list(spec: ListSpec) -> Answer:
     commands = f"`qd {spec.command_name}`" + ("" if spec is SERVICES else f", `qd view {spec.name}`")
     if spec is DAEMONS:
         commands += "; `qd view services` adds units and containers with problems"
+    if spec is ALERTS:
+        commands += "; `qd alerts show ID` prints one such object"
     keys = {key: field.described(UNITS.get(field.kind, "")) for key, field in spec.fields.items()}
     return Answer(commands, MANY, keys)
 

@@ -39,7 +39,7 @@ LEAVE = frozenset({"q", "quit", "exit", ":q"})
 HELP = frozenset({"?", "help"})
 HELP_TEXT = """\
 Type a view, with filters if you like: fleet state:dead, daemons, failures, events, alerts, audit, chains, meshes.
-Or type a qd command: node NAME, logs NODE/NAME, logs for all programs, search TEXT, drain NODE.
+Or type a qd command: node NAME, alerts show ID, logs NODE/NAME, logs for all programs, search TEXT, drain NODE.
 Press Enter alone for a summary. Type more for the rest of long output, help for this text, quit to leave."""
 PAGE = 30
 """Rows that are said at once."""

@@ -232,7 +232,7 @@ ACTIONS: tuple[Action, ...] = (
     Action("last", ("end", "G"), "last", "Go to the last row; Events and Logs then follow new lines", "Move"),
     Action(
         "open", ("enter",), "open",
-        "Show more about the row: a host's page, a service's log, a job's hosts, what fills a disk",
+        "Show more about the row: a host's page, a service's log, a job's hosts, an alert's timeline, what fills a disk",
         "Move", VIEWS | PAGE, None, 16,
     ),
     Action(

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.listing import Query
 from agent.views.alerts import AlertRow
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, delta, first_frame, wide_frame
@@ -150,3 +151,66 @@ def test_key_for_silence_ends_the_one_that_is_there() -> None:
         ("alpha", "web-2", {"locator": "fleet tag.rack=3", "for_ms": 0})
     ]
     assert "`qd silence k3f9a2 --for 0` ends the silence" in wide.paragraph(0.0)
+
+
+EXPLANATION = {
+    "severity": "critical",
+    "timeline": [{"at_ms": 1_767_088_990_000, "text": "the problem began"}],
+    "decisions": [
+        {"to": "boss", "decision": "held", "reason": "a route escalates it later: route 2", "until_ms": 1_767_089_900_000},
+        {"to": "dba", "decision": "left_out", "reason": "route 3: `on` doesn't match"},
+        {"to": "oncall", "decision": "sent", "reason": "route 1", "at_ms": 1_767_089_000_000},
+    ],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("size", [NORMAL, WIDE])
+def test_enter_explains_the_alert_and_follows_its_changes(size: tuple[int, int]) -> None:
+    client = AlertingClient(first_frame())
+    rows = client.lists["alerts"]
+    explained = [rows[1] | EXPLANATION]
+    asked = []
+
+    def respond(query: Query) -> list[dict[str, Any]]:
+        asked.append(query.name)
+        return rows if query.name is None else explained
+
+    client.lists["alerts"] = respond
+
+    async def main() -> None:
+        async with console(size=size, clients=[client]) as here:
+            await here.press("0")
+            await here.shows("web-2")
+            assert set(asked) == {None}
+            await here.press("enter")
+            await here.shows("the problem began", "boss    held      until", "dba     left out  route 3")
+            assert set(asked) == {None, "k3f9a2"}
+            explained.clear()
+            await here.shows("the alert is no longer listed", "oncall  sent")
+            await here.press("escape")
+            await here.hides("TIMELINE")
+            asked.clear()
+            await here.until(lambda: len(asked) >= 3, "further polls of the list")
+            assert set(asked) == {None}
+
+    asyncio.run(main())
+
+
+def test_old_agent_explains_nothing_and_a_second_enter_opens_the_host() -> None:
+    frame = first_frame()
+    client = AlertingClient(frame)
+
+    async def main() -> None:
+        async with console(size=WIDE, clients=[client]) as here:
+            host = next(iter(here.app.ctx.fleet.rows.values()))
+            client.lists["alerts"][1]["node_id"] = host.id
+            await here.press("0")
+            await here.shows("web-2")
+            await here.press("enter")
+            await here.shows("Alert of mesh alpha", "0.6.0 or older", "open host")
+            assert "web-1 is dead" not in here.text.partition("Alert of mesh")[2]
+            await here.press("enter")
+            await here.until(lambda: here.app.ctx.node_id == host.id, "the page of the host")
+            await here.hides("Alert of mesh")
+
+    asyncio.run(main())

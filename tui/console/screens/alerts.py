@@ -1,52 +1,108 @@
-"""The Alerts view: alerts and their notifications, with the load of the affected host."""
+"""The Alerts view: alerts and their notifications, with the load of the affected host. Enter explains one alert."""
 
 from __future__ import annotations
 
-from agent.core import formatting
-from agent.views.alerts import STATES, VIEW, AlertRow
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from textual.widget import Widget
+
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.listing import Listing, Query
+from agent.views.alerts import VIEW, AlertRow
 from agent.views.spans import Line
 from tui.console.context import ConsoleContext
+from tui.console.dialogs.base import Command, TextDialog
+from tui.console.fleet_poll import FleetPoll
+from tui.console.messages import OpenDialog, OpenNode
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.charted_list import ChartedListView
+from tui.model.alert_page import alert_fields, alert_page
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
+
+class AlertDialog(TextDialog):
+    """The page of `qd alerts show`. Has the table's row until the first response."""
+
+    def __init__(self, ctx: ConsoleContext, view: Widget, alert: AlertRow) -> None:
+        super().__init__(f"Alert of mesh {alert.mesh}", self._lines)
+        self.ctx = ctx
+        self.poll = FleetPoll(ctx, view, self, self._fetch, ctx.request_repaint, VIEW.every_s)
+        self._alert = alert
+        self._is_explained = False
+        self._failure = ""
+
+    async def _fetch(self, client: Client) -> Listing:
+        return await client.fetch(ALERTS, Query(mesh=self._alert.mesh, name=self._alert.id))
+
+    def fold(self, listing: Listing, now: float) -> None:
+        # Agents up to 0.6.0 respond with all alerts.
+        rows = (AlertRow(data, now) for data in listing.rows)
+        found = next((row for row in rows if row.id == self._alert.id), None)
+        if found is None:
+            self.failed("; ".join(listing.lines()) or "the alert is no longer listed")
+            return
+        self._alert = found
+        self._is_explained = True
+        self._failure = ""
+
+    def failed(self, reason: str) -> None:
+        self._failure = reason
+
+    def _lines(self, cells: int) -> list[Line]:
+        mesh_option = self.ctx.mesh_option(self._alert.mesh)
+        return alert_page(self._alert, self.ctx.now(), cells, mesh_option, is_explained=self._is_explained)
+
+    def update_content(self) -> None:
+        self.note = "" if self._is_explained or self._failure else "loading…"
+        self.error = self._failure
+
+    def commands(self) -> Sequence[Command]:
+        if self._alert.node_id not in self.ctx.fleet.rows:
+            return super().commands()
+        return [Command("enter", "open host", self._open_host), *super().commands()]
+
+    def _open_host(self) -> None:
+        self.close()
+        self.ctx.post(OpenNode(self._alert.node_id))
 
 
 class AlertsView(ChartedListView[AlertRow]):
+    def __init__(self, ctx: ConsoleContext) -> None:
+        super().__init__(ctx, VIEW)
+        self._dialog: AlertDialog | None = None
+
     def detail_fields(self, item: AlertRow) -> list[tuple[str, str | Line]]:
-        now = self.ctx.now()
-        is_muted = item.state in ("acked", "silenced")
-        # The age is that of the alert, not of its acknowledgement.
-        lasting = "firing" if is_muted else item.state
-        state: Line = [
-            (f"{lasting} for {formatting.age(item.age_ms(now))}", STATES.roles.get(lasting, "text"))
-        ]
-        muted = ""
-        if item.operator:
-            muted_ms = (item.fields.operator_ms or 0.0) + (now - item.received) * 1000
-            muted = f"{item.state} {formatting.age(muted_ms)} ago by {item.operator_text()}"
-        elif is_muted:
-            muted = item.state
-        return [
-            ("Problem", item.reason or item.subject),
-            ("Host", item.node),
-            ("State", state),
-            ("Muted", muted),
-            (
-                "Unmute",
-                f"qd silence {item.id} --for 0{self.ctx.mesh_option(item.mesh)}" if item.silence else "",
-            ),
-            ("Delivery", _delivery_text(item)),
-            ("Held until", item.fields.held_until or ""),
-            ("Note", "" if item.note == f"acked by {item.operator}" else item.note),
-            ("ID", item.id),
-        ]
+        return alert_fields(item, self.ctx.now(), self.ctx.mesh_option(item.mesh))
 
+    def do_open(self) -> None:
+        alert = self.table.current
+        if alert is None:
+            super().do_open()
+            return
+        self._drop_dialog()
+        self._dialog = AlertDialog(self.ctx, self, alert)
+        self.ctx.post(OpenDialog(self._dialog))
+        self._dialog.poll.beat()
 
-def _delivery_text(alert: AlertRow) -> str:
-    notified = alert.notified_text()
-    if not notified:
-        return "no notification sent"
-    return f"sent to {notified} by {alert.by}" if alert.by else f"sent to {notified}"
+    def tick(self) -> None:
+        super().tick()
+        if self._dialog is not None and self._dialog.is_open:
+            self._dialog.poll.beat()
+        else:
+            self._drop_dialog()
+
+    def on_unmount(self) -> None:
+        super().on_unmount()
+        self._drop_dialog()
+
+    def _drop_dialog(self) -> None:
+        if self._dialog is not None:
+            self._dialog.poll.stop()
+        self._dialog = None
 
 
 def make(ctx: ConsoleContext) -> ConsoleView:
-    return AlertsView(ctx, VIEW)
+    return AlertsView(ctx)
