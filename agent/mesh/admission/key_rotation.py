@@ -34,7 +34,7 @@ from agent.mesh.admission.keyring import (
 )
 from agent.process.event_log import wall_ms
 from agent.process.system.boottime import boottime_s
-from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
+from agent.process.system.disk_threads import is_stalled, refuse_if_stalled, write_in_order
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.process.ticker import relaxed, tick_or_event
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
@@ -111,6 +111,7 @@ class KeyRotation:
         """Set when the ring changed or a member received it, to wake the driver."""
         self._writing = asyncio.Lock()
         """Held while this node changes the file."""
+        self._storing_switch: asyncio.Task[None] | None = None
         self._drives_until = 0.0
         self._version = file.version()
         self._file_checked_at = boottime_s()
@@ -256,8 +257,7 @@ class KeyRotation:
         return [m for m in self._present() if self._member_rings.get(m.id, (-1, b"")) < self._ring.order]
 
     def _switch(self, reason: str) -> None:
-        self._adopt_and_store(advance_keys(self._kept(), switch_ring(self._ring), wall_ms()))
-        self._emit_stage("switched", reason=reason)
+        self._adopt_and_store(advance_keys(self._kept(), switch_ring(self._ring), wall_ms()), reason=reason)
 
     def _retire(self) -> None:
         now = boottime_s()
@@ -307,9 +307,9 @@ class KeyRotation:
         if kept.ring.order > self._ring.order:  # else a switch has overtaken the write
             self._adopt(kept)
 
-    def _adopt_and_store(self, kept: KeptKeys) -> None:
-        """Adopts a switch without waiting for the disk. Until the write the file has the previous step, which opens the same
-        packets."""
+    def _adopt_and_store(self, kept: KeptKeys, **fields: object) -> None:
+        """Adopts a switch without waiting for the disk, and emits its event with `fields` after the write. Until then the
+        file has the previous step, which opens the same packets."""
 
         async def store() -> None:
             try:
@@ -317,9 +317,15 @@ class KeyRotation:
                     await self._store_and_adopt(kept)
             except Refused as error:
                 self._emit("keys.problem", reason=error.sentence)
+            self._emit("keys.rotated", generation=kept.ring.generation, stage=_stage(kept.ring), **fields)
 
         self._adopt(kept)
-        self._tasks.spawn(store())
+        self._storing_switch = self._tasks.spawn(store())
+
+    async def _wait_for_stored_switch(self) -> None:
+        """Lets a response follow the write of the last switch, unless the disk is stalled."""
+        if self._storing_switch is not None and not self._storing_switch.done() and not is_stalled():
+            await asyncio.wait([self._storing_switch])
 
     def _emit_stage(self, stage: str, **fields: object) -> None:
         self._emit("keys.rotated", generation=self._ring.generation, stage=stage, **fields)
@@ -352,6 +358,7 @@ class KeyRotation:
         """Returns this node's side of a key exchange. Raises Refused if the member's ring can't be accepted."""
         if isinstance(ring := request.get("ring"), bytes):
             await self._receive(ring)
+        await self._wait_for_stored_switch()
         theirs = _parse_order(request.get("note"))
         if theirs is not None:
             self._set_member_ring(node, theirs)
@@ -400,9 +407,9 @@ class KeyRotation:
                 if kept.ring.order <= self._ring.order:
                     return  # another member sent it first
                 await self._store_and_adopt(kept)
+            self._emit_stage(_stage(kept.ring), source="member")
         else:
-            self._adopt_and_store(kept)
-        self._emit_stage(_stage(kept.ring), source="member")
+            self._adopt_and_store(kept, source="member")
 
     def _set_member_ring(self, node: int, order: RingOrder) -> None:
         if self._member_rings.get(node) != order:
@@ -453,6 +460,7 @@ class KeyRotation:
         }
 
     async def _serve_status(self, link: Link, request: Empty) -> KeysResponse:
+        await self._wait_for_stored_switch()
         return self.status()
 
 
