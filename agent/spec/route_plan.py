@@ -71,7 +71,7 @@ def contacts_not_due(
     """Returns the contacts that no alert of the rule would reach if it fired now, each with the reason."""
     if rule.routing is None:
         return {}
-    host_subjects = _host_subjects(rule.routing.routes, hosts)
+    host_subjects = _host_subjects(list(rule.routing.routes.values()), hosts)
     # Only a probe shows which host a check belongs to, so every host counts, and so does none.
     check_subjects = [each._replace(check=check) for check in checks for each in (*host_subjects, _Subject())]
     timings: dict[str, set[Timing]] = defaultdict(set)

@@ -613,7 +613,7 @@ class AlertManager:
         from agent.alerts.deliver.trial_send import send_rule_test  # late: loads agent.views
 
         nodes = () if self._loop is None else self._loop.tracker.views["fleet"].rows.values()
-        checks = [check.name for check in self._fleet_spec.check]
+        checks = [check.name for check in self.fleet_spec.check]
         return await send_rule_test(self._context, self.contacts, self.spec[name], nodes, checks)
 
     def emit(self, kind: str, alert: Alert, reason: str | None = None) -> None:
