@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +18,7 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
 from tests.fleet.test_secrets import set_secret
 from tests.fleet.web_site import WebSite
-from tests.waiting import wait_until
+from tests.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.fleet
 
@@ -155,12 +156,18 @@ def test_check_outlives_its_prober_and_a_restart_of_all_hosts(watched: Watched, 
         lambda: watched.wait("api", "down", 1, others[0])["results"][0]["node"] != result["node"],
         "a new prober",
     )
-    since_ms = watched.row("api", others[0])["since_ms"]
+    stopped_s = time.monotonic()
     for agent in others:
         agent.stop()
     again = fleet.boot("a", "b", "c")
-    assert watched.wait("api", "down", 1, again[0])["since_ms"] > since_ms
-    assert watched.wait("shop", "up", 3, again[1])["uptime"] < 1
+
+    # The killed host may answer with an older history, until it has fetched that of the others.
+    @eventually
+    def _() -> None:
+        waited_ms = (time.monotonic() - stopped_s) * 1000
+        assert watched.wait("api", "down", 1, again[0])["since_ms"] > waited_ms
+        assert watched.wait("shop", "up", 3, again[1])["uptime"] < 1
+
     del watched.site.statuses["/api"]
     watched.receiver.wait("api is up", "over")
     # a sender that dies during a delivery has its message repeated, under the same id
