@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 
 from tests.sim.alerts.on_call.manual import Manual
 from tests.sim.alerts.on_call.mesh import OnCallWorld
-from tests.sim.alerts.on_call.scene import TICK_S, Scene
+from tests.sim.alerts.on_call.scene import LEVELS, TICK_S, Scene
 from tests.sim.alerts.on_call.steps import Steps, incident_of
 
 EVENINGS = (
@@ -23,6 +23,16 @@ EVENINGS = (
     ("Australia/Lord_Howe", "2026-04-04 22:00"),
 )
 """Each is a few hours before a clock change."""
+THEMES = (
+    *[("disk",)] * 3,
+    *[("check",), ("unit",), ("unit", "check")] * 2,
+    ("life", "check"),
+    ("life", "check", "unit"),
+    ("life", "disk", "boot"),
+    ("drive", "gap", "oom"),
+    tuple(LEVELS),
+)
+"""The kinds of subject that break in one history."""
 STEPS = 16
 GAPS = (1, 1, 1, 2, 2, 4, 4, 8, 20)
 """Ticks between two steps."""
@@ -35,7 +45,7 @@ class History:
         self._rng = random.Random(seed)
         timezone, evening = self._rng.choice(EVENINGS)
         start = datetime.fromisoformat(evening).replace(tzinfo=ZoneInfo(timezone))
-        self.scene = Scene(timezone, round(start.timestamp() * 1000))
+        self.scene = Scene(timezone, round(start.timestamp() * 1000), self._rng.choice(THEMES))
         self.world = OnCallWorld(random.Random(f"delays {seed}"), self.scene)
         self.manual = Manual(self.scene)
         self.steps = Steps(self._rng, self.world, self.manual)

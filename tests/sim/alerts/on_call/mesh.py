@@ -20,6 +20,7 @@ from agent.spec.builtin_alerts import routed_rules
 from agent.spec.spec_file import FleetSpec
 from agent.views.registry import VIEWS
 from discovery.identity import id_text
+from tests.sim.alerts.on_call.manual import BUILTIN, CUSTOM, kind_of
 from tests.sim.alerts.on_call.scene import (
     CHECK_NAMES,
     FAILED,
@@ -96,11 +97,18 @@ class OnCallWorld(World):
         """Makes the agents load the scene's spec and contacts."""
         contacts = self.scene.contacts
         builtin = {name: 0 for name, takes_builtin in contacts.items() if takes_builtin}
-        self.rules = routed_rules(self.fleet_spec, builtin, contacts)
+        rules = routed_rules(self.fleet_spec, builtin, contacts)
+        # Evaluating the rules that can't fire would take most of the time.
+        self.rules = [
+            rule for rule in rules if rule.name in (*BUILTIN, *CUSTOM) and self._may_fire(rule.name)
+        ]
         self.capabilities = Capabilities(self.rules)
         for agent in self.senders():
             agent.reconfigure()
         self.later(self.rng.uniform(0, SPEC_LAG_S), partial(self._apply_on_hosts, self.scene.spec))
+
+    def _may_fire(self, rule_name: str) -> bool:
+        return rule_name == "host down" or self.scene.is_affected(kind_of(rule_name))
 
     def _apply_on_hosts(self, spec: Spec) -> None:
         self.spec_on_hosts = spec

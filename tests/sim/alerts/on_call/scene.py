@@ -68,6 +68,8 @@ class Silence:
 class Scene:
     timezone: str
     start_ms: int
+    kinds: tuple[str, ...]
+    """The kinds of subject that break."""
     tick: int = 0
     spec: Spec = field(default_factory=dict)
     contacts: dict[str, bool] = field(default_factory=dict)
@@ -83,6 +85,10 @@ class Scene:
         self.subjects = [Subject(kind, host, LEVELS[kind][0]) for kind in LEVELS for host in TARGETS]
         self.subjects.append(Subject("check", OUTSIDE, 0))
         self._by_key = {(each.kind, each.host): each for each in self.subjects}
+
+    def is_affected(self, kind: str) -> bool:
+        """Returns True if subjects of this kind can have a problem. A check fails with its host, and with its unit."""
+        return kind in self.kinds or (kind == "check" and not {"life", "unit"}.isdisjoint(self.kinds))
 
     def subject(self, kind: str, host: int) -> Subject:
         return self._by_key[kind, host]

@@ -21,10 +21,10 @@ SCHEDULES = ("15 22 * * *", "30 23 * * *", "30 0 * * *", "0 4 * * *")
 class SpecWriter:
     """Writes entries about a few kinds of subject, so that rules, routes and problems often meet."""
 
-    def __init__(self, rng: random.Random, scene: Scene, kinds: Sequence[str]) -> None:
+    def __init__(self, rng: random.Random, scene: Scene) -> None:
         self._rng = rng
         self._scene = scene
-        self._kinds = kinds
+        self._kinds = scene.kinds
 
     def first_spec(self) -> Spec:
         spec: Spec = {"check": [self._check(name) for name in CHECK_NAMES.values()]}

@@ -29,16 +29,6 @@ from tests.sim.alerts.on_call.scene import EVENTS, LEVELS, OUTSIDE, TARGETS, TIC
 from tests.sim.alerts.on_call.specs import SpecWriter, drop_unknown_names, spec_text
 
 CONTACTS = ("ann", "bob", "cat", INCIDENT_SERVICE)
-THEMES = (
-    *[("disk",)] * 3,
-    *[("check",), ("unit",), ("unit", "check")] * 2,
-    ("life", "check"),
-    ("life", "check", "unit"),
-    ("life", "disk", "boot"),
-    ("drive", "gap", "oom"),
-    tuple(LEVELS),
-)
-"""The kinds of subject that break in one history."""
 EVENTS_APART = 13
 """Ticks between two events of a kind on one host. A repetition within an hour isn't sent."""
 PLANNED_GRACE_S = 36.0
@@ -54,8 +44,8 @@ class Steps:
         self._world = world
         self._scene = world.scene
         self._manual = manual
-        self._kinds = rng.choice(THEMES)
-        self._writer = SpecWriter(rng, self._scene, self._kinds)
+        self._kinds = self._scene.kinds
+        self._writer = SpecWriter(rng, self._scene)
         self._specs: list[Spec] = []
         self._texts: dict[str, bytes] = {}
         self.faults: list[str] = []
