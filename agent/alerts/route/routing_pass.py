@@ -121,8 +121,11 @@ class RoutingPass:
         if isinstance(decision, str):
             return True
         is_unconfirmed = decision == holds.SPEC_CHANGED or self._tracker.is_host_forgotten(alert)
+        is_handled = alert.quiet or alert.id in self._tracker.state.acks
+        if is_unconfirmed or is_handled:
+            return False
         timetable = self._router.timetable(alert)
-        return not is_unconfirmed and (timetable is None or not timetable.only_escalates_to(receiver))
+        return timetable is None or not timetable.only_escalates_to(receiver)
 
     # --- per alert
 

@@ -112,6 +112,10 @@ class Incident:
     routes: dict[str, list[Table]] = field(default_factory=dict)
     addressed: set[str] = field(default_factory=set)
     """The contacts whose alert this was at some time before it ended."""
+    owed: set[str] = field(default_factory=set)
+    """Those of them that no silence, ack or `after` kept from the alert at some time. Only they get it once it is over."""
+    released: set[str] = field(default_factory=set)
+    """The contacts that had left the rule when the alert ended, or since."""
     waiting: set[str] = field(default_factory=set)
     """The contacts that only their hours or an outage kept from the alert in its last tick."""
     allowed: set[str] = field(default_factory=set)
@@ -126,6 +130,10 @@ class Incident:
 
     def __str__(self) -> str:
         return f"{self.rule['name']} on n{self.subject.host} from tick {self.began}"
+
+
+def _only_escalate(routes: list[Table]) -> bool:
+    return all("after" in route for route in routes)
 
 
 def kind_of(rule_name: str) -> str:
@@ -204,9 +212,16 @@ class Manual:
             if self._is_current(incident):
                 self._update_firing(incident)
                 self._update_muting(incident, is_after_step)
-            incident.allowed.update(
-                contact for contact in incident.routes if self._is_allowed(incident, contact)
-            )
+            incident.allowed.update(each for each in incident.routes if self._is_allowed(incident, each))
+            if self._is_current(incident):
+                self._note_owed(incident)
+            else:
+                incident.released.update(incident.first_told.keys() - incident.routes.keys())
+
+    def _note_owed(self, incident: Incident) -> None:
+        incident.owed.update(incident.allowed)
+        if not incident.is_muted and not incident.is_acked:
+            incident.owed.update(to for to, routes in incident.routes.items() if not _only_escalate(routes))
 
     def _is_current(self, incident: Incident) -> bool:
         """Returns True while an incident lasts. An event lasts until it is sent."""
@@ -337,7 +352,7 @@ class Manual:
             return contact in incident.addressed
         routes = self._open_routes(incident, contact)
         if not self._is_current(incident):
-            return bool(routes) and contact in incident.addressed  # a summary, or a delivery that had failed
+            return bool(routes) and contact in incident.owed  # a summary, or a delivery that had failed
         has_worsened = incident.worsened > incident.may_have_fired
         if incident.is_muted or (incident.is_acked and not has_worsened):
             return False
@@ -418,14 +433,10 @@ class Manual:
         if incident.is_muted or (incident.was_hidden and not self._is_check_of_dead_host(incident)):
             return ""
         is_told = contact in incident.first_told
-        if (
-            not is_told
-            and not incident.is_acked
-            and any("after" not in each for each in incident.routes[contact])
-        ):
+        if not is_told and not incident.is_acked and not _only_escalate(incident.routes[contact]):
             incident.waiting.add(contact)
         routes = self._open_routes(incident, contact) if self._works(contact) else []
-        is_due = any("after" not in route for route in routes)
+        is_due = not _only_escalate(routes)
         if is_told:
             return self._missing_follow_up(incident, contact) if is_due else ""
         if incident.is_acked or self._is_covered(incident, contact):
@@ -448,7 +459,7 @@ class Manual:
     def _missing_end(self, incident: Incident, contact: str) -> str:
         """Checks the resolution, or the summary for a contact that has missed the alert."""
         scene = self.scene
-        if incident.is_event or incident.was_hidden or contact in incident.resolved:
+        if incident.is_event or incident.was_hidden or contact in incident.resolved | incident.released:
             return ""
         if incident.rule["name"] not in self._rules or self._is_forgotten(incident.subject):
             return ""
@@ -493,10 +504,9 @@ class Manual:
 
     def _is_covered(self, incident: Incident, contact: str) -> bool:
         """Returns True if the contact has heard of the problem as it is now, through an alert that is as severe."""
-        since = max(incident.worsened, 0)
-        since = min(
-            max(since, incident.began), max(incident.subject.since_tick, self._stage_changed(incident))
-        )
+        since = min(incident.began, incident.subject.since_tick)
+        if incident.worsened > incident.began:
+            since = incident.worsened
         for other, is_death in self._with_same_cause(incident):
             is_as_severe = self.severity(other) == "critical" or self.severity(incident) == "warning"
             is_same_subject = other.subject is incident.subject
@@ -504,9 +514,6 @@ class Manual:
             if has_heard and (is_death or is_as_severe):
                 return True
         return False
-
-    def _stage_changed(self, incident: Incident) -> int:
-        return incident.worsened if incident.worsened > incident.began else -1000
 
     def _follows_other(self, incident: Incident, contact: str) -> bool:
         """Returns True if another alert was sent instead, whose ack or silence also stops this alert's escalation.
