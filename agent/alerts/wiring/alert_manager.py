@@ -37,6 +37,8 @@ from agent.core.api.doctor import DoctorCheck
 from agent.core.api.lists import Row
 from agent.core.api.watch import AckedAlert, ActiveSilence
 from agent.core.lists.contacts import AlertGap
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.jobs import JOBS
 from agent.core.ops.secret_args import ReportTimes
 from agent.core.restrictions import Effect, refusal_reason
 from agent.core.rights import ADMIN
@@ -500,7 +502,7 @@ class AlertManager:
     def acked(self) -> list[AckedAlert]:
         """Returns the alerts that fire and that an operator has acked, with their name and reason, for consoles."""
         return [
-            AckedAlert(name=alert.name, subject=alert.subject, by=ack.by, reason=ack.reason)
+            AckedAlert(name=alert.name, subject=self._public_subject(alert), by=ack.by, reason=ack.reason)
             for alert in self.known_alerts.all_firing()
             if alert.name in self.spec and (ack := self._acked.get(alert.id)) is not None
         ][:ACKED_SHOWN]
@@ -525,7 +527,19 @@ class AlertManager:
         alert = self.known_alerts.alerts.get(alert_id)
         if alert is None or not alert.is_firing or alert.name not in self.spec:
             return ""
-        return f"{alert.name}: {alert.subject}"
+        return f"{alert.name}: {self._public_subject(alert)}"
+
+    def may_quote(self, name: str, alert: Alert | None) -> bool:
+        """Returns True if an alert's text may quote a command or its output, as alerts about jobs and failures can."""
+        rule = self.spec.get(name)
+        has_quoting_view = rule is None or rule.when.split()[:1] in ([JOBS.name], [FAILURES.name])
+        return has_quoting_view and not (alert and alert.state)
+
+    def _public_subject(self, alert: Alert) -> str:
+        """Returns a subject that every role may read."""
+        if not self.may_quote(alert.name, alert):
+            return alert.subject
+        return alert.title or alert.node or self._context.mesh
 
     def failures(self) -> dict[str, str]:
         """Returns the failing receivers and their errors as text, by the id of each undelivered alert."""

@@ -32,8 +32,6 @@ from agent.core.api.watch import WATCH, WatchFrame, WatchRequest
 from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.contacts import GAP
 from agent.core.lists.decode_row import decode_row
-from agent.core.lists.failures import FAILURES
-from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.rights import MEMBER
@@ -221,7 +219,7 @@ class AlertMethods:
 
         rule = self._alerts.spec.get(listed.name)
         alert = self._alerts.known_alerts.alerts.get(listed.id)
-        quotes = self._quotes(listed)
+        quotes = self._alerts.may_quote(listed.name, alert)
         if alert is not None and (alert.title or not quotes):
             title = alert_title(alert)
         else:  # Pending alerts and records of 0.3.0 have no title, and their subject may be a command line.
@@ -235,13 +233,6 @@ class AlertMethods:
             "title": title,
             "severity": severity,
         }
-
-    def _quotes(self, listed: ListedAlert) -> bool:
-        """Returns True if the alert's text may quote a command or its output, as alerts about jobs and failures can."""
-        rule = self._alerts.spec.get(listed.name)
-        alert = self._alerts.known_alerts.alerts.get(listed.id)
-        may_quote = rule is None or rule.when.split()[:1] in ([JOBS.name], [FAILURES.name])
-        return may_quote and not (alert and alert.state)
 
     async def alerts(self, query: Query) -> Listing[ListedAlert]:
         """Returns the alerts of the mesh in the query, or else of all visible meshes that grant access.

@@ -76,7 +76,9 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     operator: Annotated[str | None, Doc("who has acked or silenced it; null: no operator")] = None
     operator_ms: Annotated[int | None, Doc("time since the ack or silence")] = None
     note: Annotated[str | None, Doc("the operator's comment")] = None
-    silence: Annotated[str | None, Doc("the filter of the silence that mutes it; null: none")] = None
+    silence: Annotated[
+        str | None, Doc("the filter of the silence that mutes it; null: none", "operate", _quotes)
+    ] = None
     until_ms: Annotated[int | None, Doc("end of that silence", kind="time")] = None
     title: Annotated[str | None, Doc("the title of its notification")] = None
     builtin: Annotated[bool, Doc("true for a built-in alert, even if the spec changes it")] = False

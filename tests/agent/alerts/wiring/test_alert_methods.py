@@ -12,6 +12,7 @@ from agent.alerts.records.alert_record import Alert
 from agent.alerts.silence.alert_silence import alert_locator
 from agent.alerts.wiring.alert_methods import AlertMethods, alert_row, with_operator
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
+from agent.core.lists.alerts import ALERTS
 from agent.core.lists.listing import Query
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Responses
@@ -249,6 +250,21 @@ async def test_title_hides_a_subject_that_may_be_a_command(cluster, fields, quot
     host.alerts.known_alerts.put(replace(ALERT, over_ms=5, **fields))
     [row] = (await host.methods.own_alerts(MEMBER_LINK, {"mesh": True}))["rows"]
     assert (row["quotes"], row["title"], row["builtin"]) == (quotes, title, False)
+
+
+@virtual_time
+async def test_ack_and_silence_hide_a_subject_that_may_be_a_command(cluster):
+    host = Host(cluster, 1)
+    cluster.hosts.append(host)
+    cluster.apply(rule("crash", "failures"))
+    alert = replace(ALERT, name="crash")
+    host.alerts.known_alerts.put(alert)
+    host.alerts.admin_changed(AdminState(acks={alert.id: Acked("ann", 0)}))
+    locator = alert_locator(alert.id, alert.name, alert.subject)
+    assert [each["subject"] for each in host.alerts.acked()] == ["n1"]
+    assert host.alerts._silence_label(locator) == "crash: n1"
+    [row] = ALERTS.for_role([{"id": alert.id, "quotes": True, "silence": locator}], "observe")
+    assert row["silence"] is None
 
 
 @virtual_time
