@@ -358,8 +358,10 @@ class Deduplicator:
             is_due = any(
                 notice.alert.id == other.id and notice.receiver.target == receiver.target for notice in due
             )
-            # -1 means that the receiver was never notified, and 0 that the alert has never worsened.
-            is_sent = (other.notified or {}).get(name_of(receiver), -1) >= (other.worse_ms or 0)
+            # `other` may have reached the same level in an earlier occurrence, and has then reported nothing now.
+            needed_ms = max(other.worse_ms or 0, (alert.worse_ms or 0) - RULES_APART_MS)
+            notified_ms = self._router.notified_ms(other, receiver)
+            is_sent = notified_ms is not None and notified_ms >= needed_ms
             if is_due or is_sent:
                 return True
         return False

@@ -290,7 +290,10 @@ class RoutingPass:
             if each.id in self._tracker.state.acks:
                 return None, f"{subject} is acknowledged"
             if self._tracker.mutes.is_muted(each, self._now):
-                return None, f"{subject} is muted"
+                return (
+                    None,
+                    f"{subject} is muted ({self._tracker.mutes.hold_of(each, self._now).explanation})",
+                )
         # A record that is still `quiet` was unmuted in this very pass.
         return max(self._now.ms if each.quiet else each.unmuted_since_ms for each in related), ""
 

@@ -76,6 +76,17 @@ def test_disk_that_is_full_again_pages_although_its_early_alert_never_resolved()
     assert mesh.titles(70) == [f"a: {FULL}"]
 
 
+def test_worsening_is_sent_although_another_alert_had_reached_that_level_earlier():
+    mesh = routed(rule("early", "disks used>75"), contacts="a")
+    for percent in (100, 80, 92):
+        mesh.now_s += 3600
+        fill(mesh, percent)
+        mesh.titles(70)
+    mesh.now_s += 3600
+    fill(mesh, 100)
+    assert mesh.titles() == [f"a: worse: {FULL}"]
+
+
 @pytest.mark.parametrize(
     ("matchers", "titles"), [({}, []), ({"checks": ["shop"]}, ["b: check failed: shop"])]
 )

@@ -58,7 +58,7 @@ class History:
 
     def _ticks(self) -> Iterator[list[str]]:
         yield self._tick(self.steps.set_up)
-        for step in [self.steps.take_one] * STEPS + [self.steps.repair_all]:
+        for step in [self.steps.take_one] * STEPS + [self.steps.repair_subjects, self.steps.tidy_up]:
             for _ in range(self._rng.choice(GAPS) - 1):
                 yield self._tick()
             yield self._tick(step)

@@ -94,6 +94,8 @@ class Incident:
     rule: Table
     subject: Subject
     began: int
+    state_began: int
+    """The subject's last change before the incident, which is earlier if the rule is new."""
     counted_from: int
     """The latest tick from which a sender may have counted the rule's `for`."""
     ended: int | None = None
@@ -164,7 +166,9 @@ class Manual:
             for subject in scene.subjects:
                 is_new = subject.kind == condition.kind and (name, subject) not in self._open
                 if is_new and self._may_begin(subject) and condition.holds(scene, subject):
-                    self._open[name, subject] = Incident(rule, subject, scene.tick, scene.tick)
+                    self._open[name, subject] = Incident(
+                        rule, subject, scene.tick, subject.since_tick, scene.tick
+                    )
                     self.incidents.append(self._open[name, subject])
         for incident in self.incidents:
             incident.routes = self._routes_by_contact(incident)
@@ -504,7 +508,7 @@ class Manual:
 
     def _is_covered(self, incident: Incident, contact: str) -> bool:
         """Returns True if the contact has heard of the problem as it is now, through an alert that is as severe."""
-        since = min(incident.began, incident.subject.since_tick)
+        since = incident.state_began
         if incident.worsened > incident.began:
             since = incident.worsened
         for other, is_death in self._with_same_cause(incident):

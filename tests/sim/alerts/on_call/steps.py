@@ -129,17 +129,21 @@ class Steps:
             event.level = 0
         return bool(events)
 
-    def repair_all(self) -> str:
+    def repair_subjects(self) -> str:
         scene = self._scene
-        for host in TARGETS:
-            self._set_planned(host, is_planned=False)
         for subject in scene.subjects:
             is_gone = subject.host != OUTSIDE and scene.machines[subject.host].is_forgotten
             if subject.level != LEVELS[subject.kind][0] and not is_gone:
                 self._set_level(subject, LEVELS[subject.kind][0])
-        spec = copy.deepcopy(scene.spec)
-        drop_unknown_names(spec, list(scene.contacts), ["route", "alert"])
-        return "all is repaired" + (f"; {self._apply(spec)}" if spec != scene.spec else "")
+        return "all is repaired"
+
+    def tidy_up(self) -> str:
+        """Ends all planned work, and takes the removed contacts out of the spec."""
+        for host in TARGETS:
+            self._set_planned(host, is_planned=False)
+        spec = copy.deepcopy(self._scene.spec)
+        drop_unknown_names(spec, list(self._scene.contacts), ["route", "alert"])
+        return "all work ends" if spec == self._scene.spec else self._apply(spec)
 
     def _break_receiver(self) -> str:
         scene, world = self._scene, self._world
