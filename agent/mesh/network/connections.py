@@ -175,8 +175,9 @@ class ConnectionPool:
         self, member: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Calls a member when no user waits for the answer, see `_queued_link`. `timeout_s` starts when the link is
-        open."""
-        return await self.call_over(member.id, await self._queued_link(member), method, request, timeout_s)
+        open, and is `stretched`: after a timeout the next call would need a new login."""
+        link = await self._queued_link(member)
+        return await self.call_over(member.id, link, method, request, self.stretched(timeout_s))
 
     async def call_over(
         self,
