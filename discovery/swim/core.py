@@ -456,6 +456,7 @@ class Swim:
             "meet": lambda node, at: prober.probe_newcomer(node),
             "relay": lambda node, at: prober.send_nack(node),
             "suspect": lambda node, at: detector.start_final_probe(node),
+            "review": lambda node, at: detector.review_timeouts(),
             "look": prober.ensure_probe,
             "again": prober.ensure_probe,
             "doubt": lambda node, at: (

@@ -28,6 +28,7 @@ from discovery.member import (
 from discovery.swim import effects as fx
 from discovery.swim.broadcasts import Broadcasts
 from discovery.swim.delegate import AgingNote, Delegate
+from discovery.swim.false_suspicions import FalseSuspicions
 from discovery.swim.precedence import RecordAction, Tombstone, is_dialable, record_action, same_host
 from discovery.swim.swim_config import SwimConfig, retransmit_limit
 from discovery.swim.timers import Timers
@@ -41,6 +42,8 @@ _CACHE_MIN = 16
 and tombstones if that is more. A record is about 1 KiB."""
 _MIN_MEMBERS_FOR_MEAN = 5
 """With fewer members than this, the mean round trip says nothing about this host."""
+_FALSE_SUSPICIONS_MIN = 3
+"""Number of recent false suspicions from which the pool counts as overloaded."""
 _RECORD_KEY = Pack(">QQQ")
 _NO_ADDRS: set[Addr] = set()
 """The empty set shared by all contacts without a connect request; `FailureDetector.request_connects` replaces it."""
@@ -50,7 +53,7 @@ class Contact(msgspec.Struct):
     """Connection state between this node and one member, beyond the member's row."""
 
     proven_addrs: dict[Addr, float] = msgspec.field(default_factory=dict)
-    """Addresses at which this incarnation answered this node, with the time of the last answer."""
+    """Addresses at which this process answered this node, with the time of the last answer."""
     ping_source: Addr | None = None
     """Source address of the member's last ping. It proves nothing, but behind NAT it may be the only way back."""
     probe_nonce: int | None = None
@@ -126,6 +129,7 @@ class MemberTable:
         self.awareness = 0
         self.mean_rtt_s = 0.0
         """Moving average of round trips to all members. On an overloaded host it is long for every member."""
+        self.false_suspicions = FalseSuspicions()
         self.is_calm = False
         """True while the caller watches the hosts of the sentinels, so that few probes are needed."""
         self.synced = False
@@ -163,10 +167,17 @@ class MemberTable:
         return seconds * max(self.awareness + 1, self.slowness_factor())
 
     def slowness_factor(self) -> float:
-        """Returns the factor by which timeouts grow while all members answer slowly; 1 otherwise."""
-        if not self.slow:
+        """Returns the factor by which timeouts grow while all members answer slowly, or several were wrongly
+        suspected; 1 otherwise."""
+        if len(self.ring) < _MIN_MEMBERS_FOR_MEAN:
             return 1.0
-        return min(1 + 4 * self.mean_rtt_s / self.config.probe_timeout_s, float(self.config.awareness_max))
+        factor = 1.0
+        if self.mean_rtt_s > self.config.probe_timeout_s / 2:
+            factor += 4 * self.mean_rtt_s / self.config.probe_timeout_s
+        false_suspicions = self.false_suspicions.count(self.now)
+        if false_suspicions >= _FALSE_SUSPICIONS_MIN:
+            factor = max(factor, false_suspicions)
+        return min(factor, self.config.awareness_max)
 
     def probe_timeout(self) -> float:
         """Returns the timeout of a direct probe in seconds: from the configuration, this node's health, and recent
@@ -178,9 +189,9 @@ class MemberTable:
 
     @property
     def slow(self) -> bool:
-        """True if all members answer slowly, not just one: this host is overloaded, or far from every other. More
-        probes would make it worse."""
-        return len(self.ring) >= _MIN_MEMBERS_FOR_MEAN and self.mean_rtt_s > self.config.probe_timeout_s / 2
+        """True if many members answer slowly, not just one: this host or the pool is overloaded, or this host is far
+        from every other. More probes would make it worse."""
+        return self.slowness_factor() > 1
 
     def add_rtt(self, rtt_s: float) -> None:
         """Adds a measured round trip to the moving average."""
@@ -224,9 +235,10 @@ class MemberTable:
         elif addr is not None:
             self.send(addr, parts)
 
-    def ping_over_link(self, node: int, parts: list[bytes]) -> None:
-        """Sends messages to a member over a link, for an answer where a firewall drops only datagrams."""
-        self.effects.append(fx.SendOverLink(node, self._with_broadcasts(parts), True))
+    def ping_over_link(self, node: int, parts: list[bytes], *, dial: bool = True) -> None:
+        """Sends messages to a member over a link, for an answer where a firewall drops only datagrams. Without
+        `dial`, only an open link is used."""
+        self.effects.append(fx.SendOverLink(node, self._with_broadcasts(parts), dial))
 
     def _with_broadcasts(self, parts: list[bytes]) -> bytes:
         """Returns one message body of these parts, with as many broadcasts as fit."""
@@ -398,6 +410,8 @@ class MemberTable:
             return
         old = held.state
         reborn = record.incarnation > held.record.incarnation
+        # Only a refutation has version 0, so the process is the one that answered before.
+        is_same_process = record.version == 0 and old is not State.DEAD and record.addrs == held.record.addrs
         if old is not State.DEAD:
             self.hash ^= self._record_hash(held.record)
         self._unindex_addrs(held)
@@ -415,7 +429,8 @@ class MemberTable:
             self._index_addrs(held)
         if reborn:
             contact = self.contacts[node]
-            contact.proven_addrs.clear()
+            if not is_same_process:
+                contact.proven_addrs.clear()
             contact.accusation_stamp = 0
             contact.all_refused_at = -inf
             contact.connect_pending.clear()

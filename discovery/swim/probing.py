@@ -28,6 +28,8 @@ _UDP_RETRY_S = 10.0
 _PROBES_AT_ONCE_MAX = 4
 _MEMBERS_FOR_ANOTHER_PROBE = 6
 """Number of members for each further probe that is sent at the same time. A small pool has too few for several."""
+_INTERVAL_STRETCH_MAX = 3.0
+"""Greatest factor by which routine probes become rarer. Only their answers show that an overload is over."""
 NONCE_BITS = 61
 ATTEMPT_BITS = 2
 """Low bits of a nonce. They tell which ping of a probe an ack answers, so that the round trip is measured for that
@@ -96,7 +98,8 @@ class Prober:
             self._probe_calmly()
             return
         count = min(_PROBES_AT_ONCE_MAX, 1 + len(view.ring) // _MEMBERS_FOR_ANOTHER_PROBE)
-        interval_s = count * view.scale_timeout(view.config.probe_interval_s)
+        stretch = min(view.scale_timeout(1.0), _INTERVAL_STRETCH_MAX)
+        interval_s = count * stretch * view.config.probe_interval_s
         view.timers.set("tick", max(due, view.now - 0.1) + interval_s)
         for _ in range(count):
             self._probe_one()
@@ -220,6 +223,10 @@ class Prober:
             else:
                 self._on_probe_failed(probe, member)
             return
+        if probe.stage == 1 and self.detector.is_left_to_others(probe.target):
+            probe.stage = 2  # no helpers and no login: the examiners have tried both
+            view.timers.set(("probe", nonce), max(view.now, probe.ends_at))
+            return
         timeout = view.probe_timeout()
         probe.stage += 1
         probe.addrs += [addr for addr in view.addrs_of(member) if addr not in probe.addrs]
@@ -242,7 +249,7 @@ class Prober:
         if self.view.contacts[probe.target].link_answer_at >= probe.sent_at:
             self._count_udp_miss(member)
             return
-        if probe.routine:
+        if probe.routine and not self.detector.is_left_to_others(probe.target):
             missing = len(probe.helpers) - len(probe.nacks)
             self.view.adjust_awareness(missing if probe.helpers else 1)
         self.detector.on_probe_failed(member, probe.sent_at)

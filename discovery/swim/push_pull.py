@@ -45,9 +45,10 @@ class StateSync:
         ) * view.config.push_pull_interval_s
         view.timers.set("push_pull", view.now + interval_s * (0.9 + view.rng.random() / 5))
         linked = [node for node in view.ring if view.contacts[node].link_answer_at > view.now - _LINK_OPEN_S]
-        if view.is_calm:
+        avoids_logins = view.is_calm or view.slow
+        if avoids_logins:
             linked = list(view.sentinels)
-        nodes = linked if linked and (view.is_calm or view.rng.random() < _LINKED_SHARE) else view.ring
+        nodes = linked if linked and (avoids_logins or view.rng.random() < _LINKED_SHARE) else view.ring
         if nodes:
             view.effects.append(fx.PushPull(view.rng.choice(nodes)))
 
@@ -66,6 +67,9 @@ class StateSync:
             return
         self._compared_at = view.now
         self._spacing_s = min(self._spacing_s * 2, view.config.push_pull_interval_s)
+        if view.slow and view.sentinels:
+            # In an overloaded pool most views differ, because gossip is late. A login would add to the load.
+            node = view.rng.choice(view.sentinels)
         view.effects.append(fx.PushPull(node))
 
     def request(self) -> bytes:

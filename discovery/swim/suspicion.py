@@ -35,11 +35,10 @@ _DATAGRAM_ANSWER_S = 0.15
 if a datagram is refused too."""
 _VERDICT_DELAY_S = 0.01
 """Extra delay of a verdict after the end of the probe that decides."""
-_LINK_PINGS_PER_S = 20.0
-"""Most links per second that one suspected member should get from the whole pool."""
-_EARLY_CHECKERS = 8.0
-"""Number of members that check a suspicion at once, of all that hear of it; they may confirm it. The others check
-before their own verdict."""
+_EXAMINERS = 8.0
+"""Mean number of members that examine a suspect, besides its accusers: they probe it at once, ask other members to
+probe it, and open a link to it. The others only ping it before their own verdict. If all members examined a suspect
+that is only busy, their logins would keep it from refuting."""
 _MAX_INCARNATION_STEP = 65_536
 """Greatest step by which another's claim raises this node's incarnation. A record signed by this node may raise it by
 any step."""
@@ -62,11 +61,13 @@ class Suspicion(msgspec.Struct):
     open_here: bool = False
     final_probe_at: float = inf
     """Time of the probe that decides; infinity before it is sent."""
-    link_ping_share: float = 0.0
-    """Random share (0 to 1) of the members that ask the suspect over a link before this node does."""
+    is_examiner: bool = False
+    """True if this node has accused the suspect, or is in the random sample of `_EXAMINERS`."""
     link_ping_at: float = -inf
     """Time of the request over a link. A verdict of silence waits for its answer."""
     expires: float = inf
+    slowness: float = 1.0
+    """Factor by which the timeout in `expires` is stretched."""
 
 
 class FailureDetector:
@@ -107,8 +108,10 @@ class FailureDetector:
             and len(suspicion.accusations) <= self.view.config.confirmations
         ):
             self._accuse(member, suspicion, [])
-            if not self.view.slow:  # a new link is much work, so it waits for its turn
-                self.ping_over_link(member.id)
+            if not suspicion.is_examiner:
+                suspicion.is_examiner = True
+                suspicion.link_ping_at = -inf  # an earlier request opened no link
+            self.ping_over_link(member.id)
         if self._conclude_exited(member, suspicion):
             return
         if (
@@ -142,9 +145,8 @@ class FailureDetector:
         least one probe interval ago."""
         view = self.view
         started = view.now - view.config.probe_interval_s if probed else view.now
-        suspicion = Suspicion(
-            member.id, member.record.incarnation, started, link_ping_share=view.rng.random()
-        )
+        is_examiner = view.rng.random() * view.n < _EXAMINERS
+        suspicion = Suspicion(member.id, member.record.incarnation, started, is_examiner=is_examiner)
         self.suspicions[member.id] = suspicion
         if view.is_calm:  # this node has seldom asked, but the member before it would have doubted it earlier
             config = view.config
@@ -152,21 +154,32 @@ class FailureDetector:
         member.suspect_since = view.now
         view.emit_changed(member)
         self._update_timeout(member, suspicion)
+        view.timers.set_sooner("review", view.now + view.config.probe_interval_s)
         return suspicion
+
+    def review_timeouts(self) -> None:
+        """Stretches the timeouts of open suspicions when an overload begins, and shortens them when it ends."""
+        view = self.view
+        slowness = view.slowness_factor()
+        for suspicion in self.suspicions.values():
+            if suspicion.slowness != slowness:
+                self._update_timeout(view.members[suspicion.target], suspicion)
+        if self.suspicions:
+            view.timers.set("review", view.now + view.config.probe_interval_s)
 
     def _update_timeout(self, member: Member, suspicion: Suspicion) -> None:
         """Sets the timers again, from the present number of confirmations. The probe that decides is sent one probe
         interval before the timeout."""
         view = self.view
         confirmed = min(max(0, len(suspicion.accusations) - 1), view.config.confirmations)
-        suspicion.expires = suspicion.started + view.slowness_factor() * suspicion_timeout_s(
-            view.n, confirmed, view.config
-        )
+        suspicion.slowness = view.slowness_factor()
+        timeout_s = suspicion.slowness * suspicion_timeout_s(view.n, confirmed, view.config)
+        suspicion.expires = suspicion.started + timeout_s
         if suspicion.link_ping_at == -inf:
-            turn_s = view.config.probe_interval_s + suspicion.link_ping_share * view.n / _LINK_PINGS_PER_S
-            turn_at = suspicion.started + view.slowness_factor() * turn_s
-            at = min(suspicion.expires - view.config.link_patience_s, turn_at)
-            view.timers.set_sooner(("ask", member.id), max(view.now, at))
+            # As late as possible, because most suspects refute before; but no confirmation may have to wait for it.
+            shortest_s = suspicion_timeout_s(view.n, view.config.confirmations, view.config)
+            at = suspicion.started + suspicion.slowness * (shortest_s - view.config.link_patience_s)
+            view.timers.set(("ask", member.id), max(view.now, at))
         if suspicion.final_probe_at == inf:
             at = max(view.now, suspicion.expires - view.scale_timeout(view.config.probe_interval_s))
             view.timers.set(("suspect", member.id), at)
@@ -181,7 +194,12 @@ class FailureDetector:
         suspicion = self.suspicions.get(node)
         if suspicion is not None and suspicion.link_ping_at == -inf:
             suspicion.link_ping_at = self.view.now
-            self.view.ping_over_link(node, self.encode_accusation(node))
+            self.view.ping_over_link(node, self.encode_accusation(node), dial=suspicion.is_examiner)
+
+    def is_left_to_others(self, node: int) -> bool:
+        """Returns True if the member is suspected, and other members than this node examine it."""
+        suspicion = self.suspicions.get(node)
+        return suspicion is not None and not suspicion.is_examiner
 
     def _silence_verdict_at(self, suspicion: Suspicion) -> float:
         """Returns the earliest time of a verdict of silence: after the suspicion timeout, and after the time for an
@@ -260,8 +278,12 @@ class FailureDetector:
     def _clear_suspicion(self, node: int) -> Suspicion | None:
         """Ends the suspicion of a live member, and stops broadcasting its accusations."""
         suspicion = self._close_suspicion(node)
-        for accuser in suspicion.accusations if suspicion else ():
+        if suspicion is None:
+            return None
+        for accuser in suspicion.accusations:
             self.view.broadcasts.drop(("accuse", node, accuser))
+        if suspicion.refusal_at == -inf:  # else the process had exited, and has restarted
+            self.view.false_suspicions.add(node, suspicion.accusations, self.view.now)
         return suspicion
 
     # accusations of others
@@ -331,7 +353,7 @@ class FailureDetector:
             suspicion.accusations[accusation.accuser] = accusation
         self._update_timeout(member, suspicion)
         if not accusation.refused:
-            if view.rng.random() * view.n < _EARLY_CHECKERS:
+            if suspicion.is_examiner:
                 wait = view.rng.random() * min(view.config.probe_interval_s, 0.002 * view.n)
                 view.timers.set_sooner(("look", member.id), now + wait)
             return
@@ -369,8 +391,8 @@ class FailureDetector:
         suspicion = self.suspicions.get(retraction.target)
         held = suspicion.accusations.get(retraction.accuser) if suspicion else None
         if suspicion is not None and held is not None and held.stamp <= retraction.stamp:
-            del suspicion.accusations[retraction.accuser]
-            if suspicion.accusations:
+            if len(suspicion.accusations) > 1:
+                del suspicion.accusations[retraction.accuser]
                 self._update_timeout(member, suspicion)
             else:
                 self._end_suspicion(member)
