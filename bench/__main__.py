@@ -29,6 +29,7 @@ SUBJECTS = (
     "pool",
     "crowd",
     "growth",
+    "overload",
     "table",
     "artifacts",
     "meshes",

@@ -157,7 +157,10 @@ class Fleet:
     def boot(self, count: int) -> list[Agent]:
         """Starts that many agents and waits until all see each other."""
         names = [f"n{k:02d}" for k in range(count)]
-        for name in names:
+        first = self.start(names[0])
+        # After a change of the code the first agent writes the code archive. Without this wait, all agents would.
+        self.wait(lambda: "ready" in first.firsts, f"{first.name} isn't ready", 60)
+        for name in names[1:]:
             self.start(name)
             time.sleep(STAGGER_S)
         self.settled(60 + 5 * count)

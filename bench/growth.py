@@ -55,7 +55,7 @@ def real(hangar: Hangar, sizes: Sequence[int]) -> Iterator[Figure]:
             fleet = hangar.empty()
             fleet.env |= apt.env
             fleet.boot(size)
-            _give_checks(fleet.home, size, site, receiver)
+            give_checks(fleet.home, size, site, receiver)
             wait_until_calm()
             _wait_for_packages(fleet.home, size)
             time.sleep(hangar.runs(30, 10))
@@ -74,7 +74,7 @@ def simulated(hangar: Hangar) -> Iterator[Figure]:
             apt, home = StandInApt(Path(place, "apt")), Home.open(Path(place, "home"))
             apt.offer(PENDING)
             with _played(home, size, apt) as player:
-                _give_checks(home, size, site, receiver)
+                give_checks(home, size, site, receiver)
                 _wait_for_packages(home, size)
                 time.sleep(hangar.runs(20, 5))
                 window_s, before, used_s = hangar.runs(60, 10), _count(player), run_time_s(player.pid)
@@ -127,7 +127,7 @@ def _count(player: subprocess.Popen[bytes]) -> int:
     return int(player.stdout.readline())
 
 
-def _give_checks(home: Home, size: int, site: WebSite, receiver: AlertReceiver) -> None:
+def give_checks(home: Home, size: int, site: WebSite, receiver: AlertReceiver) -> None:
     """Gives the mesh a contact, and a check for each of its future hosts."""
     spec = Path(str(home.root), "spec.toml")
     spec.write_text("".join(f'[[check]]\nname = "site-{n}"\nurl = "{site.url}/{n}"\n' for n in range(size)))
