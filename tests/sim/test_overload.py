@@ -47,12 +47,16 @@ def squeeze(net: SharedCores) -> None:
     net.cores *= 10
 
 
-def assert_recovery(net: SharedCores, fault: Fault) -> None:
+def assert_idle_within_a_minute(net: SharedCores, fault: Fault) -> None:
     net.run(5)
     idle_load = net.load(5)
     fault(net)
     net.run(50)
     assert net.load(10) < 1.2 * idle_load
+
+
+def assert_recovery(net: SharedCores, fault: Fault) -> None:
+    assert_idle_within_a_minute(net, fault)
     assert not net.deaths()
     assert not any(node.swim.udp_unreachable for node in net.nodes)
 
@@ -68,7 +72,6 @@ def test_small_mesh_on_a_slow_processor_recovers_from_a_burst() -> None:
 
 FAULTS: dict[str, Fault] = {
     "burst": burst(0.3),
-    "long burst": burst(1.0),
     "freeze of 10": freeze(10, 6),
     "freeze of 30": freeze(30, 6),
     "squeeze": squeeze,
@@ -80,6 +83,14 @@ FAULTS: dict[str, Fault] = {
 @pytest.mark.parametrize("fault", FAULTS)
 def test_mesh_of_100_on_two_cores_is_idle_within_a_minute(fault: str, seed: int) -> None:
     assert_recovery(SharedCores(seed, size=100, cores=2), FAULTS[fault])
+
+
+@pytest.mark.soak
+def test_mesh_of_100_is_idle_and_complete_within_a_minute_after_a_long_burst() -> None:
+    """Agents are blocked for much longer than the suspicion timeout, so some may count as dead meanwhile."""
+    net = SharedCores(0, size=100, cores=2)
+    assert_idle_within_a_minute(net, burst(1.0))
+    assert net.all_see_all()
 
 
 @pytest.mark.slow
