@@ -22,6 +22,8 @@ WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 DESCRIPTOR_CALLS = ("fsync", "fdatasync", "write", "pwrite", "writev")
 READING_SQL = ("SELECT", "WITH", "PRAGMA cache_size", "PRAGMA query_only", "--")
 IN_MEMORY = ("/proc/", "/sys/", "/dev/", "/run/", "/memfd:")
+TEST_DISK = "/dev/shm/"
+"""`make test` keeps the agents' folders here, so it counts as a disk."""
 CALLERS_SHOWN = 4
 
 _is_gossiping = False
@@ -91,7 +93,8 @@ def _report_file(action: str, file: Any) -> None:
             return
         file = os.readlink(f"/proc/self/fd/{file}")  # noqa: PTH115
     path = os.fsdecode(file)
-    if not path.startswith(IN_MEMORY) and "__pycache__" not in path:
+    is_on_disk = path.startswith(TEST_DISK) or not path.startswith(IN_MEMORY)
+    if is_on_disk and "__pycache__" not in path:
         _report(f"{action} {path}")
 
 
