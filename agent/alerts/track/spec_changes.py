@@ -7,10 +7,12 @@ the new routes would send such an alert to contacts that it was never meant for.
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.moment import Now
-from agent.spec.spec_file import FleetSpec
+from agent.spec.builtin_alerts import BUILTIN
+from agent.spec.spec_file import CheckSpec, DaemonSpec, FleetSpec
 
 logger = logging.getLogger(__name__)
 
@@ -39,9 +41,18 @@ class SpecChanges:
 
 
 def _may_remove_subjects(old: FleetSpec, new: FleetSpec) -> bool:
-    old_conditions = {(alert.name, alert.when) for alert in old.alert if alert.when}
-    new_conditions = {(alert.name, alert.when) for alert in new.alert if alert.when}
-    has_lost_entry = not set(map(repr, (*old.check, *old.daemon))) <= set(
-        map(repr, (*new.check, *new.daemon))
-    )
-    return has_lost_entry or old.host != new.host or old_conditions != new_conditions
+    has_lost_entry = not _keeps_all(old.check, new.check) or not _keeps_all(old.daemon, new.daemon)
+    return has_lost_entry or old.host != new.host or _has_changed_condition(old, new)
+
+
+def _keeps_all(old: Sequence[CheckSpec | DaemonSpec], new: Sequence[CheckSpec | DaemonSpec]) -> bool:
+    by_name = {entry.name: entry for entry in new}
+    return all(by_name.get(entry.name) == entry for entry in old)
+
+
+def _has_changed_condition(old: FleetSpec, new: FleetSpec) -> bool:
+    """Returns True if a rule stays, but with another `when`. The alerts of a removed rule resolve at once."""
+    old_conditions = {alert.name: alert.when for alert in old.alert}
+    new_conditions = {alert.name: alert.when for alert in new.alert}
+    staying = (old_conditions.keys() & new_conditions.keys()) | BUILTIN.keys()
+    return any(old_conditions.get(name) != new_conditions.get(name) for name in staying)
