@@ -218,9 +218,8 @@ class OnCallAgent(Agent):
         leads = self.leads
         next_s = self._notify(tracker, leads) if leads or self._former else math.inf
         if tracker._worsening._since_s:
-            next_s = min(
-                next_s, now.s + 2 * POLL_S
-            )  # A worsening has no timer; an agent's next poll confirms it.
+            # A worsening has no timer. In an agent, the next poll confirms it.
+            next_s = min(next_s, now.s + 2 * POLL_S)
         self.led = leads
         is_spinning = next_s < now.s + 35 and now.s > world.stirred_s + LIVELY_S
         # Endless retries and rechecks would take most of the time, so they run only twice in a tick.
