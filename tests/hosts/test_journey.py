@@ -310,7 +310,7 @@ def test_log_pattern_is_a_command_check(user: User, operator: Operator, hosts: l
     spec = operator.output("cat fleet.toml")
     recipe = block_with('name = "shop-errors"')
     # Later steps count notifications, so this check is always in a pause.
-    settings = 'every = "2s"\ntimeout = "1m"\npause = { schedule = "* * * * *", for = "1h" }'
+    settings = 'every = "2s"\npause = { schedule = "* * * * *", for = "1h" }'
     operator.write("fleet.toml", f"{spec}\n{recipe}{settings}\n")
     user.types("qd apply fleet.toml")
     wait_until(lambda: "shop-errors" in operator.output("qd checks state:up"), "the check is up", 60)
