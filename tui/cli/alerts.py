@@ -244,7 +244,10 @@ def _meant(text: str, rows: Sequence[ListedAlert], *, or_resolved: bool = False)
 
 def _about(text: str, rows: Sequence[ListedAlert]) -> list[ListedAlert]:
     """Returns the alerts about a host, check or service that last. Those that were sent stand for the others."""
-    found = [row for row in rows if _has_subject(row, text) and row.state != "over"]
+    current = [row for row in rows if row.state != "over"]
+    found = [row for row in current if _has_subject(row, text)] or [
+        row for row in current if row.node == text
+    ]
     return [row for row in found if row.told_at_ms] or found
 
 

@@ -95,6 +95,8 @@ def _why_never_sent(alert: Alert, name: str, state: AdminState) -> str:
 
 
 def _why_no_receiver(router: Router, alert: Alert, name: str, state: AdminState) -> str:
+    if name in alert.reasons and name not in state.contacts:
+        return "it has been removed"
     reason = router.why_left_out(alert, name)
     is_spec_newer = bool(state.specs) and alert.over_ms is not None and state.specs[-1].at_ms > alert.over_ms
     return f"{reason} (in the current spec, which is newer)" if is_spec_newer else reason
