@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.alerts.collect.detail_lines import owned_lines
+from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.checks.aggregator import Now
 from agent.checks.check_node import CheckNode
 from agent.checks.heartbeat_runs import with_report
@@ -15,6 +16,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.process.home.heartbeat_spool import Report
 from agent.spec.parser import read_spec
 from discovery.identity import id_text
+from discovery.levels import LEVEL
 from tests.agent.alerts.one_sender import Mesh, rule
 
 JOBS = ("job1", "job2", "job3")
@@ -24,10 +26,11 @@ FAILED_AND_OVER = ["a: check failed: job1", "a: over: check failed: job1"]
 class Site(Mesh):
     """A mesh whose sender also aggregates the heartbeats JOBS. They report to n2."""
 
-    def __init__(self, period: str = "1d", *, rules: str = "", keys: str = "") -> None:
+    def __init__(self, period: str = "1d", *, rules: str = "", keys: str = "", on: str = "") -> None:
         super().__init__(rules, contacts="a")
         spec = "".join(
-            f'[[check]]\nname = "{name}"\nheartbeat = "{period}"\ngrace = "20s"\ntoken = "{name}"\n{keys}\n'
+            f'[[check]]\nname = "{name}"\nheartbeat = "{period}"\ngrace = "20s"\n{keys}\n'
+            + (f'on = "{on}"\n' if on else f'token = "{name}"\n')
             for name in JOBS
         )
         self.node = CheckNode(id_text(1), 0)
@@ -167,3 +170,28 @@ def test_short_failure_counts_only_on_a_host_that_the_heartbeat_selects(node: st
     site.ping("dump", 3)
     site.ping("dump")
     assert site.titles().count("a: check failed: dump") == failures
+
+
+@pytest.mark.parametrize("is_planned", [False, True])
+def test_muted_host_does_not_hide_the_failure_on_another_host(is_planned: bool) -> None:
+    site = Site(on="node=n2,n3")
+    if is_planned:
+        site.planned.add(id_text(2))
+    else:
+        silence = Silence("fleet node=n2", 2**45, "ann", site.now.ms, level=LEVEL)
+        site.tracker.set_admin_state(AdminState(silences={silence.locator: silence}))
+    site.ping("job1", 3)
+    assert site.titles() == []
+    site.ping("job1", 3, node=3)
+    assert site.titles() == ["a: check failed: job1"]
+
+
+@pytest.mark.parametrize(("is_acked", "titles"), [(False, []), (True, ["a: worse: check failed: job1"])])
+def test_failure_on_another_host_notifies_again_only_after_an_ack(is_acked: bool, titles: list[str]) -> None:
+    site = Site(on="node=n2,n3")
+    site.ping("job1", 3)
+    assert site.titles() == ["a: check failed: job1"]
+    acks = {alert.id: Acked("ann", site.now.ms) for alert in site.known_alerts.all_firing() if is_acked}
+    site.tracker.set_admin_state(AdminState(acks=acks))
+    site.ping("job1", 3, node=3)
+    assert site.titles() == titles

@@ -186,7 +186,7 @@ class RoutingPass:
         if alert.outlasts_windows and alert.owed and alert.quiet and not is_muted:
             # The wait for the end of a maintenance window doesn't count as a delayed delivery.
             alert = replace(alert, owed_ms=self._now.ms)
-        is_planned = self._tracker.mutes.is_planned(alert.name, alert.node_id)
+        is_planned = self._tracker.mutes.is_planned(alert.key, alert)
         if (alert.quiet, alert.planned) != (is_muted, is_planned):
             alert = replace(alert, quiet=is_muted, planned=is_planned)
         return alert

@@ -58,15 +58,19 @@ class AlertMutes:
         """Returns True if nobody is to be notified about this alert now."""
         return self.covers(alert.key, alert, now)
 
-    def is_planned(self, name: str, node_id: str | None) -> bool:
-        """Returns True if planned work on a node mutes its alerts of the rule `name`."""
-        matcher = self._matchers().get(name)
+    def is_planned(self, key: AlertKey, about: Alert | Problem) -> bool:
+        """Returns True if planned work mutes an alert or a match. That needs such work on each of its hosts."""
+        matcher = self._matchers().get(key[0])
         is_check = matcher is not None and matcher.view == "checks"
-        return self._muting.is_planned(node_id) or (is_check and self._muting.has_turn(node_id))
+        match = self._timers.matches.get(key)
+        return all(
+            self._muting.is_planned(node_id) or (is_check and self._muting.has_turn(node_id))
+            for node_id in (match and match.hosts) or [about.node_id]
+        )
 
     def covers(self, key: AlertKey, about: Alert | Problem, now: Now) -> bool:
         """Returns True if an alert, or a match that hasn't fired yet, is muted."""
-        if self.is_planned(key[0], about.node_id):
+        if self.is_planned(key, about):
             return True
         if self.window_of(key, about, now.ms) is not None:
             return True
@@ -121,7 +125,7 @@ class AlertMutes:
 
     def hold_of(self, alert: Alert, now: Now) -> Hold:
         """Returns the reason why a muted alert is muted."""
-        if self.is_planned(alert.name, alert.node_id):
+        if self.is_planned(alert.key, alert):
             return holds.fill_in(holds.PLANNED, alert.node)
         window = self.window_of(alert.key, alert, now.ms)
         if window is not None:
@@ -139,8 +143,11 @@ class AlertMutes:
         found = []
         for each in self._groups.rows_of(key) or [key]:
             match = self._groups.rows.get(each, about)
-            rows: dict[str, ViewRow | None] = {"fleet": self._fleet.get(match.node_id or about.node_id or "")}
-            if view is not None:
-                rows[view.view] = view.last_row(each[1]) or rows.get(view.view)
-            found.append((match.subject, rows))
+            current = self._groups.rows.get(each)
+            # One row can be about several hosts, as for a heartbeat. A silence for one of them mustn't mute the others.
+            for node_id in (current and current.hosts) or [match.node_id or about.node_id or ""]:
+                rows: dict[str, ViewRow | None] = {"fleet": self._fleet.get(node_id)}
+                if view is not None:
+                    rows[view.view] = view.last_row(each[1]) or rows.get(view.view)
+                found.append((match.subject, rows))
         return found

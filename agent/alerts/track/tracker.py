@@ -302,7 +302,9 @@ class AlertTracker:
             for a in changed
         ]
         changed += self._changed_causes(owned_rules, now)
-        return changed + self._worsening.due_changes(self.timers.matches, self.rules, owned_rules, now)
+        return changed + self._worsening.due_changes(
+            self.timers.matches, self.rules, owned_rules, self.state.acks, now
+        )
 
     def _may_persist(self, alert: Alert) -> bool:
         """Returns True if the alert's problem may persist although its row no longer matches."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.alerts.records.alert_record import LISTED_MAX, Alert, AlertKey, KnownAlerts
 from agent.alerts.records.moment import Now
 from agent.alerts.track.timers import described_by
-from agent.core.lists.problem import DEAD, Problem
+from agent.core.lists.problem import DEAD, HOST_STEP, Problem
 from agent.spec.alert_rules import AlertRule, for_ms
 
 logger = logging.getLogger(__name__)
@@ -34,6 +34,7 @@ class Worsening:
         matches: Mapping[AlertKey, Problem],
         rules: Mapping[str, AlertRule],
         owned_rules: Container[str],
+        acked: Container[str],
         now: Now,
     ) -> list[Alert]:
         """Returns updated records for the alerts that have been more severe for long enough to notify again."""
@@ -53,6 +54,10 @@ class Worsening:
             steps = sorted({*alert.steps, *match.steps})[:LISTED_MAX]
             if steps == sorted(alert.steps):
                 continue
+            if _has_only_spread(alert, steps) and not (alert.id in acked and _names_hosts(alert)):
+                # A job that fails on twenty hosts needs one notification. But an ack covers only the hosts known then.
+                changed.append(replace(alert, steps=steps))
+                continue
             self._since_s[alert.id] = previous_since_s.get(alert.id, now.s)
             if _has_lasted(alert, match, rules[alert.name], now.s - self._since_s[alert.id]):
                 logger.debug("alert %s (%s): worsened", alert.id, alert.name)
@@ -60,6 +65,16 @@ class Worsening:
                     replace(alert, **described_by(match), steps=steps, worse_ms=_worse_ms(alert, now))
                 )
         return changed
+
+
+def _has_only_spread(alert: Alert, steps: list[str]) -> bool:
+    """Returns True if all new severity markers name further hosts."""
+    return all(step.startswith(HOST_STEP) for step in set(steps).difference(alert.steps or ()))
+
+
+def _names_hosts(alert: Alert) -> bool:
+    """Returns False for a record up to 0.6.0, which doesn't say on which hosts the job has failed."""
+    return any(step.startswith(HOST_STEP) for step in alert.steps or ())
 
 
 def _has_lasted(alert: Alert, match: Problem, rule: AlertRule, observed_s: float) -> bool:

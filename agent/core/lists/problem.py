@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 from agent.core.api.lists import ListExtras, Row
 from agent.core.safe_text import clean, shorten
 
+HOST_STEP = "on "
+"""Prefix of the severity markers that name a host."""
 DEAD = "dead"
 """Root cause: a node has died."""
 CUT_OFF = "cut off"
@@ -264,6 +266,11 @@ def death(node_id: str) -> str:
     host.
     """
     return f"{DEAD} {node_id}"
+
+
+def failing_on(node_id: str) -> str:
+    """Returns the severity marker for one of the hosts on which a job is failing."""
+    return f"{HOST_STEP}{node_id}"
 
 
 def port_of(node_id: str | None, port: int) -> str:

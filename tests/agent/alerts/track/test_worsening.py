@@ -20,7 +20,7 @@ def first_change(alert, matches, for_s=300):
     worsening = Worsening(known)
     rules = {"rule": AlertRule(name="rule", when="disks", for_=for_s)}
     for second, match in enumerate(matches):
-        for changed in worsening.due_changes({alert.key: match}, rules, rules, Now(second, 1000)):
+        for changed in worsening.due_changes({alert.key: match}, rules, rules, (), Now(second, 1000)):
             return second, changed
     return None, None
 
