@@ -10,6 +10,8 @@ Each check relies on the ones before it (refusal codes in brackets):
  5. op id: the same content gets the recorded answer, other content [op_id_reused]
  6. times, by this node's clock [too_long_lived, not_yet, expired], nonce [unknown_nonce]
  7. the node's own state [in_update, leaving]
+
+The node then stores the op, which can take long, so `check_again` repeats the checks of the key, the role and the times.
 """
 
 from __future__ import annotations
@@ -63,6 +65,8 @@ class AuthorizedOp(msgspec.Struct, frozen=True):
     op: Op
     operator: Operator
     content: bytes
+    signer_key: bytes
+    peer_addr: str | None
     recorded: OpEntry | None = None
 
 
@@ -121,16 +125,14 @@ def authorize(
         raise Refused("wrong_mesh", f"the command is for mesh {asked.mesh}, this is {context.mesh}")
     if asked.target != context.target:
         raise Refused("wrong_target", f"the command is for node {asked.target}, this is {context.target}")
-    needed = VERBS[op.verb].role
-    if not role_suffices(operator.role, needed):
-        raise Refused("role", f"{op.verb} needs role {needed}, {operator.comment} has {operator.role}")
+    _check_role(op, operator)
     require_max_role("this host", context.max_role, max_role_for(op.verb), op.verb)
     content = hashlib.sha256(message).digest()
     recorded = context.recorded(op.op_id)
     if recorded is not None:
         if recorded.content != content:
             raise Refused("op_id_reused", f"command id {op.op_id} was already used for another command")
-        return AuthorizedOp(op, operator, content, recorded)
+        return AuthorizedOp(op, operator, content, signer.blob, peer_addr, recorded)
     _check_times(asked.issued_at_ms, asked.expires_at_ms, now_ms)
     if not context.nonce_known(asked.nonce):
         raise Refused(
@@ -142,7 +144,20 @@ def authorize(
         raise Refused("in_update", "the node is updating; try again when it is back")
     if context.state is State.LEAVING and op.verb != "kill":
         raise Refused("leaving", "the node is leaving")
-    return AuthorizedOp(op, operator, content)
+    return AuthorizedOp(op, operator, content, signer.blob, peer_addr)
+
+
+def check_again(authorized: AuthorizedOp, authority: Authority, now_ms: int) -> None:
+    """Raises Refused if an op has expired since `authorize` accepted it, or its key has lost the role for it."""
+    op = authorized.op
+    _check_role(op, authority.judge(authorized.signer_key, authorized.peer_addr, now_ms))
+    _check_times(op.message.issued_at_ms, op.message.expires_at_ms, now_ms)
+
+
+def _check_role(op: Op, operator: Operator) -> None:
+    needed = VERBS[op.verb].role
+    if not role_suffices(operator.role, needed):
+        raise Refused("role", f"{op.verb} needs role {needed}, {operator.comment} has {operator.role}")
 
 
 def _check_times(issued_ms: int, expires_ms: int, now_ms: int) -> None:

@@ -35,6 +35,7 @@ from agent.mesh.access.authorization import (
     AuthorizedOp,
     Signer,
     authorize,
+    check_again,
     check_signature,
     verify_sshsig,
 )
@@ -338,7 +339,8 @@ class OpProcessor:
     def _start_accept(
         self, authorized: AuthorizedOp, message: bytes, signature: str | bytes, carrier: Carrier | None
     ) -> asyncio.Task[None]:
-        """Returns the task that records a new op on disk and spends its nonce. The task raises Refused `journal_full`."""
+        """Returns the task that records a new op on disk and spends its nonce. The task raises Refused `journal_full`, and
+        as `check_again` does."""
         op_id = authorized.op.op_id
         self._accepting[op_id] = authorized
         task = asyncio.get_running_loop().create_task(
@@ -374,6 +376,14 @@ class OpProcessor:
         if entry is not None:
             raise Refused("repeated", f"command {op.op_id} was received before and runs only once")
         self._nonces.spend(op.message.nonce)
+        try:
+            check_again(authorized, self._authority, self._wall_ms())
+        except Refused as error:
+            # A stuck disk can hold an op for hours. By then nobody expects it to take effect.
+            logger.debug("operation %s %s is no longer valid after its write", op.verb, op.op_id)
+            result = self._result(op.op_id, op.verb, REFUSED, error.sentence, error.code)
+            self._journal.finish_op(op.op_id, {**result}, at_ms=self._wall_ms())
+            raise
 
     async def _apply(
         self,

@@ -11,7 +11,7 @@ from agent.core.ops.message import Op, decode_op
 from agent.mesh.access.processor import ApplyResult
 from agent.process.system.disk_threads import STALLED_AFTER_S
 from discovery.lifecycle import State
-from tests.agent.mesh.access.op_fixtures import ADMIN, NOW, OBSERVER, TARGET, Desk
+from tests.agent.mesh.access.op_fixtures import ADMIN, NOW, OBSERVER, OPERATOR, TARGET, Desk
 from tests.agent.mesh.access.op_fixtures import desk as desk
 from tests.stuck_writer import stuck_writer
 
@@ -160,5 +160,26 @@ def test_op_that_waits_for_the_disk_is_not_applied_yet_and_keeps_its_id_and_nonc
             first.cancel()
         assert (await repeated)["result"] == "done"
         assert len(desk.node.applied) == 1
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("code", ["expired", "unknown_key", "role"])
+def test_op_that_loses_its_validity_while_it_waits_for_the_disk_is_never_applied(
+    desk: Desk, code: str
+) -> None:
+    async def scenario() -> None:
+        message = desk.op("drain")
+        with stuck_writer():
+            waiting = asyncio.create_task(desk.submit(message))
+            await asyncio.sleep(10)
+            if code == "expired":
+                desk.wall += 3_600_000
+            else:
+                lines = {"unknown_key": f"{OBSERVER} viewer\n", "role": f"{OPERATOR} ops1\n"}
+                (desk.place / "authorized_operators").write_text(lines[code])
+        assert (await waiting)["code"] == code
+        assert (await desk.submit(message))["code"] == code
+        assert desk.node.applied == []
 
     asyncio.run(scenario())
