@@ -57,7 +57,7 @@ HOSTS_PACKAGES = {
 """The Debian packages of the programs that only the tests on hosts use."""
 MACHINE_PACKAGES = {"qemu-system-x86_64": "qemu-system-x86", "qemu-img": "qemu-utils", "mke2fs": "e2fsprogs"}
 """The Debian packages of the programs that only the test machine of the drills uses."""
-SOAK_PACKAGES = {"chromium": "chromium", "prometheus": "prometheus"}
+SOAK_PACKAGES = {"chromium": "chromium", "fsfreeze": "util-linux", "prometheus": "prometheus"}
 """The Debian packages of the programs that only soak tests use."""
 UNPACKAGED = {"micromamba": "install micromamba, from conda-forge"}
 """Programs that Debian doesn't have, and how to get them."""

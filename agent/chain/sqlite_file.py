@@ -112,7 +112,16 @@ class ChainFile:
             with contextlib.suppress(sqlite3.Error):
                 self.db.execute("ROLLBACK")
             raise
+        self._set_read_mark()
         return result
+
+    def _set_read_mark(self) -> None:
+        """Starts and ends a read, so that the event loop's connection needn't write.
+
+        The first reader after a commit stores a mark in the WAL's index, which is a mapped file. On a frozen or stuck
+        file system that store blocks. Later readers share the mark."""
+        with contextlib.suppress(sqlite3.Error):
+            self.db.execute("PRAGMA schema_version").fetchall()
 
     def needs_checkpoint(self) -> bool:
         """Returns True if the WAL is so large that its pages should be moved into the file."""

@@ -20,6 +20,7 @@ from agent.process.event_log import KEYS
 from agent.process.home import Home, RunEntry, make_identity, read_identity, write_private
 from agent.process.system.disk_reserve import PIECE_BYTES, DiskReserve
 from agent.process.system.disk_threads import is_stalled, run_on_disk, write_in_order
+from agent.process.system.file_flags import disable_access_times
 from agent.process.system.full_disk import is_full, open_lock, write_error
 from agent.secrets.secret_store import SecretStore, may_hold_secrets
 from discovery.errors import LocalError
@@ -43,6 +44,7 @@ class NodeFolder:
         self._found_fault = ""
         self.ran_before = self._lock_folder(settings, home)
         """True if a node ran here before: then an empty or missing file was lost, not never written."""
+        disable_access_times(self.path)  # the event loop reads these files
         self._events_file = self.path / "events.json"
         identity_file = self.path / "identity_ed25519"
         fresh = self.fresh = not identity_file.exists()

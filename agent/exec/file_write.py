@@ -22,7 +22,8 @@ from pathlib import Path
 
 from agent.core.ops.exec_args import NEW_FILE_MODE, CopyArgs
 from agent.process.host_text import host_text
-from agent.process.system.file_access import access_of, is_immutable, resolve_guarded
+from agent.process.system.file_access import access_of, resolve_guarded
+from agent.process.system.file_flags import is_immutable
 from agent.process.system.full_disk import DISK_FULL_ERRNOS
 from agent.process.system.path_calls import PathHangs, call_on_path, detach, visit
 from agent.programs.copies.blob_fetch import BlobSource, WantedBlob, fetch

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -11,8 +12,9 @@ import pytest
 
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Agent, Fleet
+from tests.fleet.node_files import node_folder
 from tests.fleet.test_alerts import apply_alert, notifying_node
-from tests.needs import needs
+from tests.needs import loop_disk, needs
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.fleet, needs("cc")]
@@ -110,4 +112,49 @@ def test_stuck_disk_of_alert_sender_keeps_links_and_notifications(fleet: Fleet, 
             lambda: [row["state"] for row in fleet.qd_json("alerts", "--via", observer.name)] == ["over"],
             "the records have reached another node",
         )
+        assert not receiver.duplicates()
+
+
+@contextlib.contextmanager
+def frozen(mount: Path) -> Iterator[None]:
+    subprocess.run(["fsfreeze", "--freeze", mount], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["fsfreeze", "--unfreeze", mount], check=True)
+
+
+@pytest.mark.soak  # a hung device would block every `sync` of the tests that run beside this one
+@needs("fsfreeze", root=True)
+@pytest.mark.parametrize("fault", ["frozen file system", "hung device"])
+def test_sender_on_a_real_stuck_disk_stays_alive_and_notifies(tmp_path: Path, fault: str) -> None:
+    """Here even a read can block, by storing an access time or by changing a mapped file."""
+    with contextlib.ExitStack() as stack:
+        outer = stack.enter_context(loop_disk(tmp_path / "outer", "ext4", 600))
+        inner = stack.enter_context(loop_disk(outer / "inner", "ext4", 400))
+        fleet = stack.enter_context(Fleet(tmp_path / "home"))
+        receiver = stack.enter_context(AlertReceiver())
+        fleet.init()
+        sender = fleet.agent("a")
+        node_folder(fleet, sender).parent.mkdir(parents=True)
+        node_folder(fleet, sender).symlink_to(inner)
+        sender.start()
+        fleet.converged([sender])
+        victim, observer = fleet.agent("b").start(), fleet.agent("c").start()
+        fleet.converged([sender, victim, observer])
+        apply_alert(fleet, receiver.url, more=TALKER)
+        for agent in (sender, victim, observer):
+            agent.wait("daemon.started", daemon="talker")
+        assert notifying_node(fleet, receiver) is sender
+
+        with frozen(inner if fault == "frozen file system" else outer):
+            fleet.qd("doctor")
+            victim.signal(signal.SIGKILL)
+            receiver.wait("b is dead")
+            wait_until(lambda: fleet.rows(observer)["a"]["state"] == "degraded", "the stall is shown", 120)
+            assert fleet.qd("audit", "--via", "a").returncode == 0
+            victim.start()
+            receiver.wait("b is back", "over")
+        wait_until(lambda: fleet.rows(observer)["a"]["state"] == "alive", "the stall has ended")
+        assert not observer.of("node.changed", node="a", to="dead")
         assert not receiver.duplicates()

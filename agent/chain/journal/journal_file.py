@@ -1,7 +1,7 @@
 """The blocking half of a journal: opens, writes and replaces its SQLite file.
 
 The disk's writer thread calls `write` and `replace_after`. The event loop reads through a second connection, because a
-reader in WAL mode doesn't wait for the writer.
+reader in WAL mode doesn't wait for the writer, and `ChainFile` spares it all writes.
 """
 
 from __future__ import annotations

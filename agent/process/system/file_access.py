@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import stat
 import struct
@@ -24,10 +23,6 @@ USER_PREFIX = "user."
 _NO_ATTRIBUTE = frozenset({errno.ENODATA, errno.ENOTSUP, errno.EOPNOTSUPP})
 _ACL_HEAD, _ACL_ENTRY = struct.Struct("<I"), struct.Struct("<HHI")
 """Format of an access control list as an attribute: a version, then entries of kind, permissions and id."""
-_GET_FLAGS = 0x80086601
-"""Request FS_IOC_GETFLAGS of ioctl_iflags(2)."""
-_UNCHANGEABLE = 0x10 | 0x20
-"""The flags FS_IMMUTABLE_FL and FS_APPEND_FL."""
 _OWNER, _GROUP, _MASK, _OTHERS = 0x01, 0x04, 0x10, 0x20
 
 
@@ -86,21 +81,6 @@ def access_of(name: str | os.PathLike[str], folder: int | None = None) -> FileAc
         return FileAccess(
             found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode), _attribute(path, ACL), attributes
         )
-    finally:
-        os.close(fd)
-
-
-def is_immutable(path: Path) -> bool:
-    """Returns True if `chattr +i` or `+a` keeps everybody, also root, from replacing a file or changing a directory."""
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
-    except OSError:
-        return False
-    try:
-        (flags,) = struct.unpack("i", fcntl.ioctl(fd, _GET_FLAGS, bytes(4)))
-        return bool(flags & _UNCHANGEABLE)
-    except OSError:  # a file system without such flags
-        return False
     finally:
         os.close(fd)
 

@@ -107,3 +107,13 @@ def test_overlapping_writes_on_a_failing_disk_keep_exactly_what_was_not_refused(
     with Journal(path, ME) as journal:
         assert sorted(kinds(journal)) == sorted(kept)
         assert journal.verify().ok and not journal.problems
+
+
+def test_read_after_a_commit_writes_nothing_to_the_mapped_index(path: Path) -> None:
+    index = Path(f"{path}-shm")
+    with Journal(path, ME) as journal:
+        for number in range(3):
+            journal.append_blocking("note", {"number": number})
+            before = index.read_bytes()
+            assert journal.tail(1)[0].body == {"number": number}
+            assert index.read_bytes() == before
