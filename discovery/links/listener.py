@@ -49,7 +49,7 @@ from discovery.links.stock_ssh import (
     VISITOR,
     StartVisit,
     StockSession,
-    make_room_for_sockets,
+    sockets_in_memory,
 )
 from discovery.links.tcp_options import set_tcp_options
 from discovery.member import Addr
@@ -370,8 +370,8 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         if self.login is None or self.username != VISITOR or "agent-forwarding" in self.login.without:
             self.listener.counters["refused_request"] += 1
             return False
-        make_room_for_sockets()
-        return bool(await super().create_agent_listener())
+        with sockets_in_memory():
+            return bool(await super().create_agent_listener())
 
     def _extend_for_touch(self, login: Login | Refused, key: bytes) -> None:
         """Gives a known key time to wait for its person, if a slot is free."""

@@ -3,10 +3,11 @@ answer. There is no shell, no free choice of program, and no forwarding except f
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, Protocol
 
 import asyncssh
@@ -26,15 +27,19 @@ EXIT_REFUSED = 1
 MAX_COMMAND_CHARS = 4_096
 ENVIRONMENT = ("LANG", "LC_ALL", "LC_CTYPE", "LC_TIME", "LC_MESSAGES", "COLORTERM", "NO_COLOR", "TZ")
 MAX_VALUE_CHARS = 128
-MAX_SOCKET_FOLDER_BYTES = 107 - len("/asyncssh-12345678/agent")
-"""Longest path of a temporary folder for agent sockets: a Unix socket's path has at most 107 bytes, and asyncssh adds
-this name."""
+MEMORY_FOLDER = "/dev/shm"
 
 
-def make_room_for_sockets() -> None:
-    """Uses /tmp for temporary files if TMPDIR is too long for the socket of an ssh-agent."""
-    if len(os.fsencode(tempfile.gettempdir())) > MAX_SOCKET_FOLDER_BYTES:
-        tempfile.tempdir = "/tmp"
+@contextlib.contextmanager
+def sockets_in_memory() -> Iterator[None]:
+    """Makes asyncssh create the socket of a forwarded ssh-agent in memory, because it does so on the event loop.
+
+    The fallback isn't TMPDIR, which can be too long for a socket's path."""
+    tempfile.tempdir = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else "/tmp"
+    try:
+        yield
+    finally:
+        tempfile.tempdir = None  # not the previous value, which may be that of another login
 
 
 class Terminal(NamedTuple):

@@ -24,6 +24,8 @@ READING_SQL = ("SELECT", "WITH", "PRAGMA cache_size", "PRAGMA query_only", "--")
 IN_MEMORY = ("/proc/", "/sys/", "/dev/", "/run/", "/memfd:")
 TEST_DISK = "/dev/shm/"
 """`make test` keeps the agents' folders here, so it counts as a disk."""
+AGENT_SOCKETS = "/dev/shm/asyncssh-"
+"""The sockets of forwarded ssh-agents, which are in memory on every host."""
 CALLERS_SHOWN = 4
 
 _is_gossiping = False
@@ -64,7 +66,9 @@ def _is_on_loop() -> bool:
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event not in AUDIT_EVENTS or not _is_on_loop():
         return
-    if event != "open" or arguments[2] & WRITING_FLAGS:
+    if event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1):
+        _report_file(event, f"{_path_of(arguments[1])}/{os.fsdecode(arguments[0])}")
+    elif event != "open" or arguments[2] & WRITING_FLAGS:
         _report_file(event, arguments[0])
 
 
@@ -91,11 +95,15 @@ def _report_file(action: str, file: Any) -> None:
         mode = os.fstat(file).st_mode
         if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):
             return
-        file = os.readlink(f"/proc/self/fd/{file}")  # noqa: PTH115
+        file = _path_of(file)
     path = os.fsdecode(file)
     is_on_disk = path.startswith(TEST_DISK) or not path.startswith(IN_MEMORY)
-    if is_on_disk and "__pycache__" not in path:
+    if is_on_disk and "__pycache__" not in path and not path.startswith(AGENT_SOCKETS):
         _report(f"{action} {path}")
+
+
+def _path_of(descriptor: int) -> str:
+    return os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
 
 
 def _report(what: str) -> None:

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from discovery.errors import Refused
 from discovery.links import Limits, Login, StockSession, link_over_socket
-from discovery.links.stock_ssh import MAX_SOCKET_FOLDER_BYTES
 from discovery.member import Addr
 from tests.discovery.links.loopback_links import CLIENT, METHODS, admit_client, listening
 from tests.discovery.links.test_openssh import key_file, run_program, ssh
@@ -180,11 +179,10 @@ def test_visitor_gets_no_terminal_and_no_agent_where_his_line_takes_them(
     asyncio.run(run())
 
 
-@pytest.mark.parametrize("length", [MAX_SOCKET_FOLDER_BYTES, MAX_SOCKET_FOLDER_BYTES + 1, 150])
 def test_visitors_ssh_agent_is_reached_however_long_the_folder_for_temporary_files_is(
-    length: int, key_file: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
+    key_file: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    long = socket_folder / ("x" * (length - len(f"{socket_folder}/")))
+    long = socket_folder / ("x" * 150)
     long.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(long))
 
@@ -207,7 +205,7 @@ def test_visitors_ssh_agent_is_reached_however_long_the_folder_for_temporary_fil
         finally:
             agent.kill()
             await agent.wait()
-        assert seen[0] is not None and seen[0].startswith(str(long)) == (length == MAX_SOCKET_FOLDER_BYTES)
+        assert seen[0] is not None and seen[0].startswith("/dev/shm/")
 
     asyncio.run(run())
 
