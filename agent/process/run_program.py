@@ -73,10 +73,16 @@ async def start_program(
             return _start(program, streams, close_fds)
 
     try:
-        return await call_on_path(program.cwd or program.words[0], start, discard=Child.kill)
+        return await call_on_path(program.cwd or program.words[0], start, discard=_discard)
     finally:
         with contextlib.suppress(IndexError):
             unclaimed.pop().close()
+
+
+def _discard(child: Child) -> None:
+    """Kills a program whose caller was cancelled during the start. The program may have started others by now."""
+    kill_descendants(child.pid)
+    child.kill()
 
 
 def _start(program: Program, streams: Sequence[int], close_fds: bool) -> Child:
