@@ -50,8 +50,8 @@ def test_alerts_follow_their_routes_across_a_failover(fleet: Fleet) -> None:
         wait_until(lambda: row_of_db().get("upcoming"), "the alert waits", 60)
         row = row_of_db()
         assert [(each["to"], each["escalation"]) for each in row["upcoming"]] == [
-            ("boss", True),
             ("dba", False),
+            ("boss", True),  # a warning escalates an hour after its first delivery
         ]
         assert (row["severity"], row["notified"]) == ("warning", [])
         db.start()

@@ -105,8 +105,9 @@ def test_confirmed_command_stays(tmp_path: Path) -> None:
         with pytest.raises(Refused, match="no such change"):
             agent.confirm(["other"], "ops1")
         assert agent.confirm(["k3f9"], "ops1") == ["true"]
-        assert agent.rows() == [] and host.is_clean
+        assert agent.rows() == []
         await agent.close()
+        assert host.is_clean
 
     asyncio.run(run())
     assert host.kinds() == ["unconfirmed.kept"]

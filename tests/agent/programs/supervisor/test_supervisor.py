@@ -62,7 +62,7 @@ def test_daemon_without_notifications_is_started_at_once_and_stops(tmp_path: Pat
             assert not is_alive(pid)
             assert harness.signals() == ["started", "exited_cleanly"]
             assert harness.supervisor.names() == []
-            assert not (tmp_path / "d" / "run.json").exists()
+        assert not (tmp_path / "d" / "run.json").exists()
 
     asyncio.run(play())
 
@@ -225,7 +225,7 @@ def test_daemon_that_cannot_be_executed_is_reported_as_crash(tmp_path: Path, bad
             assert harness.signals() == ["crashed"]
             assert words in harness.events[0].reason
             assert harness.supervisor.names() == []
-            assert not (tmp_path / "d" / "run.json").exists()
+        assert not (tmp_path / "d" / "run.json").exists()
 
     asyncio.run(play())
 
