@@ -70,6 +70,7 @@ def qd(fleet: Fleet, line: str, *more: str, home: Path | None = None) -> subproc
         ("reboot observe", "observe"),
         ("logs operate/run:01MAM7R11Z77GB30KFB4BMS3XZ", "admin"),
         ("cordon observe", "observe"),
+        ("put /etc/passwd --replicas 0", "observe"),
         ("logs observe/everywhere", "admin"),
         ("logs name:observe/everywhere", "admin"),
         ("top observe", "admin"),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agent.core.ops.message import MESSAGE_MAX_BYTES, NAMESPACE
-from agent.core.rights import ADMIN
 from agent.mesh.access.authorization import SIGNATURE_MAX_BYTES, Authority, AuthorizationContext, authorize
 from agent.programs.copies.put_op import AuthorizedPut, put_from_op
 from discovery import sshsig
@@ -27,8 +26,8 @@ class PutAuthorizer:
         authority: Authority,
         take_nonce: Callable[[str], bool],
         wall_ms: Callable[[], int],
-        state: Callable[[], State] = lambda: State.ALIVE,
-        max_role: str = ADMIN,
+        state: Callable[[], State],
+        max_role: str,
     ) -> None:
         self._op_context = (mesh, target, authority)
         self._take_nonce = take_nonce

@@ -44,6 +44,13 @@ def test_unit_has_to_run_listen_and_settle(now: dict[str, Any], lacking: str, wi
     assert judge("unit", 0, **now) == without_settle
 
 
+@pytest.mark.parametrize("kind", ["unit", "container", "daemon"])
+def test_service_has_to_listen_on_each_of_its_ports(kind: str) -> None:
+    seen = SeenService(kind, "app", since_ms=60_000, open_ports=OPEN)
+    unmet = find_unmet([Expectation(seen.key, ports=[80, 443])], [seen], GateTiming(SETTLE_MS, TURN_MS))
+    assert unmet_text(unmet) == "app not listening on port 443"
+
+
 def test_daemon_is_judged_only_where_it_is_placed() -> None:
     assert judge("daemon", state="stopped") == ""
     assert judge("daemon", state="restarting") == "app not running"

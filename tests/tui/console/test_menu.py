@@ -8,7 +8,7 @@ import pytest
 from agent.core.ops.job_args import JobArgs
 from discovery.levels import PATCHING
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
-from tests.tui.console.fake_client import first_frame, row
+from tests.tui.console.fake_client import first_frame, meshes, remote_row, row
 
 ME, ONE, TWO = (f"{number:016x}" for number in (0x31AA90, 1, 2))
 
@@ -76,6 +76,21 @@ def test_job_is_sent_after_its_forecast_and_shown_in_jobs(keys, forecast, fields
         assert {key: getattr(job, key) for key in fields} == fields
 
     play(scenario)
+
+
+def test_majority_of_a_job_has_only_the_nodes_of_its_mesh():
+    frame = hosts() | {"meshes": meshes()}
+    frame["rows"].append(remote_row("beta.gateway.b03c21", 0xB03C21))
+
+    async def scenario(here):
+        await here.press("/", "=web-1", "enter", "W")
+        await here.shows("Enter to confirm")
+        await here.press("enter")
+        await here.until(lambda: here.client.ops)
+        ((_, _, args),) = here.client.ops
+        assert msgspec.convert(args, JobArgs).others == [TWO]
+
+    play(scenario, frame)
 
 
 def test_marked_hosts_go_one_after_the_other_once_their_number_is_typed():

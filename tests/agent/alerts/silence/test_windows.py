@@ -126,3 +126,19 @@ def test_plan_shows_the_next_window_and_warns_of_mistakes() -> None:
     )
     assert "no host matches" in plan_line(nightly(), [], now_ms)
     assert "stay muted" in plan_line(nightly("2d"), hosts, now_ms)
+
+
+def test_several_windows_open_and_close_as_each_would_alone(rng) -> None:
+    start_ms = unix_ms("2026-01-05T00:00:00+00:00")
+    for _ in range(10):
+        entries = [
+            nightly(f"{rng.randint(1, 12)}h", f"0 {rng.randrange(24)} * * *")
+            for _ in range(rng.randint(2, 4))
+        ]
+        together = Windows(entries)
+        alone = [Windows([entry]) for entry in entries]
+        for now_ms in range(start_ms, start_ms + 2 * 86_400_000, 1_800_000):
+            for windows in (together, *alone):
+                windows.update(now_ms)
+            expected = [each.until_ms for windows in alone for each in windows.open]
+            assert [each.until_ms for each in together.open] == expected

@@ -30,6 +30,7 @@ from agent.programs.reconciler.tuning import EngineConfig
 from discovery import sshsig
 from discovery.errors import Refused, Unreachable
 from discovery.identity import Identity, id_text, node_id, raw_ed25519
+from discovery.lifecycle import State
 from discovery.links import Link, Listener, Login, dial
 from discovery.member import Addr
 from tests.discovery.links.loopback_links import bound
@@ -162,6 +163,8 @@ class DataNode:
             authority=self.roll,
             take_nonce=self.take_nonce,
             wall_ms=lambda: self.wall_ms,
+            state=lambda: State.ALIVE,
+            max_role="admin",
         )
         more = dict(self.more)
         puts = FixedPutPolicy(judge, more.pop("vouch", lambda signer, put: None))
