@@ -38,6 +38,7 @@ def test_no_timeout_expires_while_a_thread_works(work):
     assert asyncio.run(asyncio.wait_for(asyncio.to_thread(work), 0.001))
 
 
+@pytest.mark.slow
 def test_no_timeout_expires_while_a_thread_ends():
     async def join_threads():
         for _ in range(200):
@@ -96,6 +97,6 @@ def test_eventually_returns_the_first_result_or_raises_the_last_error(clock):
     def after(seconds):
         assert clock.elapsed_s > seconds, "too early"
 
-    assert eventually(lambda: after(5)) is None
+    assert eventually(lambda: after(1)) is None
     with pytest.raises(AssertionError, match="too early"):
-        eventually(lambda: after(DAY_S))
+        eventually(lambda: after(DAY_S), timeout_s=1)

@@ -21,6 +21,12 @@ REGRESSION_SEEDS = (5003, 5017, 5026, 6009, 1896360128)
 SOAK_HISTORIES = 100
 
 
+@pytest.mark.parametrize("number", DEFAULT_SEEDS[:3])
+def test_history_matches_the_model(number: int, tmp_path: Path) -> None:
+    play(number, tmp_path)
+
+
+@pytest.mark.slow
 def test_default_histories_match_the_model_and_use_every_step(tmp_path: Path) -> None:
     used: set[str] = set()
     for seed in DEFAULT_SEEDS:

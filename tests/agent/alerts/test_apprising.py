@@ -129,6 +129,7 @@ def test_every_service_with_incidents_is_known_as_one() -> None:
     )
 
 
+@pytest.mark.slow
 def test_plain_text_stays_plain_at_every_service() -> None:
     found = requests_for(*((url, "failure") for url in SHOWN))
     for (url, shown), ((_, _, body, _),) in zip(SHOWN.items(), found, strict=True):

@@ -95,6 +95,7 @@ def test_full_disk_that_turns_read_only_is_another_message_but_a_short_hang_is_n
     assert mesh.titles(400) == ["a: worse: disk full: /srv on n2 is read-only"]
 
 
+@pytest.mark.slow
 def test_network_share_is_one_message_until_the_last_host_sees_it_well() -> None:
     mesh = watched()
     for node, device in ((2, "ops@nas:/all"), (3, "root@nas:/all/"), (4, "nas:/all")):

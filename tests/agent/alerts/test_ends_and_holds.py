@@ -53,6 +53,7 @@ def test_unit_that_is_gone_or_ignored_ends_as_removed(after):
     assert end.title == "over: service failed: nginx.service on n2, removed" and end.is_unrecovered
 
 
+@pytest.mark.slow
 def test_job_of_a_timer_that_only_begins_again_is_not_cured():
     mesh = watched()
     mesh.daemons = [unit()]
@@ -308,6 +309,7 @@ def test_what_one_cause_hides_on_a_host_is_one_message_after_a_quarter_of_an_hou
     assert "is watched again" in end
 
 
+@pytest.mark.slow
 def test_source_that_stays_hidden_rings_soon_after_the_other_is_back():
     mesh = watched()
     mesh.unwatched = [lost(since_ms=1000), lost("podman")]

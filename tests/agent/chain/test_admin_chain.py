@@ -168,6 +168,7 @@ def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 def test_start_reads_what_came_since_the_checkpoint_and_holds_few_events(
     tmp_path: Path, read: list[int]
 ) -> None:

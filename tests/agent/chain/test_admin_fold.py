@@ -628,6 +628,7 @@ def test_same_records_come_to_the_same_state_as_ever() -> None:
     assert hashlib.sha256(packed).hexdigest()[:16] == "f4269a6a68cdc8ba"
 
 
+@pytest.mark.slow
 def test_histories_of_the_property_hold_revocations_that_reach_back_and_every_kind_of_void() -> None:
     codes = [verdict and verdict.code for seed in range(25) for _, verdict in scratch(seed, None)[1]]
     assert {

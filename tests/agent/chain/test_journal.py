@@ -82,6 +82,7 @@ def test_body_that_cannot_be_encoded_is_a_local_error_and_changes_nothing(path: 
         assert journal.append("b") == 1
 
 
+@pytest.mark.slow
 def test_many_records_are_cut_at_the_old_end_and_stay_verifiable(path: Path) -> None:
     with Journal(path, ME, keep_records=50) as journal:
         for n in range(1400):

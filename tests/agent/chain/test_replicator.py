@@ -154,6 +154,7 @@ def test_only_members_are_answered(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_late_joiner_catches_up_over_a_link_that_breaks_in_bounded_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

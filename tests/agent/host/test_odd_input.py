@@ -57,6 +57,7 @@ def new_folder() -> Iterator[Path]:
 
 @given(odd_names, odd_names, odd_seconds)
 @example(b"gr\xfcn", b"caf\xe9.conf", 2**35)
+@pytest.mark.slow
 def test_file_is_listed_when_it_comes_changes_and_goes(folder: bytes, name: bytes, at_s: int) -> None:
     with new_folder() as top:
         etc, began_ms = top / "etc", wall_ms()

@@ -340,12 +340,14 @@ def test_failover_delay_begins_again_after_a_wait(mesh, host):
     assert mesh.window_writers == ["b"]
 
 
+@pytest.mark.slow
 def test_missed_window_keeps_its_reason_while_the_next_waits(mesh):
     apply_spec(mesh, on='"node=x"', schedule='"* 8 * * *"', window='"1m"')
     run_until(mesh, 200)
     assert [job.missed for job in mesh.jobs.values()] == ["none of its hosts can be patched now"] * 3
 
 
+@pytest.mark.slow
 def test_only_the_latest_job_of_the_same_entry_changes_the_order(mesh, host):
     apply_spec(mesh, names=("night", "other"), schedule='"1,3,5 8 * * *"', window='"1m"')
     run_until(mesh, OPENS_S + 1)

@@ -38,6 +38,7 @@ def test_locked_command_is_repeated_once_the_lock_is_free(apt_host, lock_error, 
     assert os.lockf.call_args.args[1] == os.F_TEST
 
 
+@pytest.mark.slow
 def test_wait_for_a_lock_ends_after_an_hour(apt_host, lock_error, monkeypatch, clock):
     monkeypatch.setattr(apt, "_is_locked", lambda path: True)
     apt_host.on("-y", lock_error, 100)

@@ -78,6 +78,7 @@ def test_package_that_comes_earlier_on_the_path_wins_over_the_archive(tmp_path: 
     assert run(folder, OPEN, first)[1:] == ["other False False"]
 
 
+@pytest.mark.slow
 def test_code_is_as_the_writer_compiled_it_also_that_of_its_libraries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

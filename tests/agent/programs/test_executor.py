@@ -329,6 +329,7 @@ def test_runtime_full_action_queue_drops_counts_and_reports() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_runtime_dropped_without_shutdown_cancels_its_tasks_and_warns() -> None:
     async def main() -> None:
         runtime = EngineRuntime.start(QUICK, LoggingDispatcher(), this_node=ME)

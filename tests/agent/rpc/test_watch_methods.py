@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from agent.mesh.network.call_params import ROWS_A_FRAME
 from discovery.identity import id_text
 from tests.agent.mesh.network.fake_members import FakeMesh, fake_mesh
@@ -31,6 +33,7 @@ def stopped(there: FakeMesh) -> None:
     there.swim.view.timers.clear()
 
 
+@pytest.mark.slow
 def test_watcher_gets_all_rows_once_and_then_changes(tmp_path: Path) -> None:
     async def run() -> None:
         async with fake_mesh(tmp_path, SIZE) as there:

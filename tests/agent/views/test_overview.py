@@ -8,6 +8,8 @@ import time
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from agent.alerts.records.holds import FLAPPING
 from agent.views import overview as model
 from agent.views.alerts import AlertRow, Alerts
@@ -261,6 +263,7 @@ def test_last_look_ends_with_the_console_or_with_a_pause(tmp_path: Path) -> None
     assert later.ago_ms == AWAY_MS + 1
 
 
+@pytest.mark.slow
 def test_key_of_a_trouble_opens_its_view() -> None:
     async def main() -> None:
         async with console(size=WIDE, lookout=True) as here:

@@ -227,6 +227,7 @@ def test_answer_is_a_proof_of_life_and_a_push_of_theirs_is_not() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_stream_yields_every_item_in_order_and_ends() -> None:
     async def run() -> None:
         async with linked() as (link, accepted, _):

@@ -647,6 +647,7 @@ def test_a_push_pull_brings_the_goodbye_that_somebody_missed() -> None:
     assert [e.evidence for e in of(Evicted, a.drain())] == [Evidence.LEFT]
 
 
+@pytest.mark.slow
 def test_a_member_that_changes_for_ever_costs_no_more_memory() -> None:
     swim = with_members(2, 3)
     for version in range(2, 1_500):

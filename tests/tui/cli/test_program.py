@@ -518,6 +518,7 @@ def test_wait_returns_when_others_see_it_and_five_when_they_do_not(agent: Canned
 # --- streams that break
 
 
+@pytest.mark.slow
 def test_output_nobody_reads_ends_without_a_traceback(agent: CannedAgent, home: Home) -> None:
     done = subprocess.run(
         [
@@ -532,6 +533,7 @@ def test_output_nobody_reads_ends_without_a_traceback(agent: CannedAgent, home: 
     assert "Traceback" not in done.stderr and "Exception" not in done.stderr
 
 
+@pytest.mark.slow
 def test_full_disk_is_one_line(agent: CannedAgent, home: Home) -> None:
     done = subprocess.run(
         ["bash", "-c", f"{sys.executable} -m tui.cli nodes --home {shlex.quote(str(home.root))} > /dev/full"],
@@ -610,6 +612,7 @@ def test_completion_offers_commands_and_names(agent: CannedAgent, home: Home) ->
 # --- the answering node
 
 
+@pytest.mark.slow
 def test_silent_agent_is_passed_over_within_a_second(
     agent: CannedAgent, home: Home, qd: Qd, monkeypatch: pytest.MonkeyPatch
 ) -> None:

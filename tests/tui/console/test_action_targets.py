@@ -101,6 +101,7 @@ def test_shell_in_merged_logs_enters_a_container_only_on_its_own_host() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_failure_of_a_daemon_does_not_select_a_container_of_the_same_name() -> None:
     async def main() -> None:
         client = SampleClient()

@@ -44,6 +44,7 @@ def test_firing_alert_is_on_top_with_its_receivers(size: tuple[int, int]) -> Non
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_mark_stands_in_the_frame_of_every_view_while_something_fires() -> None:
     async def main() -> None:
         async with console(first_frame() | {"alerts": 2}) as here:
@@ -56,6 +57,7 @@ def test_mark_stands_in_the_frame_of_every_view_while_something_fires() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_tab_also_counts_the_alerts_of_meshes_without_a_stream() -> None:
     async def main() -> None:
         client = AlertingClient(wide_frame(alerts=1))
@@ -165,6 +167,7 @@ EXPLANATION = {
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
+@pytest.mark.slow
 def test_enter_explains_the_alert_and_follows_its_changes(size: tuple[int, int]) -> None:
     client = AlertingClient(first_frame())
     rows = client.lists["alerts"]

@@ -238,6 +238,7 @@ def test_command_goes_to_a_locator_and_minus_goes_back() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_command_completes_with_tab_and_takes_a_node_by_name() -> None:
     async def main() -> None:
         async with console() as here:
@@ -288,6 +289,7 @@ def test_cursor_stays_on_its_node_while_rows_move() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_help_lists_every_key_of_this_view_and_every_view() -> None:
     async def main() -> None:
         async with console(size=(100, 100)) as here:

@@ -157,6 +157,7 @@ def test_audit_names_targets_that_the_view_knows() -> None:
         st.none() | st.integers() | st.text(max_size=9) | st.lists(st.none()),
     )
 )
+@pytest.mark.slow
 def test_audit_rows_of_nonsense_never_raise(data: dict[str, Any]) -> None:
     model = Audit()
     model.fold({"rows": [op(0, "kill", 1) | data, None, 7], "names": 3, "first": "x"}, 0.0)

@@ -59,6 +59,7 @@ def open_form(here):
     return submitted
 
 
+@pytest.mark.slow
 def test_burst_through_several_dialogs_acts_in_order_and_leaks_no_key():
     async def scenario(here):
         send_burst(here, b"/web\r?\x1b[6~q.\x1b[6~d\x1590s\tXRu disk\r\x10cordon\rXd\r")
@@ -141,6 +142,7 @@ def test_mouse_chooses_a_menu_entry_a_field_and_a_button():
     play(scenario, size=(120, 40))
 
 
+@pytest.mark.slow
 def test_click_beside_a_dialog_closes_a_menu_but_keeps_a_form():
     async def scenario(here):
         alerts_tab = here.line("Alerts")

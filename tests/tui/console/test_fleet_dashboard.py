@@ -135,6 +135,7 @@ def test_silent_host_is_named_and_never_healthy() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_gossiped_failure_is_fetched_before_the_next_regular_poll() -> None:
     async def main() -> None:
         async with sample_console(client=healthy_client()) as here:
@@ -150,6 +151,7 @@ def test_gossiped_failure_is_fetched_before_the_next_regular_poll() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_narrow_table_shows_a_stale_build_and_the_age_of_old_data() -> None:
     async def main() -> None:
         async with sample_console(NORMAL, healthy_client()) as here:

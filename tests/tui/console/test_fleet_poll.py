@@ -183,6 +183,7 @@ def test_log_is_narrowed_by_level_and_searched_to_and_fro() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_log_that_can_not_be_followed_says_why_and_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_poll, "RETRY_S", 600.0)
 
@@ -241,6 +242,7 @@ def test_admin_op_is_told_in_words_and_sent_after_enter() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_maintenance_asks_for_a_deadline_and_names_the_daemons_that_stop() -> None:
     async def main() -> None:
         rows = [row("alpha.broker.77b1e9", 0x77B1E9, daemons={"running": 1, "total": 2}), *fleet()[:2]]
@@ -278,6 +280,7 @@ def test_replicas_to_drop_are_picked_from_what_the_node_holds() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_ops_do_not_work_where_rows_are_no_nodes() -> None:
     async def main() -> None:
         async with console() as here:
@@ -293,6 +296,7 @@ def test_ops_do_not_work_where_rows_are_no_nodes() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_op_is_found_by_the_words_of_the_command_line() -> None:
     async def main() -> None:
         async with console() as here:
@@ -304,6 +308,7 @@ def test_op_is_found_by_the_words_of_the_command_line() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_node_page_shows_daemons_and_held_back_actions_with_countdowns() -> None:
     async def main() -> None:
         async with console(size=(100, 90)) as here:
@@ -343,6 +348,7 @@ def test_fleet_at_80_cells_tells_maintenance_and_cordon_of_the_selected_host() -
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_age_of_an_answer_stays_in_the_title_whatever_filter_and_order_stand_there() -> None:
     async def main() -> None:
         async with console(size=NORMAL) as here:

@@ -118,6 +118,7 @@ def test_hit_that_its_view_no_longer_has_is_told(where: str, monkeypatch: pytest
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_hit_in_a_log_opens_it_at_that_time_however_old() -> None:
     old_ms = WALL_MS - 90_000_000
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from agent.core.lists.listing import Query
 from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import FakeClient, first_frame
@@ -35,6 +37,7 @@ class HostWithPast(FakeClient):
         ]
 
 
+@pytest.mark.slow
 def test_enter_opens_the_page_with_the_hardware_and_left_goes_back_minute_by_minute() -> None:
     async def main() -> None:
         async with console(size=(160, 70), clients=[agent := HostWithPast()]) as here:

@@ -72,6 +72,7 @@ def test_log_follows_the_selection_without_a_request_for_each_row():
     on_page(scenario)
 
 
+@pytest.mark.slow
 def test_click_selects_a_row_and_a_click_on_a_chart_selects_the_host():
     async def scenario(here):
         page = here.app.navigator.current
@@ -84,6 +85,7 @@ def test_click_selects_a_row_and_a_click_on_a_chart_selects_the_host():
     on_page(scenario)
 
 
+@pytest.mark.slow
 def test_every_panel_is_reachable_on_a_small_terminal():
     async def scenario(here):
         for text in (

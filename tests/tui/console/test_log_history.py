@@ -66,6 +66,7 @@ def shown(here: Console) -> list[str]:
     return [table.items[line].text for line in table.order]
 
 
+@pytest.mark.slow
 def test_first_line_is_one_key_away_and_the_newest_one_too() -> None:
     async def main() -> None:
         async with loud_log() as here:
@@ -189,6 +190,7 @@ def test_every_line_is_passed_on_the_way_up_and_down() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_time_text_level_and_run_are_looked_for_on_the_disk() -> None:
     async def main() -> None:
         async with loud_log() as here:
@@ -211,6 +213,7 @@ def test_time_text_level_and_run_are_looked_for_on_the_disk() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_lines_that_came_while_the_agent_was_away_are_not_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_poll, "RETRY_S", 0.0)
 
@@ -227,6 +230,7 @@ def test_lines_that_came_while_the_agent_was_away_are_not_left_out(monkeypatch: 
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_whole_log_is_saved(tmp_path: Path) -> None:
     async def main() -> None:
         async with loud_log(export_dir=tmp_path) as here:
@@ -239,6 +243,7 @@ def test_whole_log_is_saved(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_reopened_stream_keeps_the_earlier_lines_and_repeats_none() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:

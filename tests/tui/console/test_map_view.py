@@ -40,6 +40,7 @@ def test_click_on_a_control_asks_and_then_acts_on_that_node(size: tuple[int, int
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_controls_are_hidden_with_marks_and_in_read_only_mode() -> None:
     async def main() -> None:
         async with sample_console() as here:

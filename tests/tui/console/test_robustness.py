@@ -253,6 +253,7 @@ def test_ascii_console_draws_only_ascii_symbols() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_old_data_is_dim_and_the_age_goes_on() -> None:
     async def main() -> None:
         async with console() as here:
@@ -270,6 +271,7 @@ def test_old_data_is_dim_and_the_age_goes_on() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_counters_of_refused_input_are_shown() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:
@@ -280,6 +282,7 @@ def test_counters_of_refused_input_are_shown() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_incompatible_peer_is_told_with_what_to_do() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:

@@ -79,6 +79,7 @@ def test_selected_host_follows_its_output_and_scrolls():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_command_outlives_its_view_until_it_is_stopped():
     async def scenario(here, hosts):
         await run_on(here, "web-1")
@@ -123,6 +124,7 @@ def test_read_only_mode_is_checked_again_before_sending():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_missing_key_is_reported():
     async def scenario(here, hosts):
         await run_on(here, "web-1")

@@ -58,6 +58,7 @@ def test_error_is_marked_at_its_place_after_another_word() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_bookmark_with_a_name_is_a_command_that_lasts(tmp_path: Path) -> None:
     async def main() -> None:
         file = tmp_path / "bookmarks"

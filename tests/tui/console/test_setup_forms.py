@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import AsyncMock, patch
 
+import pytest
+
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec, HostSpec
 from tests.tui.console.console_fixture import Console
@@ -49,6 +51,7 @@ def test_invalid_check_stays_in_the_form_with_its_error() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_selected_check_is_paused_or_removed_unless_read_only() -> None:
     async def main() -> None:
         async with sample_console(locator="checks name=shop") as here:
@@ -64,6 +67,7 @@ def test_selected_check_is_paused_or_removed_unless_read_only() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_only_the_selected_suggestions_are_added() -> None:
     async def main() -> None:
         async with sample_console(locator="checks @lab", find_signer=AsyncMock()) as here:
@@ -83,6 +87,7 @@ def test_only_the_selected_suggestions_are_added() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_disk_is_ignored_on_its_host_and_unit_on_all_hosts() -> None:
     async def main() -> None:
         async with sample_console(locator="disks state:full", find_signer=AsyncMock()) as here:

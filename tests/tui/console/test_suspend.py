@@ -205,6 +205,7 @@ def test_home_knows_the_nodes_that_live_in_it(tmp_path: Path, named: str | None)
 # -- ops on the row under the cursor
 
 
+@pytest.mark.slow
 def test_daemon_in_backoff_is_restarted_by_two_keys_and_its_log_opened_by_one() -> None:
     async def main() -> None:
         async with console() as here:

@@ -479,6 +479,7 @@ def test_config_that_is_not_utf_8_is_named_with_its_line(tmp_path: Path) -> None
     assert here.order("stand", ssh_port=22)["done"]["configured"]
 
 
+@pytest.mark.slow
 def test_lost_record_is_made_again_from_the_unit_unless_somebody_else_wrote_that(tmp_path: Path) -> None:
     here = LocalHost(tmp_path)
     units = {"units": str(tmp_path)}

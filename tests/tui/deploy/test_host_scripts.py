@@ -120,6 +120,7 @@ def test_facts_of_a_bare_host(host: ProbedHost) -> None:
     }
 
 
+@pytest.mark.slow
 def test_facts_of_an_equipped_host(host: ProbedHost) -> None:
     host.program("tar")
     host.program("gzip")
@@ -272,6 +273,7 @@ def test_earlier_deployments_are_found_and_root_has_no_user_agent(host: ProbedHo
     assert facts["installed"] == {"system": True, "user": False} and facts["root"] and not facts["sudo"]
 
 
+@pytest.mark.slow
 def test_default_python_is_preferred_unless_too_old(host: ProbedHost) -> None:
     host.program("python3", "echo 3 10 4 /old")
     assert host.facts()["python"] is None

@@ -73,6 +73,7 @@ def test_previews_variants_and_nonsense_in_a_list_are_passed_over() -> None:
     )
 
 
+@pytest.mark.slow
 def test_build_is_fetched_once_from_a_mirror_with_a_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +116,7 @@ def test_failed_download_leaves_nothing_and_names_no_password(
     assert shown("https://a:b@host/x?token=1#y") == "https://host/x"
 
 
+@pytest.mark.slow
 def test_settings_of_uv_toml_count_unless_a_variable_is_set(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -277,6 +277,7 @@ def test_scrubbing_asks_once_for_what_the_agent_keeps_from_before() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_loads_of_a_moment_are_shown_as_recorded_and_asked_for_once_however_long_a_key_is_held() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:

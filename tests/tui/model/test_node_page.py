@@ -211,6 +211,7 @@ def test_event_from_days_before_the_others_has_a_date() -> None:
         | st.lists(st.none() | st.dictionaries(st.text(max_size=9), st.none())),
     )
 )
+@pytest.mark.slow
 def test_page_of_an_invalid_document_never_raises(doc: dict[str, Any]) -> None:
     page({**DOC, **doc})
 

@@ -47,6 +47,7 @@ def test_effect_depends_on_the_daemons_state(verb: str, state: str, printed: str
     assert forecast_services(verb, [("n1/web", printed)] * 2).must_type_count
 
 
+@pytest.mark.slow
 def test_keys_of_the_daemons_view_act_on_the_daemon_under_the_cursor() -> None:
     async def main() -> None:
         async with console(size=(100, 40)) as here:

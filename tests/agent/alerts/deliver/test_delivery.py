@@ -80,6 +80,7 @@ def test_alert_whose_rule_is_removed_is_ended_by_its_sender_as_removed(has_sent_
     assert [alert.name for alert in mesh.known_alerts.unclosed()] in ([], ["daemon down"])
 
 
+@pytest.mark.slow
 def test_receiver_that_was_down_hears_of_the_last_failure_only() -> None:
     mesh = after_death(a=NO_ROUTE)
     for state in ("dead", "alive") * 3:

@@ -75,6 +75,7 @@ def test_text_past_the_limit_is_one_message_that_says_it_was_cut(results: Result
 
 
 @pytest.mark.parametrize("service", URLS)
+@pytest.mark.slow
 def test_busy_service_gives_its_pause_and_a_refusing_one_its_reason(results: Results, service: str) -> None:
     busy, gone = results[service, "busy"][0], results[service, "gone"][0]
     assert (busy["status"], busy["retry_after_s"], gone["retry_after_s"]) == (429, 30, None)

@@ -250,6 +250,7 @@ def test_refusal_never_repeats_control_characters_of_the_sender() -> None:
 
 
 @given(st.binary(max_size=400))
+@pytest.mark.slow
 def test_garbage_is_refused_and_nothing_else(message: bytes) -> None:
     with pytest.raises(Refused):
         decode_op(message)

@@ -285,6 +285,7 @@ def test_nodes_forward_no_blobs_to_other_nodes(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_holder_without_valid_put_is_skipped(tmp_path: Path) -> None:
     async def run() -> None:
         async with running_nodes(tmp_path, 3) as stations:

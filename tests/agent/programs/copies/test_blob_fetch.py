@@ -353,6 +353,7 @@ def test_flipped_byte_is_found_by_scrub_and_only_its_chunk_is_fetched_again(tmp_
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_holder_of_damaged_copy_checks_and_repairs_it(tmp_path: Path) -> None:
     async def run() -> None:
         async with running_nodes(tmp_path, 3) as stations:

@@ -8,6 +8,8 @@ import asyncio
 from collections import Counter
 from itertools import pairwise
 
+import pytest
+
 from agent.programs.copies.holdings import Item
 from agent.programs.reconciler.actions import DropReplica, MigrateBlob, PullReplica
 from agent.programs.reconciler.inputs import LocalReplicaIntent
@@ -159,6 +161,7 @@ def test_mesh_too_small_for_replica_count_keeps_copies_and_reports_it() -> None:
     in_virtual_time(run)
 
 
+@pytest.mark.slow
 def test_copy_of_overloaded_holder_moves_without_falling_below_replica_count() -> None:
     async def run() -> None:
         sim = Sim(5)

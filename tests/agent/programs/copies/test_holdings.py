@@ -323,6 +323,7 @@ def play(moves: list[Any], told_late: bool) -> tuple[Holdings, EngineState]:
 
 
 @given(steps)
+@pytest.mark.slow
 def test_engine_state_matches_holdings_however_late_events_arrive(moves: list[Any]) -> None:
     holdings, engine = play(moves, told_late=False)
     _, late = play(moves, told_late=True)

@@ -416,6 +416,7 @@ def size_of(station: ChainNode) -> int:
     return station.users.size("log")
 
 
+@pytest.mark.slow
 def test_chain_is_cut_at_size_limit_and_new_holder_gets_the_rest(tmp_path: Path) -> None:
     async def go() -> None:
         async with chain_nodes(tmp_path, 3) as stations:

@@ -64,6 +64,7 @@ def test_heartbeat_that_is_in_force_already_is_commented_out():
     assert checks(again.text) == {} and "already imported as check shop" in again.text
 
 
+@pytest.mark.slow
 def test_many_monitors_fit_into_a_spec_and_too_many_are_refused():
     usual = {"accepted_statuscodes": ["200-299"]}
     conversion = imported(backup(*({**usual, "name": f"m{at}"} for at in range(500))))

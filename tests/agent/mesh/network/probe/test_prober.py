@@ -348,6 +348,7 @@ print(asyncio.run(probe(parse_check_url("ping://127.0.0.1"), 0.1)).result)
 
 
 @needs("ip", root=True)
+@pytest.mark.slow
 def test_ping_and_link_local_addresses_in_a_network_of_their_own() -> None:
     words = ["unshare", "-n", sys.executable, "-c", IN_OWN_NETWORK]
     if subprocess.run(
