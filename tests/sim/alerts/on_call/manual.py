@@ -508,10 +508,14 @@ class Manual:
 
     def _is_covered(self, incident: Incident, contact: str) -> bool:
         """Returns True if the contact has heard of the problem as it is now, through an alert that is as severe."""
-        since = incident.state_began
-        if incident.worsened > incident.began:
-            since = incident.worsened
         for other, is_death in self._with_same_cause(incident):
+            if incident.worsened > incident.began:
+                since = incident.worsened
+            elif incident.state_began < incident.began:
+                # A new rule brings no news to a contact that has heard of the problem at its worst.
+                since = min(incident.state_began, other.worsened)
+            else:
+                since = incident.began
             is_as_severe = self.severity(other) == "critical" or self.severity(incident) == "warning"
             is_same_subject = other.subject is incident.subject
             has_heard = other.last_told.get(contact, -NEVER) >= (since if is_same_subject else 0)
