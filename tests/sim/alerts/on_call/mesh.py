@@ -118,6 +118,8 @@ class OnCallWorld(World):
         """Makes the senders poll the rows of these kinds. They skip the polls that can't bring news, which saves time."""
         self.stirred_s = self.now_s
         views = frozenset(VIEW_OF_KIND[kind] for kind in kinds if kind in VIEW_OF_KIND)
+        for host in CHECK_NAMES if "checks" in views else ():
+            _check_rows(self, self.scene.subject("check", host))  # A state ages even if no rule reads it.
         first_s = self.rng.uniform(0, POLL_S)
         for agent in self.senders():
             delays_s = (
