@@ -17,6 +17,7 @@ from agent.exec import command_monitor
 from agent.exec.command_monitor import STDERR, STDOUT, Output
 from agent.exec.remote_command import CommandRecord, RemoteCommand, last_output, program_environment
 from agent.exec.running_commands import describe
+from agent.process.system.disk_threads import writes_done
 from agent.programs.supervisor.failed_commands import BYTES_MAX, keep_lines, kept_lines
 from discovery.errors import Refused
 from tests.waiting import async_wait_until
@@ -113,6 +114,7 @@ def test_command_waits_for_a_slow_reader_and_its_output_is_complete(tmp_path: Pa
         assert command.ending is None and _size(tmp_path) < 20 * 2**20
         async for piece in pieces:
             size += len(piece.data)
+        await writes_done()
         assert size == 30_000_005 and _size(tmp_path) < 8 * 2**20
 
     run_async(story)

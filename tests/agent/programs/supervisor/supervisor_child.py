@@ -1,8 +1,10 @@
 """Supervises daemons in a process that tests can kill.
 
 Reads commands from stdin, and writes events as JSON lines to stdout. Started by `python -m
-tests.agent.programs.supervisor.supervisor_child FOLDER SPECS`. The commands are `start NAME`, and `exec`, which executes the
-program anew in the same process. With `--forks` each line of stdin is a folder: a forked copy of this process
+tests.agent.programs.supervisor.supervisor_child FOLDER SPECS`. The commands are `start NAME`; `save`, which waits for the
+run files; and `exec`, which executes the program anew in the same process.
+
+With `--forks` each line of stdin is a folder: a forked copy of this process
 supervises there, writes `{"at": "start", "pid": PID}` and starts every daemon."""
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from agent.process.system.disk_threads import block_until_writes_done, writes_done
 from agent.programs.supervisor.supervisor import Supervisor
 from agent.spec.spec_file import DaemonSpec
 from tests.agent.programs.supervisor.supervisor_fixture import NODE
@@ -43,7 +46,11 @@ async def supervise(folder: Path, specs: dict[str, DaemonSpec], commands: bool) 
             case ["start", name]:
                 await supervisor.start(name)
                 write_line({"started": name, "pid": supervisor.facts(name).pid})
+            case ["save"]:
+                await writes_done()
+                write_line({"saved": True})
             case ["exec"]:
+                block_until_writes_done()  # as an agent does
                 os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 

@@ -95,6 +95,8 @@ def test_daemons_of_killed_agent_run_on_and_are_adopted(tmp_path: Path) -> None:
         pids = {name: agent.read_line("started")["pid"] for name in ("d", "starting", "gone")}
         notify(pids["d"], "X_QD_HEALTH=degraded:slow disk")
         assert agent.read_line("health")["reason"] == "slow disk"
+        agent.send("save")
+        agent.read_line("saved")
     fifo.write_text("said to nobody\n")
 
     async def play() -> None:
