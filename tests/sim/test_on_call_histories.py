@@ -24,6 +24,8 @@ from tests.sim.alerts.on_call.history import History
 
 HISTORIES = 20
 """Number for each seed."""
+REGRESSIONS = (5605, 6309, 6386, 6535)
+"""Histories that have found a lost page. A change to the steps or their weights changes every history."""
 TABLES = {
     "alert": spec_file.AlertSpec,
     "route": spec_file.RouteSpec,
@@ -61,6 +63,11 @@ def faults_of(numbers: range) -> list[str]:
 def test_each_contact_gets_what_the_manual_promises(seed: int) -> None:
     """`python -m tests.sim.alerts.on_call.history NUMBER` prints the story of a history."""
     assert faults_of(range(seed * HISTORIES, (seed + 1) * HISTORIES)) == []
+
+
+@pytest.mark.parametrize("number", REGRESSIONS)
+def test_history_that_has_failed_loses_no_page(number: int) -> None:
+    assert History(number).play() == []
 
 
 @pytest.mark.slow

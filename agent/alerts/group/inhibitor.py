@@ -108,8 +108,9 @@ class Inhibitor:
         return outage is not None and is_part_of(outage, event, now.ms)
 
     def _follows_absent_host(self, key: AlertKey, match: Problem) -> bool:
-        """Returns True for a daemon failure or monitoring gap whose host disappeared before a notification became due."""
-        depends_on_host = match.cause == DAEMON or match.is_blind_spot
+        """Returns True for a daemon failure, monitoring gap or check whose host disappeared before a notification became
+        due."""
+        depends_on_host = match.cause == DAEMON or match.is_blind_spot or bool(match.missing)
         # `owed` means that the alert was unmuted at some point, so receivers must be notified.
         is_notification_due = any(alert.owed for alert in self._known.firing_for(key))
         return depends_on_host and not is_notification_due and not self.is_present(match)

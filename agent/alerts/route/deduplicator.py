@@ -110,9 +110,13 @@ class Deduplicator:
         is_lasting_cause = alert.cause in LOST_HOSTS or alert.state == EXPIRING or self.is_momentary(alert)
         if is_lasting_cause:
             return True
-        # A notification from long before the problem began was about an earlier stage, or an earlier occurrence.
+        began_ms = alert.worse_ms or alert.began_ms
+        if began_ms <= (self._router.notified_ms(other, receiver) or 0):
+            return True
+        # A notification from before the problem began was about an earlier stage or occurrence, unless the other rule
+        # only matched the same failure sooner.
         lag_ms = max(RULES_APART_MS, SAME_TIME_MS + self._tracker.match_of(alert).lag_ms)
-        return (alert.worse_ms or alert.began_ms) <= (self._router.notified_ms(other, receiver) or 0) + lag_ms
+        return began_ms <= (other.worse_ms or other.began_ms) + lag_ms
 
     def _has_reported(self, other: Alert, alert: Alert, receiver: Receiver) -> bool:
         """Returns True if the receiver got `other` in its present state, and may get that instead of `alert`."""
@@ -179,12 +183,22 @@ class Deduplicator:
             return False
         if service.began_ms > check_alert.began_ms + SERVICE_WAIT_MS:
             return False
-        if service.over_ms is None:
+        recovered_ms = self._recovered_ms(service)
+        if recovered_ms is None:
             return True
-        if service.over_ms <= check_alert.began_ms:
+        if recovered_ms <= check_alert.began_ms:
             return False
         # The service has recovered, and the check gets time to notice.
-        return not self._deadlines.has_passed(service.over_ms + SAME_TIME_MS + check.lag_ms, check.lag_ms)
+        return not self._deadlines.has_passed(recovered_ms + SAME_TIME_MS + check.lag_ms, check.lag_ms)
+
+    def _recovered_ms(self, service: Alert) -> int | None:
+        """Returns since when a service runs again, or None. Its alert may still fire, for example for errors in the log."""
+        if not service.is_firing:
+            return service.over_ms
+        match = self._tracker.match_of(service)
+        if match.serving_ms is None:
+            return None
+        return round(self._now.ms - (self._now.s - match.read_s) * 1000 - match.serving_ms)
 
     def _may_service_fire(self, alert: Alert, check: Problem, receiver: Receiver) -> bool:
         """Returns True while a service on the checked port may still fire an alert for the same receiver."""

@@ -236,6 +236,7 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
         details=tuple(details),
         causes=found.causes if row.runs_nowhere else (),
         cause=DAEMON,
+        serving_ms=row.age_ms if runs_well else None,
         daemons=() if runs_well else (failing(row.name, is_unhealthy and row.kind == "daemon"),),
     )
 

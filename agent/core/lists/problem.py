@@ -111,6 +111,8 @@ class Problem(NamedTuple):
     """Time since the object was last seen healthy. A failure that began long before then isn't the cause."""
     serves: tuple[str, ...] = ()
     """Ports on which the failed service listened, as `NODE_ID:PORT`."""
+    serving_ms: float | None = None
+    """For a service that runs despite this problem, such as errors in its log: the time since its start."""
     needs: tuple[str, ...] = ()
     """Ports that the check probes. The alert of a failed service on such a port covers the check."""
     depends_on: tuple[str, ...] = ()

@@ -52,7 +52,8 @@ def make_blame(n2="dead", for_s=200, *, firing=None, cut_off=False, evidence="si
         (CHECK, {}, OWN),
         (CHECK._replace(group="share"), {}, ("rule", "share")),
         (ON_N2, {}, HOST),
-        (ON_N2, {"firing": ALERT}, OWN),
+        (ON_N2, {"firing": ALERT}, HOST),
+        (ON_N2, {"firing": replace(ALERT, owed=True)}, OWN),
         (ON_N2, {"n2": "leaving"}, None),
         (ON_N2._replace(answers_ms=9_000), {}, HOST),
         (ON_N2._replace(answers_ms=10_000), {"for_s": 1}, OWN),
@@ -150,7 +151,7 @@ def test_isolated_host_has_contact_again_once_it_responds_after_a_peer_returned(
     ("key", "firing", "group", "subject", "cause"),
     [
         (OWN, None, HOST, "n2", DEAD),
-        (OWN, ALERT, OWN, "shop", ""),
+        (OWN, replace(ALERT, owed=True), OWN, "shop", ""),
         (HOST, replace(ALERT, row=N2), ("rule", death(N2)), "n2", DEAD),
         (HOST, replace(ALERT, row=N2, text="n2 is dead"), HOST, "shop", DEAD),
         (HOST, replace(ALERT, row=N2, text="api is dead", state="degraded"), ("rule", death(N2)), "n2", DEAD),

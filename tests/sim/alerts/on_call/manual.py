@@ -117,7 +117,7 @@ class Incident:
     owed: set[str] = field(default_factory=set)
     """Those of them that no silence, ack or `after` kept from the alert at some time. Only they get it once it is over."""
     released: set[str] = field(default_factory=set)
-    """The contacts that had left the rule when the alert ended, or since."""
+    """The contacts that have left the rule since their last notification, or whose rule was removed."""
     waiting: set[str] = field(default_factory=set)
     """The contacts that only their hours or an outage kept from the alert in its last tick."""
     allowed: set[str] = field(default_factory=set)
@@ -219,8 +219,8 @@ class Manual:
             incident.allowed.update(each for each in incident.routes if self._is_allowed(incident, each))
             if self._is_current(incident):
                 self._note_owed(incident)
-            else:
-                incident.released.update(incident.first_told.keys() - incident.routes.keys())
+            receivers = incident.routes.keys() if incident.rule["name"] in self._rules else set()
+            incident.released.update(incident.first_told.keys() - receivers)
 
     def _note_owed(self, incident: Incident) -> None:
         incident.owed.update(incident.allowed)
@@ -316,7 +316,7 @@ class Manual:
             unrouted = [name for name in takers if not any(name in route["to"] for route in routes)]
             reaches_nobody = not unrouted and all("after" in each for some in found.values() for each in some)
             found |= {name: [AT_ONCE] for name in (takers if reaches_nobody else unrouted)}
-        return found | own
+        return found | {to: [AT_ONCE, *found.get(to, ())] for to in own}
 
     def _matches(self, route: Table, incident: Incident) -> bool:
         subject = incident.subject
@@ -382,6 +382,7 @@ class Manual:
         incident.first_told.setdefault(contact, tick)
         incident.last_told[contact] = tick
         incident.resolved.discard(contact)
+        incident.released.discard(contact)
         if contact not in incident.allowed:
             reason = "not theirs" if contact not in incident.addressed else "not due"
             yield f"{reason}: {incident} reached {contact}"
@@ -497,7 +498,7 @@ class Manual:
         for other in self._open.values():
             if other is incident or other.subject.host != subject.host:
                 continue
-            if other.subject.kind in ("life", "check") and self._is_check_of_dead_host(incident):
+            if other.subject.kind in ("life", "check", "gap") and self._is_check_of_dead_host(incident):
                 yield other, True
             elif other.subject is subject or (subject.kind == "life" and self._is_check_of_dead_host(other)):
                 yield other, False

@@ -60,7 +60,7 @@ class OnCallWorld(World):
         self.fleet_spec = FleetSpec()
         self.spec_on_hosts: Spec = {}
         self.stirred_s = 0.0
-        self._states: dict[Subject, tuple[object, float]] = {}
+        self._states: dict[object, tuple[object, float]] = {}
         super().__init__(rng, [Host(number, site=0) for number in range(1, 6)], [])
 
     @property
@@ -128,7 +128,7 @@ class OnCallWorld(World):
             for delay_s in (*delays_s, *later_s):
                 agent.poll_at(self.now_s + delay_s, views)
 
-    def age_ms(self, subject: Subject, state: object) -> int:
+    def age_ms(self, subject: object, state: object) -> int:
         """Returns the time for which a subject has been in this state, as its host counts it."""
         if subject not in self._states or self._states[subject][0] != state:
             self._states[subject] = state, self.scene.tick * TICK_S
@@ -292,6 +292,7 @@ def _rows_of(world: OnCallWorld, subject: Subject) -> list[dict[str, Any]]:
 
 def _check_rows(world: OnCallWorld, check: Subject) -> list[dict[str, Any]]:
     scene = world.scene
+    site_age_ms = world.age_ms((check, "site"), scene.is_down(check))  # also while the check is disabled
     entry = check_entry(world.spec_on_hosts, check.host)
     if entry is None:
         return []
@@ -303,5 +304,5 @@ def _check_rows(world: OnCallWorld, check: Subject) -> list[dict[str, Any]]:
         host = {"node": f"n{check.host}", "node_id": id_text(check.host), "absent": scene.is_off(check.host)}
         row["hosts"] = [host]
     if state == "down":
-        row["up_ms"] = row["since_ms"]
+        row["up_ms"] = site_age_ms
     return [row]

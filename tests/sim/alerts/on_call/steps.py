@@ -138,10 +138,12 @@ class Steps:
         return "all is repaired"
 
     def tidy_up(self) -> str:
-        """Ends all planned work, and takes the removed contacts out of the spec."""
+        """Ends all planned work, and takes the removed contacts and the windows out of the spec. A daily window can cover
+        all of a route's hours."""
         for host in TARGETS:
             self._set_planned(host, is_planned=False)
         spec = copy.deepcopy(self._scene.spec)
+        spec.pop("silence", None)
         drop_unknown_names(spec, list(self._scene.contacts), ["route", "alert"])
         return "all work ends" if spec == self._scene.spec else self._apply(spec)
 
