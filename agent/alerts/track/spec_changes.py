@@ -24,6 +24,8 @@ class SpecChanges:
     def __init__(self) -> None:
         self._spec: FleetSpec | None = None
         self._changed_ms = 0
+        self._new_rules: set[str] = set()
+        """Names of the rules that the spec behind the pause has added, or given another `when`."""
 
     def note(self, spec: FleetSpec, now: Now) -> None:
         """Starts the pause if the spec stops monitoring anything that the previous spec monitored."""
@@ -34,10 +36,13 @@ class SpecChanges:
         if previous is not None and not is_paused and _may_remove_subjects(previous, spec):
             logger.debug("the new spec may resolve alerts; pausing their notifications for %d ms", SETTLE_MS)
             self._changed_ms = now.ms
+            self._new_rules = {name for name, _ in _conditions(spec).items() - _conditions(previous).items()}
 
     def settled_ms(self, alert: Alert) -> int:
         """Returns the time until which a firing alert may be about something that is no longer monitored."""
-        return self._changed_ms + SETTLE_MS if alert.began_ms <= self._changed_ms else 0
+        # A new rule fires after the change, but at first for rows from before it.
+        may_be_outdated = alert.began_ms <= self._changed_ms or alert.name in self._new_rules
+        return self._changed_ms + SETTLE_MS if may_be_outdated else 0
 
 
 def _may_remove_subjects(old: FleetSpec, new: FleetSpec) -> bool:
@@ -52,7 +57,11 @@ def _keeps_all(old: Sequence[CheckSpec | DaemonSpec], new: Sequence[CheckSpec | 
 
 def _has_changed_condition(old: FleetSpec, new: FleetSpec) -> bool:
     """Returns True if a rule stays, but with another `when`. The alerts of a removed rule resolve at once."""
-    old_conditions = {alert.name: alert.when for alert in old.alert}
-    new_conditions = {alert.name: alert.when for alert in new.alert}
+    old_conditions = _conditions(old)
+    new_conditions = _conditions(new)
     staying = (old_conditions.keys() & new_conditions.keys()) | BUILTIN.keys()
     return any(old_conditions.get(name) != new_conditions.get(name) for name in staying)
+
+
+def _conditions(spec: FleetSpec) -> dict[str, str]:
+    return {alert.name: alert.when for alert in spec.alert}

@@ -13,12 +13,12 @@ EARLY = rule("early", "disks used>75")
 ALERT = Alert(id="x", name="early", row="r", subject="s", began_ms=1_000)
 
 
-def settled_ms(*specs):
+def settled_ms(*specs, alert=ALERT):
     """Applies one spec every ten seconds."""
     changes = SpecChanges()
     for number, text in enumerate(specs):
         changes.note(read_spec(text or "daemon = []"), Now(0, 100_000 + 10_000 * number))
-    return changes.settled_ms(ALERT)
+    return changes.settled_ms(alert)
 
 
 @pytest.mark.parametrize(
@@ -39,3 +39,10 @@ def test_pause_follows_a_spec_that_may_remove_a_subject(old, new, pauses):
 
 def test_further_specs_do_not_extend_a_pause():
     assert settled_ms(CHECK, "", CHECK, "") == 110_000 + SETTLE_MS
+
+
+@pytest.mark.parametrize(("old", "pauses"), [("", True), (EARLY, False)])
+def test_alert_that_begins_during_the_pause_waits_only_if_its_rule_is_new(old, pauses):
+    later = Alert(id="x", name="early", row="r", subject="s", began_ms=111_000)
+    new = EARLY + '[[host]]\nignore_disks = ["/srv"]\n'
+    assert settled_ms(old, new, alert=later) == (110_000 + SETTLE_MS if pauses else 0)

@@ -106,6 +106,7 @@ class Incident:
     """Escalation counts from a tick between these two."""
     is_muted: bool = False
     is_acked: bool = False
+    may_be_acked: bool = False
     is_dropped: bool = False
     was_hidden: bool = False
     """True if the host was off meanwhile. The manual then promises only whose alert this is."""
@@ -166,12 +167,22 @@ class Manual:
             for subject in scene.subjects:
                 is_new = subject.kind == condition.kind and (name, subject) not in self._open
                 if is_new and self._may_begin(subject) and condition.holds(scene, subject):
-                    self._open[name, subject] = Incident(
-                        rule, subject, scene.tick, subject.since_tick, scene.tick
-                    )
-                    self.incidents.append(self._open[name, subject])
+                    self._begin(rule, subject)
         for incident in self.incidents:
             incident.routes = self._routes_by_contact(incident)
+
+    def _begin(self, rule: Table, subject: Subject) -> None:
+        incident = Incident(rule, subject, self.scene.tick, subject.since_tick, self.scene.tick)
+        # A rule that was gone for a while may continue its earlier alert, together with the acknowledgement.
+        incident.may_be_acked = any(
+            each.is_acked and each.ended > subject.since_tick for each in self._same_row(incident)
+        )
+        self._open[rule["name"], subject] = incident
+        self.incidents.append(incident)
+
+    def _same_row(self, incident: Incident) -> list[Incident]:
+        key = incident.rule["name"], incident.subject
+        return [each for each in self.incidents if (each.rule["name"], each.subject) == key]
 
     def _rules_in_force(self) -> dict[str, Table]:
         spec = self.scene.spec
@@ -245,9 +256,12 @@ class Manual:
             incident.may_have_fired = incident.earliest_unmuted = tick
         if not incident.has_fired or self._is_unreadable(subject):
             incident.latest_unmuted = tick
+        had_fired = incident.has_fired
         incident.has_fired |= tick >= incident.counted_from + lasting
         incident.addressed.update(incident.routes)
         stage = self._stage(subject)
+        if not had_fired:
+            incident.stage = min(incident.stage, stage)  # An alert knows no stage from before it fired.
         if stage > incident.stage and not self._is_unreadable(subject):
             incident.stage = stage
             incident.worsened = tick
@@ -357,7 +371,7 @@ class Manual:
         routes = self._open_routes(incident, contact)
         if not self._is_current(incident):
             return bool(routes) and contact in incident.owed  # a summary, or a delivery that had failed
-        has_worsened = incident.worsened > incident.may_have_fired
+        has_worsened = incident.worsened > incident.began and incident.worsened >= incident.may_have_fired
         if incident.is_muted or (incident.is_acked and not has_worsened):
             return False
         return any(
@@ -444,8 +458,12 @@ class Manual:
         is_due = not _only_escalate(routes)
         if is_told:
             return self._missing_follow_up(incident, contact) if is_due else ""
-        if incident.is_acked or self._is_covered(incident, contact):
+        if incident.is_acked or incident.may_be_acked or self._is_covered(incident, contact):
             return ""
+        if incident.is_event and any(
+            each.began > incident.began and contact in each.first_told for each in self._same_row(incident)
+        ):
+            return ""  # The repetition of an event replaces one that is still waiting.
         if is_due:
             return "lost"
         is_escalated = any(self._has_escalated(incident, route, incident.latest_unmuted) for route in routes)
