@@ -29,6 +29,7 @@ LIST_S = 5  # the sender fetches a list this often
 CRASH_S = 35  # a container, or a unit that systemd restarts: the agent looks every 30 s
 RESTART_LOOP_S = 60  # services.md: a loop with status 0
 EXPECTED_S = 600  # services.md: the run after which a service is expected
+EXPECTED_LAG_S = 30  # services.md: the time in which the agent notices that
 STRANDED_S = 300  # services.md: the wait for a service that stopped with a crashed dependency
 DISK_S = 45  # disks.md
 BOOT_WAIT_S = 300  # disks.md: nothing is missing so soon after a boot
