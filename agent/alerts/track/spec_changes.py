@@ -63,5 +63,5 @@ def _has_changed_condition(old: FleetSpec, new: FleetSpec) -> bool:
     return any(old_conditions.get(name) != new_conditions.get(name) for name in staying)
 
 
-def _conditions(spec: FleetSpec) -> dict[str, str]:
+def _conditions(spec: FleetSpec) -> dict[str, str | None]:
     return {alert.name: alert.when for alert in spec.alert}
