@@ -106,7 +106,8 @@ class Incident:
     """Escalation counts from a tick between these two."""
     is_muted: bool = False
     is_acked: bool = False
-    may_be_acked: bool = False
+    is_optional: bool = False
+    """True if the rule was gone for a while. An earlier acknowledgement, or an unsent event, may or may not outlast that."""
     is_dropped: bool = False
     was_hidden: bool = False
     """True if the host was off meanwhile. The manual then promises only whose alert this is."""
@@ -173,8 +174,7 @@ class Manual:
 
     def _begin(self, rule: Table, subject: Subject) -> None:
         incident = Incident(rule, subject, self.scene.tick, subject.since_tick, self.scene.tick)
-        # A rule that was gone for a while may continue its earlier alert, together with the acknowledgement.
-        incident.may_be_acked = any(
+        incident.is_optional = any(
             each.is_acked and each.ended > subject.since_tick for each in self._same_row(incident)
         )
         self._open[rule["name"], subject] = incident
@@ -436,7 +436,9 @@ class Manual:
                 )
                 if problem:
                     yield f"{problem}: {self.severity(incident)} {incident} didn't reach {contact}"
-            if (
+            if incident.is_event and not is_current:
+                incident.is_optional = True
+            elif (
                 incident.is_event
                 and not incident.is_muted
                 and incident.routes.keys() <= incident.first_told.keys()
@@ -458,7 +460,7 @@ class Manual:
         is_due = not _only_escalate(routes)
         if is_told:
             return self._missing_follow_up(incident, contact) if is_due else ""
-        if incident.is_acked or incident.may_be_acked or self._is_covered(incident, contact):
+        if incident.is_acked or incident.is_optional or self._is_covered(incident, contact):
             return ""
         if incident.is_event and any(
             each.began > incident.began and contact in each.first_told for each in self._same_row(incident)
