@@ -238,7 +238,12 @@ def test_three_candidates_settle_on_one_publisher(world: Meshes) -> None:
     beta = world.mesh("beta", "gateway", "gateway", "console")
     with world.views(alpha[0]) as (view,):
         # Candidates that start together may each claim the lease before they have heard of the other's claim.
-        view.wait(lambda v: v.publisher("beta") == agreed_publisher(beta, "beta"), "all name one publisher")
+        def all_name_one_publisher(view: ViewRecorder) -> bool:
+            publisher = agreed_publisher(beta, "beta")
+            have_all_decided = all(agent.of("lease.changed", mesh="beta") for agent in beta)
+            return have_all_decided and publisher is not None and view.publisher("beta") == publisher
+
+        view.wait(all_name_one_publisher, "all name one publisher")
         view.publishers.clear()
         end = time.monotonic() + TTL_S + 2
         while time.monotonic() < end:
