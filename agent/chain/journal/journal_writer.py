@@ -278,7 +278,8 @@ class JournalWriter:
         """Takes over the result of a transaction, and starts the next one."""
         if commit is not self._running:
             return  # a blocking call has finished this commit
-        change, transaction = commit.change, commit.transaction
+        change = commit.change
+        transaction = commit.transaction
         error = transaction.error
         if error is not None and change.may_replace_file and is_damaged(error):
             change.may_replace_file = False
@@ -301,7 +302,8 @@ class JournalWriter:
             self.on_commit()
 
     def _apply(self, commit: _Commit) -> None:
-        change, records = commit.change, commit.transaction.records
+        change = commit.change
+        records = commit.transaction.records
         self._failing = False
         if records:
             self._committed = _link_of(records[-1])
@@ -327,7 +329,8 @@ class JournalWriter:
             self._add_again(later)
 
     def _retry_or_refuse(self, commit: _Commit, error: Exception) -> None:
-        change, replacement = commit.change, commit.transaction.replacement
+        change = commit.change
+        replacement = commit.transaction.replacement
         if isinstance(replacement, Replacement):
             replacement.rows.facts = self._facts
             replacement.rows.head = self._committed

@@ -2,7 +2,7 @@
 
 Reads commands from stdin, and writes events as JSON lines to stdout. Started by `python -m
 tests.agent.programs.supervisor.supervisor_child FOLDER SPECS`. The commands are `start NAME`; `save`, which waits for the
-run files; and `exec`, which executes the program anew in the same process.
+run files; and `exec`, which restarts the program in the same process.
 
 With `--forks` each line of stdin is a folder: a forked copy of this process
 supervises there, writes `{"at": "start", "pid": PID}` and starts every daemon."""
