@@ -19,6 +19,7 @@ from agent.host.services.adoption_rules import AdoptionNote
 from agent.host.services.systemd_services import SystemdServices
 from agent.jobs.host_reboot import with_cause
 from agent.process.event_log import wall_ms
+from agent.process.system.disk_threads import block_until_writes_done
 from agent.programs.adoption import LEAVING_FILE, NOTE_FILE, ServiceAdoption, ServiceManagers
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.reconciler.inputs import DaemonLifecycle
@@ -143,6 +144,7 @@ class EngineEvents:
 
     def again(self) -> ServiceAdoption:
         """Starts adoption as in the next agent process."""
+        block_until_writes_done()  # as an agent does before it exits
         self.adopting = ServiceAdoption(
             self.place,
             manager=ServiceManagers("n1").get,
