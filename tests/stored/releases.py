@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import compileall
+import fcntl
 import io
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -23,6 +27,8 @@ COMMITS = {
     "0.6.0": "ef58695",
 }
 ROOT = Path(__file__).parents[2]
+CODE = ("agent", "tui", "discovery", "demo_fleet.py")
+COMPILED = ROOT / "build" / "releases"
 
 
 def is_since(version: str, first: str) -> bool:
@@ -38,13 +44,33 @@ def code_of(version: str, folder: Path, *more: str) -> Path:
         pytest.skip(
             "on a Python built for old C libraries, 0.1.0 and 0.2.0 don't start, and 0.3.0 runs no command"
         )
+    shutil.copytree(_compiled_code(version), folder, dirs_exist_ok=True)
+    if more:
+        _extract(version, folder, more)
+    return folder
+
+
+def _compiled_code(version: str) -> Path:
+    """Returns the shared folder with a release's compiled code. Compiling takes longer than most tests."""
+    folder = COMPILED / f"{COMMITS[version]}.{sys.implementation.cache_tag}"
+    is_complete = folder.with_name(f"{folder.name}.complete")
+    folder.mkdir(parents=True, exist_ok=True)
+    with folder.with_name(f"{folder.name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not is_complete.exists():
+            _extract(version, folder, CODE)
+            compileall.compile_dir(folder, quiet=2)
+            is_complete.touch()
+    return folder
+
+
+def _extract(version: str, folder: Path, paths: Sequence[str]) -> None:
     words = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT), "archive", COMMITS[version]]
-    done = subprocess.run([*words, "agent", "tui", "discovery", "demo_fleet.py", *more], capture_output=True)
+    done = subprocess.run([*words, *paths], capture_output=True)
     if done.returncode != 0:
         pytest.skip(f"needs the history of the repository, for the code of {version}")
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
         archive.extractall(folder)
-    return folder
 
 
 def argv(module: str, *words: str) -> list[str]:
