@@ -15,8 +15,8 @@ PYTEST := $(TEST_PYTHON) $(PYTEST_ARGS)
 BY_FILE := --dist loadfile --no-loadscope-reorder
 # TESTS=PATH narrows a run, and WORKERS=N sets the number of files that run at the same time. The tests of `make test` mostly
 # compute, and the others mostly wait for agents.
-FAST_TESTS := -m 'not soak and not slow' -n $(or $(WORKERS),4) $(BY_FILE) $(TESTS)
-ALL_TESTS := -m 'not soak' -n $(or $(WORKERS),6) $(BY_FILE) $(TESTS)
+FAST_TESTS := -m 'not soak and not slow' -n $(or $(WORKERS),3) $(BY_FILE) $(TESTS)
+ALL_TESTS := -m 'not soak' -n $(or $(WORKERS),5) $(BY_FILE) $(TESTS)
 
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE

@@ -141,6 +141,7 @@ _values = st.recursive(
 
 
 @given(st.lists(st.one_of(st.tuples(st.integers(0, 16), _values, _values, _values), _values), max_size=6))
+@pytest.mark.slow
 def test_no_values_raise_anything_but_a_remote_error(values: list[object]) -> None:
     raw = msgspec.msgpack.encode(values)
     for decode in (wire.decode, wire.decode_request, wire.decode_answer):

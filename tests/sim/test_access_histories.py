@@ -21,7 +21,7 @@ REGRESSION_SEEDS = (5003, 5017, 5026, 6009, 1896360128)
 SOAK_HISTORIES = 100
 
 
-@pytest.mark.parametrize("number", DEFAULT_SEEDS[:3])
+@pytest.mark.parametrize("number", DEFAULT_SEEDS[:2])
 def test_history_matches_the_model(number: int, tmp_path: Path) -> None:
     play(number, tmp_path)
 

@@ -13,16 +13,22 @@ from agent.core.lists.problem import Problem
 from agent.core.reading import Reading
 from tests.sim.alerts.pairs import CIRCUMSTANCES, Pairs
 
-HISTORIES = len(CIRCUMSTANCES)
-"""Number for each seed."""
+MAIN_CIRCUMSTANCES = ("calm", "another host dead", "sender changes")
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow), *range(2, 30)])
-def test_messages_tell_the_truth_in_any_circumstance(seed):
-    for number in range(seed * HISTORIES, (seed + 1) * HISTORIES):
-        history = Pairs(number)
-        faults = history.play()
-        assert not faults, f"history {number}: {faults[0]}\n{history.story()}"
+@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize(
+    "circumstance",
+    [
+        name if name in MAIN_CIRCUMSTANCES else pytest.param(name, marks=pytest.mark.slow)
+        for name in CIRCUMSTANCES
+    ],
+)
+def test_messages_tell_the_truth_in_any_circumstance(circumstance, seed):
+    number = seed * len(CIRCUMSTANCES) + CIRCUMSTANCES.index(circumstance)
+    history = Pairs(number)
+    faults = history.play()
+    assert not faults, f"history {number}: {faults[0]}\n{history.story()}"
 
 
 def let_a_lost_host_explain_everything(patch):
@@ -66,7 +72,7 @@ def ring_for_a_unit_and_for_its_check(patch):
     patch.setattr(deduplicator.Deduplicator, "_hold_for_service", lambda self, alert, receiver: None)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("break_it", "circumstance", "fault"),
     [

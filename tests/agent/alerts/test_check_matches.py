@@ -53,6 +53,7 @@ def test_check_that_is_down_is_one_message_that_only_a_verdict_ends() -> None:
     assert mesh.messages() == [("a", "over", "shop is up after 62 s")]
 
 
+@pytest.mark.slow
 def test_pause_lets_no_alert_begin_and_ends_none() -> None:
     mesh = watched()
     mesh.checks = [check("down", paused=True)]
@@ -158,6 +159,7 @@ def test_checks_of_a_closed_port_give_one_message_though_each_probes_at_its_own_
     assert mesh.titles(600) == []
 
 
+@pytest.mark.slow
 def test_message_about_a_closed_port_hides_no_other_trouble() -> None:
     mesh = watched()
     mesh.checks = [refused("api"), refused("shop")]

@@ -271,6 +271,7 @@ def test_check_is_named_in_the_message_of_the_service_on_its_port_until_that_is_
     assert mesh.titles(60) == ["a: over: service failed: nginx.service on n2", "a: check failed: shop"]
 
 
+@pytest.mark.slow
 def test_check_waits_no_longer_than_a_minute_and_the_service_still_rings():
     mesh = watched('[[alert]]\nname = "service failed"\nfor = "5m"')
     mesh.checks, mesh.daemons = [check("down", hosts=on(2))], [unit(ports=[443])]
@@ -318,6 +319,7 @@ def test_source_that_stays_hidden_rings_soon_after_the_other_is_back():
     assert mesh.titles(50) == ["a: over: not watched: systemd on n2", "a: not watched: podman on n2"]
 
 
+@pytest.mark.slow
 def test_host_that_dies_explains_what_it_could_not_see():
     mesh = watched()
     mesh.unwatched = [lost()]

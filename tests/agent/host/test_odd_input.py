@@ -109,6 +109,7 @@ def test_folders_that_are_shown_alike_are_watched_apart(tmp_path: Path) -> None:
 
 
 @given(odd_names, odd_lines)
+@pytest.mark.slow
 def test_mount_is_listed_whatever_its_name_and_options(name: bytes, options: bytes) -> None:
     field = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], name)
     with new_folder() as top:

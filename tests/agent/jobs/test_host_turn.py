@@ -371,6 +371,7 @@ def test_turn_finishes_after_its_job_has_left_the_list(mesh, host):
     assert (mesh.steps[-1]["stage"], host.life.drain) == ("done", None)
 
 
+@pytest.mark.slow
 def test_earlier_hosts_get_the_long_settle_time_too(mesh, host):
     host.answers["earlier"] = DOWN
     mesh.play(RUN, "b a", settle_ms=80_000, seconds=370)

@@ -295,6 +295,7 @@ _KEYS += ["impostors", "expired", "backbone", "expires_in_ms", "rtt_ms"]
         ),
     )
 )
+@pytest.mark.slow
 def test_any_frame_is_folded_without_an_error(frame: dict[str, Any]) -> None:
     view = Fleet()
     view.fold(first_frame(), 0.0)

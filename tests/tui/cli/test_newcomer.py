@@ -12,6 +12,7 @@ from tests.tui.cli.run_qd import Qd
 from tests.tui.fake_agent import CannedAgent
 
 
+@pytest.mark.slow
 def test_terminal_gets_the_hosts_and_a_pipe_also_the_insides(
     agent: CannedAgent, qd: Qd, monkeypatch: pytest.MonkeyPatch
 ) -> None:

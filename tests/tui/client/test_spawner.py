@@ -134,6 +134,7 @@ def test_start_that_fails_tells_the_last_words_and_shows_no_node_that_is_gone(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_started_node_that_ends_unheard_of_leaves_the_fleet() -> None:
     async def main() -> None:
         spawner = FakeSpawner()
@@ -172,6 +173,7 @@ def test_mesh_without_keys_and_a_bad_kind_are_refused_in_the_panel(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_default_mesh_is_the_one_of_the_view_only_where_this_home_has_its_keys() -> None:
     async def main() -> None:
         spawner = FakeSpawner()

@@ -142,6 +142,7 @@ def test_events_of_a_new_stream_are_not_shown_twice() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_node_page_tells_why_and_comes_back_to_the_same_place() -> None:
     async def main() -> None:
         async with console(size=(100, 60)) as here:
@@ -474,6 +475,7 @@ def test_mouse_puts_the_cursor_opens_a_row_and_switches_views() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_events_of_other_nodes_are_sorted_in_and_the_title_names_their_source() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:

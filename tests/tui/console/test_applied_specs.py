@@ -55,6 +55,7 @@ def test_one_key_leads_back_from_a_bad_spec_to_the_last_other_one() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_enter_on_an_apply_shows_what_it_changed_and_escape_returns_to_the_list() -> None:
     async def main() -> None:
         async with console(size=(80, 24)) as here:

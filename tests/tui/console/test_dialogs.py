@@ -128,6 +128,7 @@ def test_input_has_the_editing_keys_of_a_shell_and_a_length_limit():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_mouse_chooses_a_menu_entry_a_field_and_a_button():
     async def scenario(here):
         await here.press(".")

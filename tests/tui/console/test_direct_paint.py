@@ -166,6 +166,7 @@ def test_terminal_shows_what_textual_would_have_drawn(
 
 
 @pytest.mark.usefixtures("next_moment")
+@pytest.mark.slow
 def test_wide_character_across_the_edge_of_a_panel_is_whole_again_when_that_shrinks() -> None:
     terminal = CellTerminal()
 

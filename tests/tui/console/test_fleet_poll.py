@@ -144,6 +144,7 @@ def test_enter_on_a_daemon_follows_its_log_until_the_view_is_left() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_marked_daemons_and_nodes_are_followed_side_by_side() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:

@@ -140,6 +140,7 @@ def test_hit_in_a_log_opens_it_at_that_time_however_old() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_help_can_be_searched() -> None:
     async def main() -> None:
         async with console(size=(130, 45)) as here:

@@ -125,6 +125,7 @@ def test_details_and_agent_state_are_one_key_away():
     on_page(scenario)
 
 
+@pytest.mark.slow
 def test_failed_refresh_is_named_and_keeps_its_rows():
     async def scenario(here):
         def has_failed():
@@ -138,6 +139,7 @@ def test_failed_refresh_is_named_and_keeps_its_rows():
     on_page(scenario)
 
 
+@pytest.mark.slow
 def test_slow_list_delays_no_other_panel_and_never_looks_healthy():
     timed_out = asyncio.Event()
 
@@ -160,6 +162,7 @@ def test_slow_list_delays_no_other_panel_and_never_looks_healthy():
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_dead_host_blames_no_change_that_cannot_be_the_cause():
     class ChangedHost(SampleClient):
         async def node(self, node_id):
@@ -203,6 +206,7 @@ def test_history_is_requested_only_where_the_cursor_stops_and_then_cached():
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_failures_include_units_which_the_page_of_the_node_lacks():
     async def main():
         client = SampleClient()
@@ -249,6 +253,7 @@ def test_stopped_container_engine_is_named():
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_daemon_has_its_usage_and_a_failure_with_only_an_age_has_a_time():
     class LiveNode(SampleClient):
         async def node(self, node_id):

@@ -76,6 +76,7 @@ def test_large_mesh_shows_problems_first_and_updates_cells_that_were_off_screen(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_panels_follow_the_meshes_and_the_filter() -> None:
     async def main() -> None:
         async with sample_console() as here:

@@ -248,6 +248,7 @@ def test_meshes_are_readable_without_colour_and_in_ascii(monkeypatch: pytest.Mon
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_palette_help_and_locators_know_the_meshes() -> None:
     async def main() -> None:
         async with console(wide_frame(), size=(100, 150)) as here:

@@ -87,6 +87,7 @@ def test_unchanged_spec_sends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_specs_of_other_meshes_are_one_key_away() -> None:
     async def known_meshes() -> list[dict[str, Any]]:
         return meshes()

@@ -261,6 +261,7 @@ def test_events_are_scrubbed_back_with_the_fleet_as_it_was_and_to_now_again() ->
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_scrubbing_asks_once_for_what_the_agent_keeps_from_before() -> None:
     async def main() -> None:
         late = first_frame(fleet(), events=events()[6:])
@@ -295,6 +296,7 @@ def test_loads_of_a_moment_are_shown_as_recorded_and_asked_for_once_however_long
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_unavailable_loads_are_reported() -> None:
     async def main() -> None:
         async with console(size=WIDE) as here:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
+
 from agent.views.glyphs import UNICODE
 from agent.views.spans import line_text
 from tests.tui.console.console_fixture import console
@@ -67,6 +69,7 @@ def test_malformed_report_shows_nothing() -> None:
     assert short_text({}, 6) == []
 
 
+@pytest.mark.slow
 def test_pane_of_a_dead_node_shows_its_last_report_without_a_key() -> None:
     async def main() -> None:
         client = FakeClient(first_frame())

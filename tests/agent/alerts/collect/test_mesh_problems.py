@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from agent.alerts.collect.mesh_problems import AlertMeshRow, for_user_rule, mesh_problem
 from agent.spec.builtin_alerts import as_applied_before_0_6, rules_in_force
 from agent.spec.spec_file import AlertSpec
@@ -50,6 +52,7 @@ def test_new_sender_that_knows_nothing_yet_resolves_nothing() -> None:
     assert mesh.titles(400) == []
 
 
+@pytest.mark.slow
 def test_local_fault_inhibits_only_the_builtin_rule_and_restarts_its_wait() -> None:
     mesh = watcher(rule("own", "meshes expired:yes", to="b"))
     show(mesh, "shop").is_local_fault = True

@@ -265,6 +265,7 @@ json_values = st.recursive(
 
 
 @given(st.sampled_from(sorted(json.loads(built()))), json_values)
+@pytest.mark.slow
 def test_op_with_any_field_replaced_decodes_or_is_refused(field: str, value: object) -> None:
     message = altered(built("drain"), **{field: value})
     try:

@@ -328,6 +328,7 @@ def test_idle_reader_uses_one_chunk_of_memory_and_one_slot(tmp_path: Path) -> No
 # --- damage
 
 
+@pytest.mark.slow
 def test_flipped_byte_is_found_by_scrub_and_only_its_chunk_is_fetched_again(tmp_path: Path) -> None:
     async def run() -> None:
         async with running_nodes(tmp_path, 2, scrub_bytes_per_s=1e12) as stations:

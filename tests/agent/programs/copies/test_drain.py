@@ -30,6 +30,7 @@ def migrations_keep_their_rate(sim: Sim) -> None:
         assert ms - at_ms[at] >= 1000, "at most ten a second"
 
 
+@pytest.mark.slow
 def test_drain_of_fifty_artifacts_moves_all_within_counts_and_rates() -> None:
     async def run() -> None:
         sim = Sim(5)
