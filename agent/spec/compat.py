@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from agent.core.quantities import with_short_unit
-from agent.spec.selector import read_selector
+from agent.spec.selector import ALL_HOSTS, read_selector
 from discovery.levels import SPEC_0_6, SPEC_0_7
 
 TABLES: Mapping[str, frozenset[str]] = {
@@ -79,6 +79,10 @@ def _keys_since_0_7(tables: Mapping[str, Any]) -> Iterator[str]:
         receivers = next((value for key, value in route.items() if key.lower() == "to"), ())
         if any(len(to) > ROUTE_URL_CHARS_0_6 for to in receivers):
             yield f"a URL of more than {ROUTE_URL_CHARS_0_6} characters in [[route]]"
+    for table, entries in tables.items():
+        selectors = (value for entry in entries for key, value in entry.items() if key.lower() == "on")
+        if any(str(selector).strip() == ALL_HOSTS for selector in selectors):
+            yield f'`on = "{ALL_HOSTS}"` in [[{table.lower()}]]'
 
 
 def _keys_since_0_6(tables: Mapping[str, Any]) -> Iterator[str]:

@@ -43,7 +43,7 @@ def key_checks(entry: PatchSpec) -> Iterator[tuple[str, Callable[[], object]]]:
 
 def _check_hosts(on: str) -> None:
     if not read_selector(on).terms:
-        raise ValueError('empty; write "node=*" for all hosts')
+        raise ValueError('empty; write "all" for all hosts')
 
 
 def selects(entry: PatchSpec, node: Matched) -> bool:

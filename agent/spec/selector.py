@@ -4,7 +4,7 @@ The keys are `kind`, `node` (a name, or an id of 16 hex digits) and `tag.KEY`. A
 a node doesn't have matches no value, not even `*`. Consoles match only if a term on `kind` or `node` asks for them, and
 workstations only if a term on `node` names them in full. So an empty selector matches all nodes except these.
 
-Any other text is read as a filter on the same keys, such as `kind:compute !tag.zone=a`.
+Any other text is read as a filter on the same keys, such as `kind:compute !tag.zone=a`. The word `all` selects every host.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from agent.core.wildcards import matches_pattern
 from discovery.errors import LocalError
 from discovery.identity import id_text
 
+ALL_HOSTS = "all"
 CONSOLE = "console"
 MAX_TERMS = 32
 
@@ -103,6 +104,8 @@ class Selector(msgspec.Struct, frozen=True):
 
 def read_selector(text: str) -> Selector:
     """Parses a selector; raises LocalError(`why; what to do`) if `text` is none."""
+    if text.strip() == ALL_HOSTS:
+        return Selector((FilterTerm(ALL_HOSTS, (), lambda node: True),))
     try:
         return _read_comma_separated(text)
     except LocalError:

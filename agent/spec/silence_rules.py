@@ -54,4 +54,4 @@ def plan_line(entry: SilenceSpec, nodes: Collection[Matched], now_ms: int) -> st
 
 def _check_hosts(on: str) -> None:
     if not read_selector(on).terms:
-        raise ValueError('empty; write "node=*" for all hosts')
+        raise ValueError('empty; write "all" for all hosts')

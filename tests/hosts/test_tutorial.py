@@ -110,7 +110,7 @@ def test_commands_act_on_hosts_and_a_dry_run_installs_nothing(user: User, hosts:
     pid = hosts[0].output("systemctl show -p MainPID nginx")
     user.types("qd restart web-1/nginx")
     assert hosts[0].output("systemctl show -p MainPID nginx") not in (pid, "MainPID=0\n")
-    assert user.types("qd run kind:compute -- uptime").count("load average") >= len(HOSTS)
+    assert user.types("qd run all -- uptime").count("load average") >= len(HOSTS)
 
     for host in hosts:
         repository = AptRepository(host)
@@ -118,7 +118,7 @@ def test_commands_act_on_hosts_and_a_dry_run_installs_nothing(user: User, hosts:
         repository.add("libshop", "2")
         repository.publish()
     assert "libshop" in user.types("qd patches --refresh")
-    preview = user.types("qd patch kind:compute --dry-run")
+    preview = user.types("qd patch all --dry-run")
     for host in hosts:
         assert host.name in preview
         assert host.output("dpkg-query --show libshop") == "libshop\t1\n"

@@ -12,11 +12,13 @@ import socket
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import Any
 
 import msgspec
 import psutil
 
+from agent.core.lists import LISTS
 from agent.core.ops.message import decode_op
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home, RunEntry, read_identity
@@ -97,7 +99,20 @@ class CannedAgent:
         self.silent: list[str] = []
         self.lines: list[dict[str, Any]] = []
         self.asked_logs: list[dict[str, Any]] = []
+        self.list_delay_s = 0.0
         self.port = 0
+
+    def serve_lists(self, rows_by_list: dict[str, list[dict[str, Any]]]) -> None:
+        """Serves these lists, each after `list_delay_s`. Call this before the agent starts."""
+        for name, rows in rows_by_list.items():
+            respond = partial(self._list_rows, rows)
+            self.more_methods[name] = respond if LISTS[name].single_key else _as_stream(respond)
+
+    async def _list_rows(self, rows: list[dict[str, Any]], link: Link, params) -> Any:
+        await asyncio.sleep(self.list_delay_s)
+        if params.get("nodes"):
+            rows = [each for each in rows if each.get("node_id") in params["nodes"]]
+        return {"rows": [each for each in rows if params.get("name") in (None, each.get("name"))]}
 
     @property
     def addr(self) -> str:
@@ -269,6 +284,13 @@ class CannedAgent:
     async def _doctor(self, link: Link, params) -> Any:
         code = {"what": "code", "ok": False, "text": f"runs build {BUILD}, stale: build another is installed"}
         return {"checks": [code, {"what": "journal", "ok": True, "text": "journal intact"}]}
+
+
+def _as_stream(respond):
+    async def stream(link, params):
+        yield await respond(link, params)
+
+    return stream
 
 
 def home_with_meshes(path: Any, *meshes: str) -> Home:

@@ -20,7 +20,14 @@ from discovery.errors import Refused
 from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import document, is_terminal, out, run, scoped
-from tui.cli.help_layout import QdCommand, QdGroup
+from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import (
+    ListArguments,
+    ListGroup,
+    RowSelection,
+    list_arguments,
+    own_node,
+)
 from tui.cli.lists import print_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
 from tui.cli.send_op import reason_field, report, send_op
@@ -40,7 +47,7 @@ PIPED_CELLS = 1000
 """Width of `qd alerts show` in a pipe, where each contact has to stay on one line."""
 
 
-@click.group(cls=QdGroup, invoke_without_command=True)
+@click.group(cls=ListGroup)
 @click.option(
     "--test",
     "name",
@@ -49,8 +56,9 @@ PIPED_CELLS = 1000
 )
 @click.option("--rules", is_flag=True, help="Print the active rules as TOML, including the built-in ones.")
 @scoped()
+@list_arguments(ListArguments(ALERTS.name, own_node, "since_ms"))
 @click.pass_context
-def alerts(ctx: click.Context, scope: Scope, name: str | None, rules: bool) -> int:
+def alerts(ctx: click.Context, scope: Scope, selection: RowSelection, name: str | None, rules: bool) -> int:
     """List alerts: firing, acknowledged, silenced and resolved, with their age and who was notified.
 
     \b
@@ -63,20 +71,22 @@ def alerts(ctx: click.Context, scope: Scope, name: str | None, rules: bool) -> i
         if rules or name is not None:
             raise Fail(USAGE, f"alerts {ctx.invoked_subcommand}: omit --rules and --test")
         return OK
+    if (rules or name is not None) and selection.is_filtered:
+        raise Fail(USAGE, "alerts: --rules and --test take no hosts or filters; omit them")
     if rules:
         return run(_rules(scope))
-    return run(_alerts(scope) if name is None else _test(choose_mesh(scope), name))
+    return run(_alerts(scope, selection) if name is None else _test(choose_mesh(scope), name))
 
 
 @retry_on_lost_link
-async def _alerts(scope: Scope) -> int:
+async def _alerts(scope: Scope, selection: RowSelection) -> int:
     from agent.views.alerts import VIEW
     from agent.views.locator import Locator
 
     async with await scope.attach() as client:
         found = await all_alerts(scope, client)
     found.rows = [dict(row) for row in VIEW.select_documents(found.rows, Locator("alerts"))]
-    return print_list(scope, ALERTS, found)
+    return print_list(scope, ALERTS, found, selection)
 
 
 async def all_alerts(scope: Scope, client: Client) -> Listing[ListedAlert]:

@@ -12,6 +12,11 @@ from agent.core.lists.listing import Listing
 from discovery.wording import counted
 from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import (
+    ListArguments,
+    RowSelection,
+    list_arguments,
+)
 from tui.cli.lists import say_missing
 from tui.cli.mesh_choice import is_for_script, mesh_choices, say_omitted
 from tui.client.reconnect import retry_on_lost_link
@@ -31,24 +36,33 @@ if TYPE_CHECKING:
     help="Write each signed command to this folder, so that ssh-keygen can verify it.",
 )
 @scoped()
-def audit(scope: Scope, place: Path | None) -> None:
+@list_arguments(ListArguments("audit", lambda row: [row.get("target")], "at_ms", noun="records"))
+def audit(scope: Scope, selection: RowSelection, place: Path | None) -> None:
     """List the signed commands of a mesh, and those that were refused, oldest first.
 
     \b
     Example:
       qd audit
     """
-    run(_audit(scope, place))
+    run(_audit(scope, selection, place))
 
 
 @retry_on_lost_link
-async def _audit(scope: Scope, place: Path | None) -> None:
+async def _audit(scope: Scope, selection: RowSelection, place: Path | None) -> None:
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "audit")
         rows, gaps = await read_audit(scope, client, with_bytes=place is not None)
+        names = {node["id"]: node["name"] for node in await client.nodes()} if selection.is_filtered else {}
     for line in gaps.missing.lines():
         say(f"{line}; what was run, copied or refused there may be missing")
     say_missing(Listing(notes=gaps.notes))
+    if selection.is_filtered:
+        from agent.views.audit import with_names
+
+        named = with_names(rows, names)  # a filter names hosts, and the records have their ids
+        if selection.print_if_none_match(scope, named):
+            return
+        rows = [row for row, with_name in zip(rows, named, strict=True) if selection.keep([with_name])]
     if place is not None:
         from agent.chain.admin.audit_rows import export
 

@@ -9,80 +9,52 @@ import click
 
 from agent.core.lists.checks import CHECKS
 from discovery.errors import Refused
-from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.completion import check_names
-from tui.cli.help_layout import QdCommand, QdGroup
+from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import (
+    ListArguments,
+    ListGroup,
+    RowSelection,
+    list_arguments,
+)
 from tui.cli.lists import print_list, read_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.exit_codes import OK, USAGE, Fail, nearest
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
-    from agent.views.locator import Locator
     from tui.model.spec_edits import SpecEdit
 
-HAS_SUBCOMMAND = "tui.cli.checks.has_subcommand"
 
+class ChecksGroup(ListGroup):
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return check if cmd_name == "show" else super().get_command(ctx, cmd_name)
 
-class ChecksGroup(QdGroup):
-    """Takes either hosts or a subcommand. A subcommand's name without further arguments is a host, as in 0.5.0."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        positional = self._positional(args)
+    def names_subcommand(self, ctx: click.Context, positional: Sequence[str], args: Sequence[str]) -> bool:
+        """A subcommand's name without further arguments is a host, as in 0.5.0."""
         wants_help = ctx.resilient_parsing or not set(ctx.help_option_names).isdisjoint(args)
-        names_subcommand = bool(positional) and positional[0] in self.commands
-        has_subcommand = names_subcommand and (len(positional) > 1 or wants_help)
-        ctx.meta[HAS_SUBCOMMAND] = has_subcommand
-        ctx.allow_interspersed_args = not has_subcommand
-        return super().parse_args(ctx, args)
-
-    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        params = super().get_params(ctx)
-        if ctx.meta.get(HAS_SUBCOMMAND):
-            return [param for param in params if isinstance(param, click.Option)]
-        return params
-
-    def _positional(self, args: list[str]) -> list[str]:
-        """Returns the arguments without the group's own options."""
-        options = {
-            name: param for param in self.params if isinstance(param, click.Option) for name in param.opts
-        }
-        positional = []
-        remaining = iter(args)
-        for argument in remaining:
-            option = options.get(argument.partition("=")[0])
-            if option is None:
-                positional.append(argument)
-            elif not option.is_flag and "=" not in argument:
-                next(remaining, None)
-        return positional
+        is_subcommand = bool(positional) and self.get_command(ctx, positional[0]) is not None
+        return is_subcommand and (len(positional) > 1 or wants_help)
 
 
-def _nodes_and_subcommands(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-    subcommands = [] if ctx.params.get("nodes") else sorted(checks.commands)
-    return [name for name in subcommands if name.startswith(incomplete)] + node_names(ctx, param, incomplete)
-
-
-@click.group(cls=ChecksGroup, invoke_without_command=True, subcommand_metavar="| COMMAND [ARGS]...")
-@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=_nodes_and_subcommands)
+@click.group(cls=ChecksGroup)
 @scoped()
-def checks(scope: Scope, nodes: tuple[str, ...] = ()) -> int:
+@list_arguments(ListArguments(CHECKS.name, prefers_rows=True))
+def checks(scope: Scope, selection: RowSelection) -> int:
     """List the checks of web sites, ports, certificates and scheduled jobs, with their state and its reason.
 
-    NODE: only the checks that this node probes or that belong to it. It can also be a filter of nodes, such as tag.zone=a,
-    or of checks, such as state:down.
+    A host selects the checks that it probes, and those that belong to it.
 
     \b
     Example:
-      qd checks
+      qd checks state:down
     """
     if click.get_current_context().invoked_subcommand is not None:
         return OK
-    from agent.views.checks import VIEW
-
-    locator = _filter_of_checks(nodes)
+    nodes = selection.hosts
     try:
-        found = run(read_list(scope, CHECKS, () if locator else nodes))
+        found = run(read_list(scope, CHECKS, nodes))
     except Refused as error:
         if error.code == "unknown" and len(nodes) == 1 and nodes[0] in checks.commands:
             arguments = "NAME URL" if nodes[0] == "add" else "NAME"
@@ -94,49 +66,7 @@ def checks(scope: Scope, nodes: tuple[str, ...] = ()) -> int:
                 USAGE, f"{nodes[0]}: this is a check, not a node; use `qd check {nodes[0]}`"
             ) from error
         raise
-    if locator:
-        from tui.cli.host_filters import with_hosts
-
-        locator = run(with_hosts(scope, locator))
-        found.rows = [dict(row) for row in VIEW.select_documents(found.rows, locator)]
-    return print_list(scope, CHECKS, found, by_name=bool(nodes) and not locator)
-
-
-def _filter_of_checks(words: Sequence[str]) -> Locator | None:
-    """Returns the filter that the words are, unless they select nodes."""
-    from agent.views.checks import VIEW
-    from agent.views.host_terms import needs_hosts
-    from agent.views.locator import Locator
-    from agent.views.registry import LocatorError, check_values, parse_locator
-
-    if not words:
-        return None
-    try:
-        locator = parse_locator(" ".join((CHECKS.name, *words)))
-    except LocatorError:
-        return None
-    if all(needs_hosts(Locator(locator.view, (term,)), VIEW.schema) for term in locator.terms):
-        return None  # Tags and kinds of hosts alone select nodes.
-    try:
-        check_values(locator)
-    except LocatorError as error:
-        if _is_filter_of_nodes(words):
-            return None
-        raise Fail(USAGE, f"checks {' '.join(words)}: {error.text}") from error
-    has_tag = any(term.kind == "tag" for term in locator.terms)
-    if has_tag and _is_filter_of_nodes(words):
-        return None
-    return locator if all(term.column for term in locator.terms) else None
-
-
-def _is_filter_of_nodes(words: Sequence[str]) -> bool:
-    from agent.views.registry import LocatorError, check_values, parse_locator
-
-    try:
-        check_values(parse_locator(" ".join(("fleet", *words))))
-    except LocatorError:
-        return False
-    return True
+    return print_list(scope, CHECKS, found, selection)
 
 
 existing_check = click.argument("name", shell_complete=check_names)

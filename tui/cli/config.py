@@ -9,15 +9,20 @@ import click
 from agent.core.lists.config import CONFIG, JSON_KEYS, ListedSetting
 from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.lists import read_list, say_missing, some_nodes
+from tui.cli.list_arguments import (
+    ListArguments,
+    RowSelection,
+    list_arguments,
+)
+from tui.cli.lists import read_list, say_missing
 from tui.cli.text_table import table
 from tui.ops.scope import Scope
 
 
 @click.command(cls=QdCommand)
-@some_nodes
 @scoped()
-def config(scope: Scope, nodes: tuple[str, ...]) -> int:
+@list_arguments(ListArguments(CONFIG.name, noun="settings"))
+def config(scope: Scope, selection: RowSelection) -> int:
     """List the effective settings of hosts, and the source of each: default, spec, file, env or flag.
 
     To ignore a unit or disk, or to change the disk usage threshold, add an entry to the spec with `qd edit`:
@@ -28,19 +33,19 @@ def config(scope: Scope, nodes: tuple[str, ...]) -> int:
       ignore_services = ["openipmi"]
       disk_full = 97
 
-    NODE: the name of a node, or a filter such as tag.zone=a.
-
     \b
     Example:
       qd config web-1
     """
-    found = run(read_list(scope, CONFIG, nodes))
-    rows = sorted(found.typed_rows(), key=_sort_key)
+    found = run(read_list(scope, CONFIG, selection.hosts))
+    if selection.print_if_none_match(scope, found.rows):
+        return say_missing(found, by_name=bool(selection.hosts))
+    rows = sorted(CONFIG.typed_rows(selection.keep(found.rows)), key=_sort_key)
     if scope.json:
         document([{key: getattr(row, key) for key in JSON_KEYS} for row in rows])
     elif rows:
         out(table(("NODE", "MESH", "KEY", "SOURCE", "VALUE"), map(_cells, rows)))
-    return say_missing(found, by_name=bool(nodes))
+    return say_missing(found, by_name=bool(selection.hosts))
 
 
 def _sort_key(row: ListedSetting) -> tuple[str, str, bool, str]:

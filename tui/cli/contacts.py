@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -22,7 +23,13 @@ from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 from tui.cli.common import STDIN, document, out, run, scoped
 from tui.cli.completion import contact_names
-from tui.cli.help_layout import QdGroup
+from tui.cli.list_arguments import (
+    ListArguments,
+    ListGroup,
+    RowSelection,
+    list_arguments,
+    whole_mesh,
+)
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
@@ -36,10 +43,11 @@ if TYPE_CHECKING:
     from tui.keys.signers import Fields
 
 
-@click.group(cls=QdGroup, invoke_without_command=True)
+@click.group(cls=ListGroup)
 @scoped()
+@list_arguments(ListArguments(CONTACTS.name, whole_mesh, "at_ms"))
 @click.pass_context
-def contacts(ctx: click.Context, scope: Scope) -> None:
+def contacts(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
     """List the contacts that receive notifications, with the time of the last notification and the last error.
     Contact URLs are never printed.
 
@@ -49,7 +57,7 @@ def contacts(ctx: click.Context, scope: Scope) -> None:
     """
     if ctx.invoked_subcommand is None:
         found = run(read_list(scope, CONTACTS))
-        print_list(scope, CONTACTS, found, empty="no contacts")
+        print_list(scope, CONTACTS, replace(found), selection, empty="no contacts")
         _say_gap(found)
 
 

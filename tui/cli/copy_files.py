@@ -22,7 +22,8 @@ from discovery.levels import COPY_THEN, KEEPING_COPIES, supports, too_old
 from tui.cli.common import document, out, run, scoped
 from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
 from tui.cli.help_layout import QdCommand
-from tui.cli.targets import ask_confirmation, near_targets, select_targets
+from tui.cli.preview import confirm_command
+from tui.cli.targets import near_targets, select_targets
 from tui.cli.text_arguments import NOT_TEXT, require_text
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
@@ -211,7 +212,9 @@ async def _copy(
             targets, missed = await near_targets(resolver, selection), selection.missed
             signer = await scope.signer()
             what = f"{', '.join(str(path) for path in files)} to {to.path}"
-            ask_confirmation(scope, "copy", what + f", then {shlex.join(to.then)}" * bool(to.then), selection)
+            if to.then:
+                what += f", then {shlex.join(to.then)}"
+            await confirm_command(scope, resolver, "copy", what, selection)
             warn_of_old_hosts(condition, targets)
             say_unconfirmed(condition, bool(to.then))  # its command may take long, or cut the connection
             noted = await asyncio.gather(

@@ -11,6 +11,9 @@ from discovery.errors import Refused
 from discovery.levels import too_old
 from tui.cli.common import run, scoped
 from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import (
+    RowSelection,
+)
 from tui.cli.lists import list_command, print_list, read_list, sort_rows
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope
@@ -41,8 +44,8 @@ def du(scope: Scope, place: str) -> int:
     _raise_refusal(found)
     sort_rows(found, lambda entry: -(entry.size_bytes or 0))
     if found.missing.names and not found.rows and not scope.json:
-        return print_list(scope, DU, found, by_name=True, empty="du: no response")
-    return print_list(scope, DU, found, by_name=True)
+        return print_list(scope, DU, found, RowSelection(hosts=(node,)), empty="du: no response")
+    return print_list(scope, DU, found, RowSelection(hosts=(node,)))
 
 
 def _raise_refusal(found: Listing) -> None:

@@ -14,6 +14,9 @@ import click
 
 from discovery.errors import QuarterdeckError
 from tui.cli.common import cancel_tasks, is_terminal, json_line, out
+from tui.cli.list_arguments import (
+    RowSelection,
+)
 from tui.client.all_nodes import has_left, watch
 from tui.client.reconnect import reconnecting
 from tui.console.remote_events import EventCursors
@@ -46,7 +49,7 @@ async def attached(scope: Scope) -> AsyncIterator[Client]:
         yield client
 
 
-async def watch_nodes(scope: Scope) -> None:
+async def watch_nodes(scope: Scope, selection: RowSelection) -> None:
     """Prints the nodes as they change. With --json a row is printed when it is new or has changed, and once more, with
     `gone` true, when it leaves."""
     from tui.cli.text_table import first_lines, nodes_table
@@ -66,8 +69,10 @@ async def watch_nodes(scope: Scope) -> None:
             yield frame, client.own_id or ""
 
     async for frame, own_id in reconnecting(lambda: attached(scope), frames):
-        changed = [r for r in frame.get("rows") or [] if scope.mesh in (None, r.get("mesh"))]
+        received = [r for r in frame.get("rows") or [] if scope.mesh in (None, r.get("mesh"))]
+        changed = selection.keep(received)
         left = {str(node) for node in frame.get("gone") or []}
+        left |= {str(row.get("id")) for row in received} - {str(row.get("id")) for row in changed}
         if frame.get("full"):  # of an agent that may see others than the one before
             unprinted = set(rows)
         unprinted -= {str(row.get("id")) for row in changed}
@@ -105,7 +110,7 @@ async def fleet_events(client: Client) -> list[Event]:
     return sorted([*kept, *others], key=_at_ms)
 
 
-async def follow_events(scope: Scope, limit: int | None) -> None:
+async def follow_events(scope: Scope, selection: RowSelection, limit: int | None) -> None:
     """Prints the last `limit` events, then each new one: of the whole fleet, or with --via those that this node
     keeps."""
     from agent.views.event_dedup import SAME_EVENT_MS, SeenEvents
@@ -116,7 +121,7 @@ async def follow_events(scope: Scope, limit: int | None) -> None:
     async def events(client: Client) -> AsyncIterator[Event]:
         printed.next_stream()
         kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
-        new = [event for event in kept if printed.add(event) and is_meant(scope, event)]
+        new = selection.keep(event for event in kept if printed.add(event) and is_meant(scope, event))
         if last_ms is None:
             new = new[len(new) - limit :] if limit is not None and limit < len(new) else new
         for event in new:
@@ -125,7 +130,7 @@ async def follow_events(scope: Scope, limit: int | None) -> None:
         printed.next_stream()
         async with contextlib.aclosing(_live(client, fleet=scope.via is None)) as live:
             async for event in live:
-                if printed.add(event) and is_meant(scope, event):
+                if printed.add(event) and is_meant(scope, event) and selection.keep([event]):
                     yield event
 
     async for event in reconnecting(lambda: attached(scope), events):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from agent.spec.selector import ALL_HOSTS
 from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.operators import keep_option
@@ -55,6 +56,8 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
 
         async def resolve(text: str) -> Target:
             client, node = await resolver.missing(text)
+            if text == ALL_HOSTS and node["name"] != text:
+                raise Fail(USAGE, f"{VERB} {text}: takes node names; for {node['name']}, write its full name")
             incarnations[node["id"]] = node["incarnation"]
             return unlisted_target(node, client)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 _ADD_CHECK = "`qd checks add NAME URL` adds a check"
 _WORDS = {
-    "hosts host ls list servers systems machines": "`qd nodes` lists the hosts, and `qd node NODE` shows one",
+    "host ls list servers systems machines": "`qd nodes` lists the hosts, and `qd node NODE` shows one",
     "show info describe inspect": "`qd node NODE` shows a host, and `qd check NAME` a check",
     "health summary overview problems": "`qd status` shows the health of the fleet",
     "dashboard ui tui gui": "`qd` alone opens the console",
@@ -81,7 +81,7 @@ def hint_for_phrase(words: Sequence[str]) -> str | None:
             return hint
     if len(words) == 2 and word.startswith("@"):
         return f"`qd {command} --mesh {word[1:]}` selects a mesh"
-    if command in ("status", "nodes") and len(words) == 2 and not word.startswith("-"):
+    if command == "status" and len(words) == 2 and not word.startswith("-"):
         return f"`qd node {word}` shows one host"
     return None
 

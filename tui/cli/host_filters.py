@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from agent.views.host_terms import needs_hosts
-from agent.views.locator import Locator
+from agent.views.locator import Locator, Schema
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS
 from tui.cli.common import must_confirm
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
 
 
-async def with_hosts(scope: Scope, locator: Locator) -> Locator:
+async def with_hosts(scope: Scope, locator: Locator, schema: Schema) -> Locator:
     """Returns the locator with the tags and kinds of all hosts, if its conditions need them."""
-    if not needs_hosts(locator, VIEWS[locator.view or "fleet"].schema):
+    if not needs_hosts(locator, schema):
         return locator
     async with await scope.attach() as client:
         response = await all_nodes(client, scope.mesh or locator.mesh)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import click
 
 from agent.core.lists.decode_row import decode_row
@@ -10,7 +13,12 @@ from discovery.errors import Refused
 from discovery.levels import SETTLING, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import document, out, run, scoped
-from tui.cli.help_layout import QdGroup
+from tui.cli.list_arguments import (
+    ListArguments,
+    ListGroup,
+    RowSelection,
+    list_arguments,
+)
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
 from tui.cli.send_op import print_failure, send_op
@@ -20,10 +28,15 @@ from tui.ops.scope import Scope, say
 job_argument = click.argument("job", metavar="ID")
 
 
-@click.group(cls=QdGroup, invoke_without_command=True)
+def _hosts_of_job(job: Mapping[str, Any]) -> list[object]:
+    return [host.get("node_id") for host in job.get("hosts") or ()]
+
+
+@click.group(cls=ListGroup)
 @scoped()
+@list_arguments(ListArguments(JOBS.name, _hosts_of_job, "started_at_ms"))
 @click.pass_context
-def jobs(ctx: click.Context, scope: Scope) -> None:
+def jobs(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
     """List the jobs started by `qd patch`, `qd reboot`, `qd run --rolling` and `[[patch]]`, newest first.
 
     The mesh continues a job even if the machine that started it is off.
@@ -33,7 +46,7 @@ def jobs(ctx: click.Context, scope: Scope) -> None:
       qd jobs
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, JOBS, run(read_list(scope, JOBS)), empty="no job was started")
+        print_list(scope, JOBS, run(read_list(scope, JOBS)), selection, empty="no job was started")
 
 
 @jobs.command("show")

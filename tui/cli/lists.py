@@ -16,30 +16,34 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.list_spec import ListSpec, R
-from agent.core.lists.listing import AWAY, NAMED, Listing, Query
+from agent.core.lists.listing import AWAY, NAMED, ROWS_PER_NODE, Listing, Query
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.services import SERVICES
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.restrictions import METHOD_EFFECTS, Effect
 from discovery.errors import Refused
-from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import (
+    ListArguments,
+    RowSelection,
+    list_arguments,
+    own_node,
+    whole_mesh,
+)
 from tui.cli.mesh_choice import is_for_script
 from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
-from tui.cli.time_options import time_option
 from tui.client.reconnect import optional_request, retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from tui.client.client import Client
-    from tui.ops.sender import Target, TargetResolver
 
 Ask = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing[R]]]
 """Asks one agent about the nodes with these ids, or about all."""
 ONE_MESH_FOR_SCRIPTS = ("contacts", "secrets", "specs", "operators")
 """Lists that cover one mesh in a pipe and with --json, as scripts written for 0.5.0 expect."""
-some_nodes = click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 
 
 @retry_on_lost_link
@@ -93,10 +97,10 @@ async def _ask_each(
 ) -> Listing[R]:
     """Asks about the selected nodes, each through an agent of its own mesh if there is one. `own_mesh`: only such an agent
     can answer, and it knows of nodes that are gone, too. A filter skips the nodes that refuse `effect`."""
-    from tui.ops.sender import TargetResolver
+    from tui.cli.targets import select_for_reading
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        selected = await _select(resolver, nodes, scope.mesh, effect, gone_too=own_mesh)
+    async with scope.resolver() as resolver:
+        selected = await select_for_reading(resolver, nodes, scope.mesh, effect, gone_too=own_mesh)
         targets = {target.id: target for target in selected}
         ids: dict[Client, list[str]] = {}
         for target in targets.values():
@@ -110,30 +114,6 @@ async def _ask_each(
     ]
     found = Listing.join(*listings, {"silent": gone})
     found.notes = [note for note in found.notes if note.code != AWAY]  # selected ones are named as silent
-    return found
-
-
-async def _select(
-    resolver: TargetResolver, nodes: Sequence[str], mesh: str | None, effect: Effect | None, *, gone_too: bool
-) -> list[Target]:
-    from tui.cli.targets import is_term, select_targets
-    from tui.ops.sender import unlisted_target
-
-    if any(map(is_term, nodes)):
-        command = str(click.get_current_context().info_name)
-        selection = await select_targets(resolver, command, nodes, mesh, acts=False, effect=effect)
-        if selection.elsewhere:
-            say(selection.elsewhere)
-        return [await resolver.near(await resolver.updated(target)) for target in selection.targets]
-    found = []
-    for name in nodes:
-        try:
-            found.append(await resolver.near(await resolver.updated(await resolver.resolve(name))))
-        except Refused as error:
-            if error.code != "gone" or not gone_too:
-                raise
-            client, missing = await resolver.missing(name)
-            found.append(unlisted_target(missing, client))
     return found
 
 
@@ -162,13 +142,24 @@ def filter_rows(listing: Listing[R], is_kept: Callable[[R], bool]) -> None:
 
 
 def print_list(
-    scope: Scope, spec: ListSpec, found: Listing, *, by_name: bool = False, empty: str = ""
+    scope: Scope,
+    spec: ListSpec,
+    found: Listing,
+    selection: RowSelection,
+    *,
+    by_name: bool = True,
+    empty: str = "",
 ) -> int:
-    """Prints the rows, and on stderr what is missing. If nodes were selected `by_name`, it returns 3 for one without an
-    answer, and 4 for one that denies it. `empty` is a line for stderr in place of an empty table."""
+    """Prints the selected rows, and on stderr what is missing. If hosts were selected, and `by_name` is set, it returns 3
+    for one without an answer, and 4 for one that denies it. `empty` is a line for stderr in place of an empty table."""
     from tui.cli.text_table import list_table
 
-    if scope.json:
+    by_name = by_name and bool(selection.hosts)
+    has_no_match = selection.print_if_none_match(scope, found.rows)
+    found.rows = selection.keep(found.rows)
+    if has_no_match:
+        pass
+    elif scope.json:
         document(found.rows)
     elif by_name and found.missing.names and not found.rows:
         pass  # nobody has said that there are none
@@ -198,22 +189,23 @@ def say_missing(found: Listing, *, by_name: bool = False, most_names: int = NAME
     return OK if not by_name or not found.missing.names else NOT_AUTHORISED if denied else UNREACHABLE
 
 
-def list_command(spec: ListSpec, about: str = "", *, refresh: str = "") -> click.Command:
+def list_command(
+    spec: ListSpec, about: str = "", *, refresh: str = "", arguments: ListArguments | None = None
+) -> click.Command:
     """Returns the command of a list that has no options of its own. With `refresh` it has that flag, with this help."""
-    selects = spec.asks != "nobody"
-    about = about or f"List {spec.about}."
-    about += "\n\nNODE: the name of a node, or a filter such as tag.zone=a." * selects
+    hosts_of = whole_mesh if spec.asks == "nobody" else None
+    arguments = arguments or ListArguments(spec.name, hosts_of, "at_ms" if "at_ms" in spec.fields else "")
 
-    @scoped()
-    def command(scope: Scope, nodes: tuple[str, ...] = (), refresh: bool = False) -> int:
-        found = run(read_list(scope, spec, nodes, refresh=refresh))
-        return print_list(scope, spec, found, by_name=bool(nodes))
+    def command(scope: Scope, selection: RowSelection, refresh: bool = False) -> int:
+        limit = ROWS_PER_NODE if selection.is_filtered else None
+        found = run(read_list(scope, spec, selection.hosts, refresh=refresh, limit=limit))
+        return print_list(scope, spec, found, selection)
 
+    command.__doc__ = f"{about or f'List {spec.about}.'}\n\n\b\nExample:\n  qd {spec.command_name}"
+    decorated = scoped()(list_arguments(arguments)(command))
     if refresh:
-        command = click.option("--refresh", is_flag=True, envvar="QD_REFRESH", help=refresh)(command)
-    example = f"\n\n\b\nExample:\n  qd {spec.command_name}"
-    as_command = click.command(spec.command_name, cls=QdCommand, help=about + example)
-    return as_command(some_nodes(command) if selects else command)
+        decorated = click.option("--refresh", is_flag=True, envvar="QD_REFRESH", help=refresh)(decorated)
+    return click.command(spec.command_name, cls=QdCommand)(decorated)
 
 
 failures = list_command(FAILURES, "List recent failures on all nodes, including dead ones.")
@@ -232,6 +224,7 @@ chains = list_command(
     CHAINS,
     "List the chains and stored files of a mesh, and which nodes have copies.\n\nA chain is a log that is "
     "replicated on several nodes. `qd put` stores files.",
+    arguments=ListArguments(CHAINS.name, lambda row: row.get("holders") or ()),
 )
 
 
@@ -241,19 +234,19 @@ chains = list_command(
     all="With --json: include daemons that should run and don't, and those of dead nodes; their `state` is null. "
     "The table always includes them.",
 )
-def daemons(scope: Scope) -> int:
+@list_arguments(ListArguments(DAEMONS.name, own_node))
+def daemons(scope: Scope, selection: RowSelection) -> int:
     """List all daemons: the programs that the spec runs, with their state and health.
 
     \b
     Example:
       qd daemons
     """
-    return print_list(scope, DAEMONS, run(read_list(scope, DAEMONS, all=scope.more["all"] or not scope.json)))
+    found = run(read_list(scope, DAEMONS, all=scope.more["all"] or not scope.json))
+    return print_list(scope, DAEMONS, found, selection)
 
 
 @click.command(cls=QdCommand)
-@some_nodes
-@time_option("since", "Only changes since this time", "24h")
 @click.option(
     "--skip",
     type=click.IntRange(0, 10**6),
@@ -263,17 +256,18 @@ def daemons(scope: Scope) -> int:
     help="Skip the newest N changes of each host. A host lists up to 2,000 at a time.",
 )
 @scoped()
-def changes(scope: Scope, nodes: tuple[str, ...], since: int | None, skip: int) -> int:
+@list_arguments(ListArguments(CHANGES.name, time_key="at_ms", default_since="24h"))
+def changes(scope: Scope, selection: RowSelection, skip: int) -> int:
     """Show what changed on hosts, oldest first: packages, files in /etc, systemd units, and what operators did.
 
-    It also shows new kernels, network addresses, disks, and images of containers. Changes are kept for 30 days.
-
-    NODE: the name of a node, which can be dead, or a filter such as tag.zone=a.
+    It also shows new kernels, network addresses, disks, and images of containers. Changes are kept for 30 days, also those
+    of dead hosts.
 
     \b
     Example:
       qd changes web-1 --since 2h
     """
-    found = run(read_list(scope, CHANGES, nodes, since_ms=since and max(0, since), skip=skip))
+    since_ms = selection.since_ms and max(0, selection.since_ms)
+    found = run(read_list(scope, CHANGES, selection.hosts, since_ms=since_ms, skip=skip))
     sort_rows(found, lambda change: change.at_ms)
-    return print_list(scope, CHANGES, found)
+    return print_list(scope, CHANGES, found, selection, by_name=False)

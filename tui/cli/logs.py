@@ -20,7 +20,7 @@ from tui.cli.common import is_terminal, json_line, out, run, scoped
 from tui.cli.completion import service_names
 from tui.cli.follow import EVENTS_KEPT
 from tui.cli.help_layout import QdCommand
-from tui.cli.targets import is_term, near_targets, select_targets, without_refusing
+from tui.cli.targets import is_term, near_targets, select_targets, selects_group, without_refusing
 from tui.cli.time_options import time_option
 from tui.client.reconnect import reconnecting, retry_on_lost_link
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
@@ -89,7 +89,7 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     node, slash, name = _split(source or "")
     if source is not None and (not node or (slash and not name)):
         raise Fail(USAGE, f"logs {source}: not a log; use NODE/NAME as `qd services` lists them, or NODE")
-    if source is None or is_term(node) or (scope.more["all"] and not name):
+    if source is None or selects_group(node) or (scope.more["all"] and not name):
         return run(_many(scope, node, name, query))
     if name:
         return run(_service_or_project(scope, node, name, query))

@@ -9,7 +9,13 @@ import click
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.levels import MESH_WATCH, supports
 from tui.cli.common import document, out, run, scoped
-from tui.cli.help_layout import QdGroup
+from tui.cli.list_arguments import (
+    ListArguments,
+    ListGroup,
+    RowSelection,
+    list_arguments,
+    whole_mesh,
+)
 from tui.cli.mesh_client import known_meshes
 from tui.cli.send_op import asks, print_failure, printed_row, require_yes, send_op
 from tui.client.reconnect import retry_on_lost_link
@@ -23,10 +29,11 @@ if TYPE_CHECKING:
 FORGET = "forget_mesh"
 
 
-@click.group(cls=QdGroup, invoke_without_command=True)
+@click.group(cls=ListGroup)
 @scoped()
+@list_arguments(ListArguments("meshes", whole_mesh))
 @click.pass_context
-def meshes(ctx: click.Context, scope: Scope) -> None:
+def meshes(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
     """List the meshes of this machine and those that they know, with their problems.
 
     \b
@@ -34,15 +41,18 @@ def meshes(ctx: click.Context, scope: Scope) -> None:
       qd meshes
     """
     if ctx.invoked_subcommand is None:
-        run(_list(scope))
+        run(_list(scope, selection))
 
 
 @retry_on_lost_link
-async def _list(scope: Scope) -> None:
+async def _list(scope: Scope, selection: RowSelection) -> None:
     from tui.cli.text_table import meshes_table
 
     async with await scope.attach() as client:
         rows = await known_meshes(client, scope.mesh)
+    if selection.print_if_none_match(scope, rows):
+        return
+    rows = selection.keep(rows)
     if scope.json:
         nobody = dict.fromkeys(("id", "name", "addr"))
         document([{**row, "publisher": nobody} if row.get("expired") else row for row in rows])

@@ -10,7 +10,7 @@ import click
 
 from tui.cli.common import node_names, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.op_forecast import confirm, forecast_of, show_forecast
+from tui.cli.preview import confirm, prepare_for, show_forecast
 from tui.cli.send_op import asks, print_result, reason_field, report, require_yes, send_op, wait_after
 from tui.cli.targets import Selection, require_names, select_targets
 from tui.cli.when_back import GONE_STATES, HINT, leave_orders, split_away, when_back_options
@@ -21,6 +21,7 @@ from tui.ops.scope import Scope, say
 if TYPE_CHECKING:
     from agent.core.api.node_page import NodePage
     from tui.keys.signers import Fields
+    from tui.model.blast import Forecast
     from tui.ops.sender import Target, TargetResolver
 
 
@@ -326,18 +327,20 @@ async def act_on_nodes(
             targets = [target for target in targets if target.state not in GONE_STATES]
         in_turns = VERBS[verb].rolling and len(targets) > 1 and not scope.more["at_once"]
         absent = ", ".join(target.name for target in away)
-        if selection.elsewhere:
+        if scope.more["dry_run"] or asks(scope):
+            selection.say_left_out()
+        elif selection.elsewhere:
             say(selection.elsewhere)
         if scope.more["dry_run"]:
             if away:
                 say(f"{absent}: away; {words} would wait for the host")
-            forecast = await forecast_of(resolver, verb, targets, fields, in_turns)
+            forecast = await _forecast(resolver, verb, targets, fields, in_turns)
             return show_forecast(verb, scope, targets, selection.missed, forecast)
         if away and asks(scope):
             later = f"{absent}: away; {words} will run when the host is back, before it starts its daemons"
             require_yes(verb, "continue?", later)
         if targets and asks(scope):
-            await confirm(scope, verb, targets, await forecast_of(resolver, verb, targets, fields, in_turns))
+            await confirm(scope, verb, targets, await _forecast(resolver, verb, targets, fields, in_turns))
         until = time.monotonic() + scope.timeout_s
         if in_turns:
             ended = await _one_by_one(verb, scope, resolver, targets, fields)
@@ -359,6 +362,15 @@ async def act_on_nodes(
         waited = OK if wanted is None else await wait_after(scope, taken, until, reach)
     results = [*(result for _, result in sent), *ordered]
     return max(waited, report(scope, verb, results, selection.missed, printed=len(sent) * in_turns))
+
+
+async def _forecast(
+    resolver: TargetResolver, verb: str, targets: Sequence[Target], fields: Fields, in_turns: bool
+) -> Forecast:
+    from tui.ops.prepare import NodeOperation
+
+    operation = NodeOperation(verb, [target.id for target in targets], fields, at_once=not in_turns)
+    return (await prepare_for(resolver, operation, targets)).forecast
 
 
 async def _one_by_one(

@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,7 +14,7 @@ from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from discovery.errors import LocalError, RemoteError
 from tui.cli.common import document, out, run, scoped
-from tui.cli.help_layout import QdGroup
+from tui.cli.list_arguments import ListArguments, ListGroup, RowSelection, list_arguments, own_node
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.send_op import print_failure, printed_row, send_op
@@ -38,13 +38,23 @@ keep_option = click.option(
 )
 
 
-@click.group(cls=QdGroup, invoke_without_command=True)
+class OperatorsGroup(ListGroup):
+    aliases: Mapping[str, str] = {"add": "grant", "remove": "revoke"}
+
+
+def _hosts_of_key(row: Mapping[str, Any]) -> list[object] | None:
+    """Returns the only host that accepts a key, or None for an operator of the whole mesh."""
+    return own_node(row) if row.get("node") else None
+
+
+@click.group(cls=OperatorsGroup)
 @scoped(
     "all",
     all="Also ask every host for the keys that only it accepts, such as those in its authorized_operators.",
 )
+@list_arguments(ListArguments(OPERATORS.name, _hosts_of_key, "at_ms"))
 @click.pass_context
-def operators(ctx: click.Context, scope: Scope) -> None:
+def operators(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
     """List the operator keys of a mesh. `grant` and `revoke` change the list.
 
     \b
@@ -54,7 +64,7 @@ def operators(ctx: click.Context, scope: Scope) -> None:
     if ctx.invoked_subcommand is None:
         listing = run(read_list(scope, OPERATORS, all=bool(scope.more["all"])))
         listing.rows.sort(key=lambda row: str(row.get("node") or ""))  # the mesh's operators come first
-        print_list(scope, OPERATORS, listing)
+        print_list(scope, OPERATORS, listing, selection)
 
 
 @operators.command("grant")

@@ -9,7 +9,13 @@ import click
 from agent.core.lists.orders import ORDERS, ListedOrder
 from discovery.errors import Refused
 from tui.cli.common import run, scoped
-from tui.cli.help_layout import QdGroup
+from tui.cli.list_arguments import (
+    ListArguments,
+    ListGroup,
+    RowSelection,
+    list_arguments,
+    own_node,
+)
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
 from tui.cli.send_op import report, send_op
@@ -19,10 +25,11 @@ from tui.ops.scope import Scope
 WITHDRAW = "withdraw_order"
 
 
-@click.group(cls=QdGroup, invoke_without_command=True)
+@click.group(cls=ListGroup)
 @scoped()
+@list_arguments(ListArguments(ORDERS.name, own_node, "made_at_ms"))
 @click.pass_context
-def orders(ctx: click.Context, scope: Scope) -> None:
+def orders(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
     """List commands that are queued for offline hosts, and those that have run.
 
     `qd cordon`, `qd uncordon`, `qd drain`, `qd maintenance` and `qd update` can wait for a host with --when-back.
@@ -32,7 +39,7 @@ def orders(ctx: click.Context, scope: Scope) -> None:
       qd orders
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, ORDERS, run(read_list(scope, ORDERS)), empty="no orders")
+        print_list(scope, ORDERS, run(read_list(scope, ORDERS)), selection, empty="no orders")
 
 
 @orders.command("withdraw")

@@ -18,7 +18,12 @@ from agent.core.safe_text import clean
 from agent.patches.kernels import is_kernel
 from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.lists import print_list, read_list, say_missing, some_nodes, sort_rows
+from tui.cli.list_arguments import (
+    ListArguments,
+    RowSelection,
+    list_arguments,
+)
+from tui.cli.lists import print_list, read_list, say_missing, sort_rows
 from tui.cli.rolling_run import batch_options, run_rolling, settle_option
 from tui.model.job_plan import Rolling
 from tui.ops.scope import Scope, say
@@ -31,7 +36,6 @@ READING_S = 120.0
 
 
 @click.command(cls=QdCommand)
-@some_nodes
 @click.option(
     "--refresh",
     is_flag=True,
@@ -39,21 +43,20 @@ READING_S = 120.0
     help="Refresh the package lists first. Requires the operate role.",
 )
 @scoped()
-def patches(scope: Scope, nodes: tuple[str, ...], refresh: bool) -> int:
+@list_arguments(ListArguments(PATCHES.name, noun="hosts"))
+def patches(scope: Scope, selection: RowSelection, refresh: bool) -> int:
     """List each host's number of pending upgrades and security fixes, and whether it needs a reboot.
 
     For one host it also lists the packages. `qd patch` installs them.
-
-    NODE: the name of a node, or a filter such as tag.zone=a.
 
     \b
     Example:
       qd patches --refresh
     """
-    found = run(read_patches(scope, nodes, refresh=refresh))
-    status = print_list(scope, PATCHES, found, by_name=bool(nodes))
+    found = run(read_patches(scope, selection.hosts, refresh=refresh))
+    status = print_list(scope, PATCHES, found, selection)
     hosts = found.typed_rows()
-    if nodes and len(hosts) == 1 and hosts[0].packages and not scope.json:
+    if selection.hosts and len(hosts) == 1 and hosts[0].packages and not scope.json:
         from tui.cli.text_table import table
 
         cells = [
@@ -111,11 +114,11 @@ def patch(
     New dependencies and kernels are installed. Held packages and edited files in /etc are left unchanged, and only
     old kernels are removed. Services that still run a replaced program or library are restarted.
 
-    SELECTOR: the name of a node, or a filter such as kind:compute or security_patches>0.
+    SELECTOR: the name of a node, `all`, or a filter such as tag.zone=a or security_patches>0.
 
     \b
     Example:
-      qd patch kind:compute --dry-run
+      qd patch all --dry-run
     """
     options = Rolling(batch or "1", apart, True, reboot, settle)
     preview = partial(_preview, scope, security, reboot) if scope.more["dry_run"] else None

@@ -116,6 +116,9 @@ COMMANDS: dict[str, tuple[str, str]] = {
 }
 """Name → location of the click command, and its line in `qd --help`, which imports none of them."""
 
+ALIASES = {"hosts": "nodes"}
+"""Other names of commands, which the help doesn't list."""
+
 SECTIONS: dict[str, tuple[str, ...]] = {
     "Get started": ("deploy", "undeploy", "console", "demo", "doctor", "help"),
     "Monitor": (
@@ -128,7 +131,6 @@ SECTIONS: dict[str, tuple[str, ...]] = {
             "alerts",
             "unwatched",
             "meshes",
-            "chains",
             "audit",
             "search",
             "view",
@@ -162,21 +164,15 @@ SECTIONS: dict[str, tuple[str, ...]] = {
             "kill",
             "forget",
         ),
-        *("restart-daemons", "clear-avoid", "drop-replicas", "invalidate-placement"),
+        "restart-daemons",
     ),
-    "Configuration and storage": (
-        "apply",
-        "edit",
-        "specs",
-        "config",
-        "secrets",
-        "put",
-        "get",
-        "append",
-        "tail",
-    ),
+    "Configuration": ("apply", "edit", "specs", "config", "secrets"),
     "Keys and permissions": ("operators", "rotate-key", "rekey"),
     "Manual setup": ("init", "invite", "join", "agent", "spawn"),
+    "Advanced": (
+        *("chains", "put", "get", "append", "tail"),
+        *("drop-replicas", "invalidate-placement", "clear-avoid", "replay"),
+    ),
 }
 """Groups of commands in `qd help --all`. Commands of no group come last."""
 
@@ -240,7 +236,7 @@ class Program(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        word = args[0]
+        word = ALIASES.get(args[0], args[0])
         if word in COMMANDS:
             return word, self.get_command(ctx, word), args[1:]
         if ctx.resilient_parsing:
@@ -302,6 +298,7 @@ def help_(word: str | None, every: bool) -> None:
     """
     root = click.get_current_context().find_root()
     if word is not None:
+        word = ALIASES.get(word, word)
         if (command := program.get_command(root, word)) is None:
             raise _unknown(word)
         click.echo(command.get_help(click.Context(command, root, word)))
@@ -321,11 +318,11 @@ def is_locator(word: str) -> bool:
 
 def is_view_alias(word: str) -> bool:
     """Returns True if the word is a common other name of a view, as the console's `:` accepts them. The beginning of a
-    command, such as `log`, counts as that command misspelt, and who types `hosts` wants the command."""
+    command, such as `log`, counts as that command misspelt."""
     from agent.views.registry import VIEW_ALIASES
     from tui.cli.guesses import TRIED_WORDS
 
-    is_command = word in TRIED_WORDS or any(name.startswith(word) for name in COMMANDS)
+    is_command = word in (*ALIASES, *TRIED_WORDS) or any(name.startswith(word) for name in COMMANDS)
     return word in VIEW_ALIASES and not is_command
 
 
@@ -346,7 +343,7 @@ def command_first(args: Sequence[str]) -> list[str]:
         at += 1 + (LEADING_OPTIONS[name] and not equals)
     if at == 0 and args:
         return list(args)
-    if at < len(args) and args[at] in COMMANDS:
+    if at < len(args) and args[at] in (*COMMANDS, *ALIASES):
         return [args[at], *args[:at], *args[at + 1 :]]
     return ["console", *args]
 

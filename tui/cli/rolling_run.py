@@ -5,25 +5,25 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from agent.core.ops.job_args import SETTLE_MAX_MS, SETTLE_MS
-from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order, tag_key
+from agent.core.ops.job_args import SETTLE_MAX_MS
 from agent.core.quantities import duration_ms
 from agent.core.restrictions import Effect
-from agent.core.rights import ADMIN, require_max_role
-from discovery.errors import QuarterdeckError, Refused
-from discovery.levels import PATCHING, SETTLING, supports, too_old
-from discovery.wording import counted, some_names
+from agent.core.rights import ADMIN
+from discovery.wording import counted
 from tui.cli.common import cancel_tasks, colours, document, json_out, node_names, out, run, scoped
 from tui.cli.help_layout import QdCommand
+from tui.cli.preview import confirm, prepare_for
 from tui.cli.send_op import asks, send_op
-from tui.cli.targets import ask_confirmation, is_term, near_targets, select_targets
+from tui.cli.targets import near_targets, select_targets
+from tui.cli.when_back import GONE_STATES
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
-from tui.model.job_plan import Rolling, job_fields, plan_text
+from tui.model.job_plan import Rolling, job_fields
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, say
 
@@ -90,11 +90,11 @@ def reboot(
 
     To run a command on each host, too, use `qd run --rolling`.
 
-    SELECTOR: the name of a node, or a filter such as kind:compute or tag.zone=a.
+    SELECTOR: the name of a node, `all`, or a filter such as tag.zone=a.
 
     \b
     Example:
-      qd reboot kind:compute
+      qd reboot all
     """
     return run(run_rolling(scope, selectors, {}, Rolling(batch or "1", apart, True, "always", settle)))
 
@@ -109,10 +109,13 @@ async def run_rolling(
     """Starts a job and follows it to its end. `fields`: the command, as for `run`, or `patch`. With `preview`
     nothing is started: it gets the plan in words, and the hosts in their batches."""
     from tui.ops.job_client import JobFollower
+    from tui.ops.prepare import JobOperation
+    from tui.ops.prepare.jobs import ONE_MESH
 
     if preview is None and scope.more.get("dry_run"):
         preview = partial(_print_plan, scope)
-    verb = "patch" if "patch" in fields else "run --rolling" if fields.get("argv") else "reboot"
+    operation = JobOperation(fields, options, ())
+    verb = operation.verb
     async with scope.resolver() as resolver:
         selection = await select_targets(
             resolver, verb, words, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
@@ -120,38 +123,29 @@ async def run_rolling(
         targets = await near_targets(resolver, selection)
         if selection.missed:
             raise Fail(max(status for _, status, _ in selection.missed), f"{verb}: nothing was started")
-        targets = await _without_limited(verb, targets, words)
         client = targets[0].client
-        if len({target.mesh for target in targets}) > 1 or targets[0].mesh != client.mesh:
-            raise Fail(
-                USAGE,
-                f"{verb}: all hosts must be in one mesh; name it with --mesh, or one of its nodes with --via",
-            )
-        if gone := [target.name for target in targets if target.state in ("dead", "leaving")]:
-            raise Fail(
-                UNREACHABLE,
-                f"{verb}: {', '.join(gone)}: not running; exclude such hosts with !state:dead in a filter",
-            )
-        is_typed = not all(map(is_term, words))
-        typed = [target.id for target in selection.targets]
-        targets.sort(key=lambda target: typed.index(target.id) if is_typed else target.is_agent)
-        batches = _plan(verb, targets, options, is_typed)
-        names = {target.id: target.name for target in targets}
-        if "patch" in fields:
-            _refuse_old(targets)
-            await _name_failed_patch(targets[0])
-        settling = _settle_fields(verb, options.settle_ms, targets)
-        if options.reboot != "never":
-            await _warn_about_reboot(targets)
-        plan = plan_text(fields, options, batches, names)
-        if selection.elsewhere and (preview is not None or not asks(scope)):
-            say(selection.elsewhere)  # otherwise the confirmation says it
+        if any(target.mesh != client.mesh for target in targets):
+            raise Fail(USAGE, f"{verb}: {ONE_MESH}")
+        targets = await asyncio.gather(*map(_with_max_role, targets))
+        selected_ids = [target.id for target in selection.targets]
+        operation = replace(operation, node_ids=selected_ids, is_named=selection.is_named)
+        prepared = await prepare_for(resolver, operation, targets)
+        by_id = {target.id: target for target in targets}
+        batches = [[by_id[host] for host in batch] for batch in prepared.batches]
+        targets = [target for batch in batches for target in batch]
+
+        selection.say_left_out()
+        if preview is None and asks(scope):
+            await confirm(scope, "job", targets, prepared.forecast, verb)
+        else:
+            for warning in prepared.forecast.warnings:
+                say(warning)
         if preview is not None:
-            by_id = {target.id: target for target in targets}
-            return await preview(plan, [[by_id[host] for host in batch] for batch in batches])
-        ask_confirmation(scope, verb, plan, selection)
-        nodes, wall_ms = await client.nodes(client.mesh), (await client.challenge(client.id))["wall_ms"]
-        job = job_fields({**fields, **settling}, options, batches, nodes, wall_ms)
+            return await preview(prepared.forecast.order_text, batches)
+
+        nodes = await client.nodes(client.mesh)
+        wall_ms = (await client.challenge(client.id))["wall_ms"]
+        job = job_fields(prepared.fields, options, prepared.batches, nodes, wall_ms)
         (result,) = await send_op(scope, "job", [(targets[0].agent(client), job)])
         if status := exit_status(result):
             raise Fail(status, f"{verb}: {result['reason']}")
@@ -165,72 +159,6 @@ async def run_rolling(
         except asyncio.CancelledError:
             say(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` cancels it")
             raise
-
-
-def _refuse_old(targets: Sequence[Target]) -> None:
-    """Raises Refused `old_build` if a host, or the node that answers, can't read a job that patches."""
-    client = targets[0].client
-    old = [target.name for target in targets if not supports(target.row or client.hello, PATCHING)]
-    if old := old if supports(client.hello, PATCHING) else [client.name]:
-        raise Refused("old_build", f"patch: {too_old(*old, to='patch')}")
-
-
-async def _name_failed_patch(target: Target) -> None:
-    """Names the last job that patched, if it has failed: a new one may bring its packages to further hosts."""
-    from agent.core.lists.jobs import JOBS
-    from agent.core.safe_text import clean
-
-    try:
-        rows = (await target.client.fetch(JOBS)).typed_rows()
-    except QuarterdeckError as error:
-        say(f"can't determine the result of the last patch job: {error}")
-        return
-    patches = (row for row in rows if row.op == "patch" and not row.missed)
-    last = max(patches, key=lambda row: row.started_at_ms, default=None)
-    if last is not None and last.state == "failed" and any(host["upgraded"] for host in last.hosts):
-        say(f"the last patch job failed, and this one may harm more hosts: {clean(last.reason)}")
-
-
-def _settle_fields(verb: str, settle_ms: int | None, targets: Sequence[Target]) -> dict[str, int]:
-    """Returns `--settle` as an argument of the job, where it changes something: 0.3.0 can't read it, and always judges as
-    with 0. Raises Refused `old_build` if such a node would have to read it."""
-    client = targets[0].client
-    old = [target.name for target in targets if not supports(target.row or client.hello, SETTLING)]
-    if settle_ms is None and old:
-        say(f"{some_names(old)}: an older version, which only waits until the services run again")
-    if (
-        settle_ms is None
-        or (settle_ms == 0 and len(old) == len(targets))
-        or (settle_ms == SETTLE_MS and not old)
-    ):
-        return {}
-    if old := [client.name] if not supports(client.hello, SETTLING) else old:
-        raise Refused("old_build", f"{verb}: {too_old(*old, to='take --settle')}")
-    return {"settle_ms": settle_ms}
-
-
-async def _warn_about_reboot(targets: Sequence[Target]) -> None:
-    """Names what the health gate doesn't wait for after a reboot of each host."""
-    from agent.core.lists.listing import Query
-    from agent.core.lists.services import SERVICES
-    from agent.core.safe_text import clean
-    from tui.model.reboot_warnings import reboot_warnings
-
-    query = Query(nodes=tuple(target.id for target in targets), all=True)
-    try:
-        listing = await targets[0].client.fetch(SERVICES, query)
-    except QuarterdeckError as error:
-        say(f"can't determine which services are not enabled: {error}")
-        return
-    services = SERVICES.parse(listing.rows)
-    incomplete = {*listing.missing.names, *(each.node for each in listing.unread if not each.is_absent)}
-    for target in targets:
-        if target.name in incomplete:
-            say(
-                f"{target.name}: can't determine which services are not enabled; see `qd services {target.name}`"
-            )
-        for warning in reboot_warnings([service for service in services if service.node_id == target.id]):
-            say(clean(f"{target.name}: {warning}"))
 
 
 async def _print_plan(scope: Scope, plan: str, batches: list[list[Target]]) -> int:
@@ -247,54 +175,18 @@ async def _print_plan(scope: Scope, plan: str, batches: list[list[Target]]) -> i
     return OK
 
 
-async def _without_limited(verb: str, targets: Sequence[Target], words: Sequence[str]) -> list[Target]:
-    """Returns the hosts whose `max_role` allows a job, and names the others. Raises Refused `max_role` for one that was
-    selected by its name, and if none is left."""
-    max_roles = await asyncio.gather(*map(_max_role, targets))
-    limited = {target.name: role for target, role in zip(targets, max_roles, strict=True) if role != ADMIN}
-    if not all(map(is_term, words)) or len(limited) == len(targets):
-        for name, max_role in limited.items():
-            require_max_role(name, max_role, ADMIN, f"{verb}: a job")
-    if limited:
-        say(f"skipped, because their max_role allows no jobs: {', '.join(limited)}")
-    return [target for target in targets if target.name not in limited]
-
-
-async def _max_role(target: Target) -> str:
-    """Returns the `max_role` of a host. An agent of 0.3.0 only shows a limited host as cordoned, so that host is asked."""
+async def _with_max_role(target: Target) -> Target:
+    """Returns the target with `max_role` in its row. An agent of 0.3.0 shows a limited host only as cordoned."""
     row = target.row
-    if row is None:
-        return ADMIN
-    if row.get("max_role") is None and row.get("cordoned") and target.state not in ("dead", "leaving"):
-        return (await target.client.challenge(target.id)).get("max_role", ADMIN)
-    return str(row.get("max_role") or ADMIN)
-
-
-def _plan(verb: str, targets: Sequence[Target], options: Rolling, is_typed: bool) -> list[list[str]]:
-    """Returns the batches of host ids. If the order `is_typed`, no host goes before one that stands before it."""
-    try:
-        size = batch_size(options.batch, len(targets))
-    except ValueError as error:
-        raise Fail(USAGE, f"{verb}: --batch {options.batch}: {error}") from error
-    if options.apart is None:
-        return plan_batches([target.id for target in targets], size)
-    try:
-        key = tag_key(options.apart)
-    except ValueError as error:
-        raise Fail(USAGE, f"{verb}: --apart {options.apart}: {error}") from error
-    values = {target.id: _tag(target, key) for target in targets}
-    lacking = [target.name for target in targets if values[target.id] is None]
-    if len(lacking) == len(targets):
-        raise Fail(USAGE, f"{verb}: --apart {options.apart}: none of these hosts has this tag")
-    if lacking:
-        say(f"without {options.apart}, so never two of them at a time: {', '.join(lacking)}")
-    plan = plan_in_order if is_typed else plan_batches
-    return plan([target.id for target in targets], size, lambda host: values[host] or "")
-
-
-def _tag(target: Target, key: str) -> str | None:
-    tags = target.row.get("tags") if target.row else None
-    return str(tags[key]) if isinstance(tags, dict) and key in tags else None
+    if (
+        row is None
+        or row.get("max_role") is not None
+        or not row.get("cordoned")
+        or target.state in GONE_STATES
+    ):
+        return target
+    challenge = await target.client.challenge(target.id)
+    return replace(target, row={**row, "max_role": challenge.get("max_role", ADMIN)})
 
 
 async def _follow(scope: Scope, follower: JobFollower, targets: Sequence[Target]) -> int:

@@ -15,9 +15,10 @@ from agent.core.restrictions import Effect
 from tui.cli.common import cancel_tasks, colours, json_out, node_names, run, scoped
 from tui.cli.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
 from tui.cli.help_layout import QdCommand
+from tui.cli.preview import confirm_command
 from tui.cli.rolling_run import batch_options, run_rolling, settle_option
 from tui.cli.send_op import Missed
-from tui.cli.targets import ask_confirmation, near_targets, select_targets
+from tui.cli.targets import near_targets, select_targets
 from tui.cli.text_arguments import require_text
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail
 from tui.model.job_plan import Rolling
@@ -138,7 +139,7 @@ def run_(
     With --rolling, CMD runs on one host at a time. The next host starts when the previous host and its services are
     as healthy as before. The job continues even if you close your laptop; `qd jobs` shows the progress.
 
-    SELECTOR: the name of a node, or a filter such as kind:compute or tag.zone=a (see `qd view --help`). Several
+    SELECTOR: the name of a node, `all`, or a filter such as tag.zone=a (see `qd view --help`). Several
     names select all of these nodes. Several filters select only the nodes that match all of them.
 
     CMD runs without a shell: for pipes and variables write -- sh -c '…'. Ctrl+C stops it on all hosts, but not with
@@ -146,8 +147,8 @@ def run_(
 
     \b
     Example:
-      qd run kind:compute -- uptime
-      qd run --rolling --drain --reboot needed kind:compute -- apt-get -y upgrade
+      qd run all -- uptime
+      qd run --rolling --drain --reboot needed all -- apt-get -y upgrade
     """
     command = click.get_current_context().meta[COMMAND]
     if not command and not (rolling and reboot):
@@ -196,7 +197,7 @@ async def _run(
         )
         targets, missed = await near_targets(resolver, selection), selection.missed
         signer = await scope.signer()
-        ask_confirmation(scope, "run", shlex.join(command), selection)
+        await confirm_command(scope, resolver, "run", shlex.join(command), selection)
         under_way: set[str] = set()
         warn_of_old_hosts(condition, targets)
         say_unconfirmed(condition, True)

@@ -13,7 +13,13 @@ from agent.core.lists.secrets import SECRETS
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE, VALUE_MAX_BYTES
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.completion import secret_names
-from tui.cli.help_layout import QdGroup
+from tui.cli.list_arguments import (
+    ListArguments,
+    ListGroup,
+    RowSelection,
+    list_arguments,
+    whole_mesh,
+)
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
@@ -26,10 +32,11 @@ if TYPE_CHECKING:
     from tui.ops.op_result import OpResult
 
 
-@click.group(cls=QdGroup, invoke_without_command=True)
+@click.group(cls=ListGroup)
 @scoped()
+@list_arguments(ListArguments(SECRETS.name, whole_mesh, "at_ms"))
 @click.pass_context
-def secrets(ctx: click.Context, scope: Scope) -> None:
+def secrets(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
     """List the names of the secrets that the mesh keeps for your programs. No command prints a value.
 
     A daemon receives a secret as an environment variable, with `secrets = { DB_PASSWORD = "db" }` in the spec.
@@ -39,7 +46,7 @@ def secrets(ctx: click.Context, scope: Scope) -> None:
       qd secrets
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, SECRETS, run(read_list(scope, SECRETS)), empty="no secrets")
+        print_list(scope, SECRETS, run(read_list(scope, SECRETS)), selection, empty="no secrets")
 
 
 @secrets.command("set", context_settings={"allow_extra_args": True})

@@ -16,14 +16,15 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
+from agent.spec.selector import ALL_HOSTS
 from discovery.errors import QuarterdeckError, Refused
 from tui.cli.common import run, scoped
 from tui.cli.completion import service_names
 from tui.cli.help_layout import QdCommand
 from tui.cli.node_ops import ACTING, OF_A_DAEMON
-from tui.cli.op_forecast import confirm, show_forecast
+from tui.cli.preview import confirm, prepare_for, show_forecast
 from tui.cli.send_op import asks, report, send_op, wait_after
-from tui.cli.targets import resolve_targets
+from tui.cli.targets import resolve_targets, select_targets
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import TAKEN, OpResult, skipped_result
 from tui.ops.scope import Scope
@@ -138,6 +139,21 @@ class _Services:
         return list(services.values())
 
 
+async def _expand_all_hosts(
+    resolver: TargetResolver, scope: Scope, verb: str, names: Sequence[str]
+) -> list[str]:
+    """Replaces `all/NAME` by `NODE/NAME` for each host."""
+    expanded = []
+    for text in names:
+        node, _, service = text.partition("/")
+        if node == ALL_HOSTS and service:
+            selection = await select_targets(resolver, verb, [node], scope.mesh)
+            expanded += [f"{host.id}/{service}" for host in selection.targets]
+        else:
+            expanded.append(text)
+    return expanded
+
+
 async def _send_stages(
     scope: Scope, verb: str, stages: Sequence[Sequence[Target]], services: _Services
 ) -> list[OpResult]:
@@ -174,15 +190,18 @@ async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
     async with scope.resolver() as resolver:
         services = _Services(resolver)
         op_names = services.op_names
+        names = await _expand_all_hosts(resolver, scope, verb, names)
         named, missed = await resolve_targets(resolver, verb, names, services.resolve)
         stages = operation_stages(
             verb, services.expand(named), lambda target: services.start_orders.get(target.name)
         )
         targets = [target for stage in stages for target in stage]
         if scope.more["dry_run"]:
-            return show_forecast(verb, scope, targets, missed, await _foresee(verb, targets, op_names))
+            return show_forecast(
+                verb, scope, targets, missed, await _forecast(resolver, verb, targets, op_names)
+            )
         if targets and asks(scope):
-            await confirm(scope, verb, targets, await _foresee(verb, targets, op_names))
+            await confirm(scope, verb, targets, await _forecast(resolver, verb, targets, op_names))
         until = time.monotonic() + scope.timeout_s * len(stages)
         results = await _send_stages(scope, verb, stages, services)
         sent = list(zip(targets, results, strict=True))
@@ -210,34 +229,27 @@ async def _daemon(target: Target, name: str) -> Mapping[str, object] | None:
     return find_service(name, page.get("daemons"))
 
 
-async def _adopted_dependents(target: Target, daemon: str) -> list[str] | None:
-    """Returns the dependents of the container that a daemon adopts, or None."""
-    try:
-        listed = await target.client.fetch(SERVICES, Query(nodes=(target.id,), usage=False))
-    except QuarterdeckError:  # the effect on the daemon itself is still known
-        return None
-    return next((service.dependents for service in listed.typed_rows() if service.wanted_as == daemon), None)
+async def _forecast(
+    resolver: TargetResolver, verb: str, targets: Sequence[Target], op_names: Mapping[str, str]
+) -> Forecast:
+    """Returns the forecast for each service, from what its node reports now."""
+    from tui.model.service_ref import is_named
+    from tui.ops.prepare import ServiceOperation, ServiceTarget
 
-
-async def _foresee(verb: str, targets: Sequence[Target], op_names: Mapping[str, str]) -> Forecast:
-    """Returns the forecast for each daemon, from what its node reports now."""
-    from tui.model.service_ref import forecast_services, is_daemon, is_named, service_effect
-
-    async def one(target: Target) -> tuple[str, str]:
+    async def read_service(target: Target) -> ServiceTarget:
         name = op_names[target.name]
-        printed_row = f"{target.name.partition('/')[0]}/{name}"
+        node = target.name.partition("/")[0]
         try:
             row = await _daemon(target, name)
             if row is None:  # a node tells the full name of a unit only to those who may act on it
                 listed = await target.client.fetch(SERVICES, Query(nodes=(target.id,), all=True))
                 row = next((each for each in listed.rows if is_named(each, name)), None)
-            elif is_daemon(name) and verb != "start":
-                row = {**row, "dependents": await _adopted_dependents(target, name)}
-            return printed_row, service_effect(verb, row)
         except QuarterdeckError as error:
-            return printed_row, f"not known: {error}"
+            return ServiceTarget(target.id, node, name, None, str(error))
+        return ServiceTarget(target.id, node, name, row)
 
-    return forecast_services(verb, await asyncio.gather(*map(one, targets)))
+    operation = ServiceOperation(verb, await asyncio.gather(*map(read_service, targets)))
+    return (await prepare_for(resolver, operation, targets)).forecast
 
 
 async def _reach(target: Target, name: str, wanted: str | None, left_s: float) -> str | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Iterable, Sequence
 
@@ -15,48 +14,54 @@ from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES, USAGE, Liste
 from agent.core.lists.services import SERVICES
 from discovery.errors import Refused
 from discovery.wording import some_names
-from tui.cli.common import node_names, out, run, scoped
+from tui.cli.common import out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.lists import print_list, read_list, say_missing, some_nodes, sort_rows
-from tui.cli.targets import is_term
+from tui.cli.list_arguments import (
+    ListArguments,
+    RowSelection,
+    list_arguments,
+)
+from tui.cli.lists import print_list, read_list, say_missing, sort_rows
+from tui.cli.targets import selects_group
 from tui.cli.time_options import time_option
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE as WRONG_USE
 from tui.exit_codes import Fail
+from tui.model.service_ref import has_kind
 from tui.ops.scope import Scope, say
 
 MINUTE_MS = 60_000
-CONTAINER_FILTER = re.compile(r"!?(project|image)[:=]")
 
 
 @click.command(cls=QdCommand)
-@click.argument("words", nargs=-1, metavar="[NODE|SERVICE]...", shell_complete=node_names)
 @scoped("all", all="Include healthy services and containers.")
-def services(scope: Scope, words: tuple[str, ...]) -> int:
+@list_arguments(ListArguments("daemons", noun="services", is_own_word=has_kind))
+def services(scope: Scope, selection: RowSelection) -> int:
     """List services, containers and daemons on all hosts, or on those of NODEs. Problems come first.
 
     Without --all it lists daemons, failed systemd services and containers, and those that the spec adopts.
 
-    SERVICE: the name of a service, to see it on each host that has it. If a node has the same name, write unit:NAME,
-    container:NAME or daemon:NAME. project:NAME and image:NAME filter containers by Compose project and image.
+    The name of a service shows it on each host that has it. If a node has the same name, write unit:NAME, container:NAME
+    or daemon:NAME. A filter, such as project:NAME, image:NAME or state:running, also finds healthy services.
 
     \b
     Examples:
       qd services web-1 --all
       qd services nginx
     """
-    return run(_services(scope, words))
+    return run(_services(scope, selection))
 
 
-async def _services(scope: Scope, words: Sequence[str]) -> int:
+async def _services(scope: Scope, selection: RowSelection) -> int:
     from agent.views.services import distinct_services, service_key
-    from tui.model.service_ref import has_kind, is_named
+    from tui.model.service_ref import is_named
 
-    filters = [word for word in words if CONTAINER_FILTER.match(word)]
-    names = [word for word in words if has_kind(word)]
-    nodes = [word for word in words if word not in (*names, *filters)]
+    names = [word for word in selection.hosts if has_kind(word)]
+    nodes = [word for word in selection.hosts if word not in names]
     try:
-        found = await read_list(scope, SERVICES, nodes, all=scope.more["all"] or bool(names or filters))
+        found = await read_list(
+            scope, SERVICES, nodes, all=scope.more["all"] or bool(names) or selection.is_filtered
+        )
     except Refused as error:
         if error.code != "unknown":
             raise
@@ -70,14 +75,9 @@ async def _services(scope: Scope, words: Sequence[str]) -> int:
         }
         raise _unknown_service(missing[0], known)
     rows = [row for row in found.rows if not names or any(is_named(row, name) for name in names)]
-    if filters:
-        rows = _filter_containers(rows, " ".join(filters))
     found.rows = sorted(rows if scope.json else distinct_services(rows), key=service_key)
     if scope.json or found.rows:
-        return print_list(scope, SERVICES, found, by_name=bool(nodes))
-    if filters:
-        out(f"no container matches {' '.join(filters)}")
-        return say_missing(found, by_name=bool(nodes))
+        return print_list(scope, SERVICES, found, selection, by_name=bool(nodes))
     if not found.missing.names and all(each.is_absent for each in found.unread):
         found = Listing.join(found, await read_list(scope, SERVICES, nodes, all=True, brief=True))
     unread = [
@@ -92,16 +92,6 @@ async def _services(scope: Scope, words: Sequence[str]) -> int:
     return say_missing(found, by_name=bool(nodes))
 
 
-def _filter_containers(rows: Sequence[Row], text: str) -> list[Row]:
-    from agent.views.daemon_columns import VIEW
-    from agent.views.locator import LocatorError, parse
-
-    try:
-        return [dict(row) for row in VIEW.select_documents(rows, parse(text))]
-    except LocatorError as error:
-        raise Fail(WRONG_USE, f"services {text}: {error.text}; see `qd view --help`") from error
-
-
 @retry_on_lost_link
 async def _no_nodes(scope: Scope, words: Sequence[str]) -> list[str]:
     """Returns the words that name no node."""
@@ -111,7 +101,7 @@ async def _no_nodes(scope: Scope, words: Sequence[str]) -> list[str]:
     async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
         for word in words:
             try:
-                if not is_term(word):
+                if not selects_group(word):
                     await resolver.resolve(word)
             except Refused as error:
                 if error.code != "unknown":
@@ -129,7 +119,6 @@ def _unknown_service(name: str, known: Iterable[str]) -> Refused:
 
 
 @click.command(cls=QdCommand)
-@some_nodes
 @click.option(
     "--by",
     type=click.Choice(["cpu", "mem"]),
@@ -139,10 +128,9 @@ def _unknown_service(name: str, known: Iterable[str]) -> Refused:
 )
 @time_option("at", "Show the services with the highest usage in that minute, even for a dead host")
 @scoped("limit", limit="How many processes to show. Default: 20.")
-def top(scope: Scope, nodes: tuple[str, ...], by: str, at: int | None) -> int:
+@list_arguments(ListArguments(PROCESSES.name))
+def top(scope: Scope, selection: RowSelection, by: str, at: int | None) -> int:
     """List the processes that use the most CPU or memory, on all hosts or on those of NODEs.
-
-    NODE: the name of a node, or a filter such as tag.zone=a, which selects all nodes that match.
 
     \b
     Examples:
@@ -151,15 +139,16 @@ def top(scope: Scope, nodes: tuple[str, ...], by: str, at: int | None) -> int:
     """
     limit = LIMIT if scope.more["limit"] is None else scope.more["limit"]
     if at is not None:
-        return _top_at(scope, nodes, at, by, limit)
-    found = run(read_list(scope, PROCESSES, nodes, by=by, limit=min(limit, LIMIT_MAX)))
+        return _top_at(scope, selection, at, by, limit)
+    wants_all = selection.is_filtered or limit > LIMIT_MAX
+    found = run(read_list(scope, PROCESSES, selection.hosts, by=by, limit=LIMIT_MAX if wants_all else limit))
     found.rows = PROCESSES.unique(found.rows)
-    _keep_largest(found, by, limit)
-    found.notes = [note for note in found.notes if note.code != CUT or limit > LIMIT_MAX]  # as it was asked
-    return print_list(scope, PROCESSES, found, by_name=bool(nodes))
+    _keep_largest(found, selection, by, limit)
+    found.notes = [note for note in found.notes if note.code != CUT or wants_all]  # else it was asked to cut
+    return print_list(scope, PROCESSES, found, selection)
 
 
-def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, by: str, limit: int) -> int:
+def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: int) -> int:
     """Prints the services of a past minute, sorted by the metric `by`."""
     from agent.core.formatting import date
 
@@ -167,13 +156,16 @@ def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, by: str, limit: int)
         raise Fail(
             WRONG_USE, f"--at {date(at_ms)}: that is in the future; use a time in the past, such as 40m"
         )
-    found = run(read_list(scope, USAGE, nodes, at_ms=max(0, at_ms)))
+    found = run(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms)))
     ends = {row.at_ms for row in found.typed_rows()}
     if at_ms % MINUTE_MS == 0:  # 03:12 means that whole minute, which lies across two of a host's own
-        first, found = found, run(read_list(scope, USAGE, nodes, at_ms=max(0, at_ms + MINUTE_MS - 1)))
+        first, found = (
+            found,
+            run(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms + MINUTE_MS - 1))),
+        )
         ends |= {row.at_ms for row in found.typed_rows()}
         found.rows = whole_minute([*first.rows, *found.rows], at_ms + MINUTE_MS)
-    _keep_largest(found, by, limit)
+    _keep_largest(found, selection, by, limit)
     found.notes = [note for note in found.notes if note.code != AWAY]
     if (
         found.rows
@@ -181,13 +173,15 @@ def _top_at(scope: Scope, nodes: Sequence[str], at_ms: int, by: str, limit: int)
         and (len(ends) == 1 or len({row.node_id for row in found.typed_rows()}) == 1)
     ):
         say(f"the {'minute' if len(ends) == 1 else 'two minutes'} before {date(max(ends))}")
-    return print_list(
-        scope, PROCESSES, found, by_name=bool(nodes), empty=f"nothing was recorded at {date(at_ms)}"
-    )
+    return print_list(scope, PROCESSES, found, selection, empty=f"nothing was recorded at {date(at_ms)}")
 
 
-def _keep_largest(listing: Listing[ListedProcess], by: str, limit: int) -> None:
-    """Keeps the `limit` rows that use the most of `by`, which is `cpu` or `mem`, largest first."""
+def _keep_largest(listing: Listing[ListedProcess], selection: RowSelection, by: str, limit: int) -> None:
+    """Keeps the `limit` selected rows that use the most of `by`, which is `cpu` or `mem`, largest first."""
+    selected = selection.keep(listing.rows)
+    if not selected:
+        return  # `print_list` then counts the rows that don't match
+    listing.rows = selected
     if by == "mem":
         sort_rows(listing, lambda process: -(process.mem_bytes or 0))
     else:

@@ -19,6 +19,11 @@ from discovery.wording import some_names
 from tui.cli.common import document, is_terminal, node_names, out, run, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, is_meant, watch_nodes
 from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import (
+    ListArguments,
+    RowSelection,
+    list_arguments,
+)
 from tui.cli.mesh_client import known_meshes, tell_hidden
 from tui.client.all_nodes import all_nodes, has_left
 from tui.client.reconnect import optional_request, retry_on_lost_link
@@ -53,18 +58,19 @@ NODE_PAGE: dict[str, object] = {
     all="Include nodes that are away, as well as consoles and workstations, which are otherwise hidden on a "
     "terminal.",
 )
-def nodes(scope: Scope) -> None:
+@list_arguments(ListArguments("fleet", lambda row: [row.get("id")], noun="nodes"))
+def nodes(scope: Scope, selection: RowSelection) -> None:
     """List the hosts of all meshes with their state and load, problems first.
 
     \b
     Example:
       qd nodes
     """
-    run(watch_nodes(scope) if scope.more["watch"] else _nodes(scope))
+    run(watch_nodes(scope, selection) if scope.more["watch"] else _nodes(scope, selection))
 
 
 @retry_on_lost_link
-async def _nodes(scope: Scope) -> None:
+async def _nodes(scope: Scope, selection: RowSelection) -> None:
     from agent.views.node_kinds import is_host
     from tui.cli.text_table import nodes_table
 
@@ -81,10 +87,12 @@ async def _nodes(scope: Scope) -> None:
             }
         if not rows:
             await tell_hidden(client, scope.mesh)
-        if scope.json:
-            document(rows)
-        else:
-            out(nodes_table(rows, client.own_id, scope.more["all"]))
+        if not selection.print_if_none_match(scope, rows):
+            rows = selection.keep(rows)
+            if scope.json:
+                document(rows)
+            else:
+                out(nodes_table(rows, client.own_id, scope.more["all"] or selection.is_filtered))
     if not scope.more["all"]:
         tell_away(away)
 
@@ -202,7 +210,8 @@ async def _wait(scope: Scope, resolver: TargetResolver, text: str) -> None:
     follow="Keep running and print new events as they happen. With --json: one object per line.",
     limit="Print only the last N events.",
 )
-def events(scope: Scope) -> None:
+@list_arguments(ListArguments("events", lambda event: [event.get("id"), event.get("node")], "at_ms"))
+def events(scope: Scope, selection: RowSelection) -> None:
     """Print what happened in the fleet, oldest first. With --via NODE: only the events that this node keeps.
 
     \b
@@ -210,17 +219,20 @@ def events(scope: Scope) -> None:
       qd events --limit 50
     """
     limit = scope.more["limit"]
-    run(follow_events(scope, limit) if scope.more["follow"] else _events(scope, limit))
+    run(follow_events(scope, selection, limit) if scope.more["follow"] else _events(scope, selection, limit))
 
 
 @retry_on_lost_link
-async def _events(scope: Scope, limit: int | None) -> None:
+async def _events(scope: Scope, selection: RowSelection, limit: int | None) -> None:
     from tui.cli.text_table import events_lines
 
     async with await scope.attach() as client:
         await known_meshes(client, scope.mesh)
         kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
     kept = [event for event in kept if is_meant(scope, event)]
+    if selection.print_if_none_match(scope, kept):
+        return
+    kept = selection.keep(kept)
     kept = kept[len(kept) - limit :] if limit is not None and limit < len(kept) else kept
     if scope.json:
         document(kept)
@@ -307,7 +319,7 @@ async def show_view(
     say_missing(listing)
     if locator.view == "logs":
         locator = without_sources(locator)  # as a filter, a project's name wouldn't match its containers
-    locator = await with_hosts(scope, locator)
+    locator = await with_hosts(scope, locator, spec.schema)
     warning = comma_warning(locator)
     if warning:
         say(f"view: {warning}")

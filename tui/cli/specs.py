@@ -10,7 +10,13 @@ import click
 from agent.core.lists.specs import SPECS, ListedSpec
 from discovery.errors import LocalError
 from tui.cli.common import document, is_terminal, out, run, scoped
-from tui.cli.help_layout import QdGroup
+from tui.cli.list_arguments import (
+    ListArguments,
+    ListGroup,
+    RowSelection,
+    list_arguments,
+    whole_mesh,
+)
 from tui.cli.lists import print_list, read_list
 from tui.client.mesh_requests import ask_meshes
 from tui.client.reconnect import retry_on_lost_link
@@ -22,10 +28,11 @@ if TYPE_CHECKING:
     from tui.client.client import Client
 
 
-@click.group(cls=QdGroup, invoke_without_command=True)
+@click.group(cls=ListGroup)
 @scoped()
+@list_arguments(ListArguments(SPECS.name, whole_mesh, "at_ms"))
 @click.pass_context
-def specs(ctx: click.Context, scope: Scope) -> None:
+def specs(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
     """List the specs that were applied to a mesh, newest first. `qd apply --restore ID` rolls back to one.
 
     The list contains the last 50 specs, and all specs from the last 90 days.
@@ -35,7 +42,7 @@ def specs(ctx: click.Context, scope: Scope) -> None:
       qd specs
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, SPECS, run(read_list(scope, SPECS)), empty="no spec has been applied")
+        print_list(scope, SPECS, run(read_list(scope, SPECS)), selection, empty="no spec has been applied")
 
 
 @specs.command("show")

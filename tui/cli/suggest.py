@@ -6,12 +6,12 @@ import click
 
 from agent.core.lists.suggestions import SUGGESTIONS
 from discovery.wording import counted, some_names
-from tui.cli.common import out, run, scoped
+from tui.cli.common import node_names, out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.lists import read_list, say_missing, some_nodes
+from tui.cli.lists import read_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.cli.mesh_client import connect_to_mesh
-from tui.cli.targets import is_term
+from tui.cli.targets import selects_group
 from tui.exit_codes import USAGE, Fail
 from tui.model.check_entries import for_mesh, spec_text
 from tui.model.suggested_checks import suggested_entries
@@ -19,7 +19,7 @@ from tui.ops.scope import Scope, say
 
 
 @click.command(cls=QdCommand)
-@some_nodes
+@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 @scoped("timeout", reach=("home", "via", "mesh", "operator_key"))
 def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Print checks for the TCP ports of services and containers that no check covers yet. Add them to your spec.
@@ -33,7 +33,7 @@ def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     Example:
       qd suggest web-1
     """
-    names_hosts = not all(map(is_term, nodes))
+    names_hosts = not all(map(selects_group, nodes))
     names_mesh = any(word.startswith("@") for word in nodes)
     if not names_hosts and not names_mesh:
         scope = choose_mesh(scope)  # the output belongs into the spec of one mesh

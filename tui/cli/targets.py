@@ -1,4 +1,4 @@
-"""Selects the nodes of a command: names add nodes, filter terms narrow. In a command that changes something, a
+"""Selects the nodes of a command: names and `all` add nodes, filter terms narrow. In a command that changes something, a
 filter stays within one mesh, and leaves out consoles and workstations that aren't named."""
 
 from __future__ import annotations
@@ -6,16 +6,17 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import click
 
 from agent.core.restrictions import Effect, allows
-from discovery.errors import QuarterdeckError
-from discovery.wording import counted, some_names
+from agent.spec.selector import ALL_HOSTS
+from discovery.errors import QuarterdeckError, Refused
+from discovery.wording import some_names
 from tui.cli.mesh_client import default_mesh
-from tui.cli.send_op import Missed, asks, require_yes
+from tui.cli.send_op import Missed
 from tui.client.all_nodes import all_nodes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
@@ -44,11 +45,25 @@ class Selection:
     missed: Missed
     elsewhere: str = ""
     """Says which nodes of other meshes the filter matches too. Empty if there are none, or if the mesh was named."""
+    other_kinds: str = ""
+    """Says which hosts are left out only because of their kind."""
+    is_named: bool = True
+    """False if a filter or `all` has selected the targets."""
+
+    def say_left_out(self) -> None:
+        """Names the hosts that a user might expect among the targets."""
+        for line in filter(None, (self.other_kinds, self.elsewhere)):
+            say(line)
 
 
 def is_term(word: str) -> bool:
     """Returns True if a word is a filter term; all others are names and addresses."""
     return word[:1] in ("!", "/", '"', "@") or (any(mark in word for mark in MARKS) and not _is_ipv6(word))
+
+
+def selects_group(word: str) -> bool:
+    """Returns True if a word can select several hosts."""
+    return is_term(word) or word == ALL_HOSTS
 
 
 def _is_ipv6(word: str) -> bool:
@@ -86,15 +101,107 @@ async def select_targets(
     A command that changes something passes its scope as `confirm_with`; see `confirm_added_hosts`.
     A filter skips the nodes that refuse the command's `effect`.
     """
-    terms, names = [w for w in words if is_term(w)], [w for w in words if not is_term(w)]
-    if names and not terms:  # before the views are loaded, which takes longer than to ask the nodes
+    terms = [word for word in words if is_term(word)]
+    names = [word for word in words if not is_term(word)]
+    selects_all = ALL_HOSTS in names and await means_all_hosts(resolver, verb, mesh, acts=acts)
+    if selects_all:
+        names = [name for name in names if name != ALL_HOSTS]
+    if (
+        names and not terms and not selects_all
+    ):  # before the views are loaded, which takes longer than to ask the nodes
         return Selection(*await resolve_targets(resolver, verb, names, away_hint=away_hint))
 
-    from agent.views.host_terms import comma_warning
-    from agent.views.registry import VIEWS, LocatorError, parse_locator
+    from agent.views.registry import VIEWS
     from tui.cli.host_filters import confirm_added_hosts
     from tui.model.did_you_mean import suggest_correction
-    from tui.ops.sender import target_of
+
+    locator = _parse_filter(verb, terms)
+    named: list[Target] = []
+    missed: Missed = []
+    if names:
+        named, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
+    is_named = bool(names) and not selects_all
+    if is_named:
+        candidates = _Candidates(named)
+    else:
+        candidates = await _find_candidates(
+            resolver,
+            verb,
+            locator,
+            mesh,
+            hosts_only=acts or selects_all,
+            in_all_meshes=in_all_meshes or not acts,
+        )
+    by_id = {target.id: target for target in (*candidates.targets, *named)}
+    seen = [target.row for target in by_id.values() if target.row is not None]
+    kept = list(by_id.values())
+    if terms or selects_all:
+        kept = [by_id[row.id] for row in VIEWS["fleet"].select_rows(seen, locator)]
+        kept.sort(key=named.index if is_named else _name)
+    if not is_named:
+        # If the filter matches only such nodes, they stay selected, so that their refusals tell the user why.
+        kept = without_refusing(kept, effect) or kept
+    if not kept and not missed:
+        hint = (
+            candidates.offline
+            or candidates.left_out
+            or candidates.elsewhere
+            or suggest_correction(VIEWS["fleet"], seen, locator)
+            or "`qd nodes` lists all nodes"
+        )
+        raise Fail(USAGE, f"{verb} {' '.join(words)}: no node is selected; {hint}")
+    if candidates.offline:
+        say(f"{verb}: {candidates.offline}")
+    if terms and confirm_with is not None:
+        confirm_added_hosts(confirm_with, verb, locator, [target.row for target in kept if target.row])
+    other_kinds = "" if is_named else _other_kinds(seen, locator)
+    return Selection(kept, missed, candidates.elsewhere, other_kinds, is_named)
+
+
+async def select_for_reading(
+    resolver: TargetResolver, nodes: Sequence[str], mesh: str | None, effect: Effect | None, *, gone_too: bool
+) -> list[Target]:
+    """Returns the nodes that a list is about. `gone_too` also accepts the names of nodes that have left."""
+    from tui.ops.sender import unlisted_target
+
+    if any(map(selects_group, nodes)):
+        command = str(click.get_current_context().info_name)
+        selection = await select_targets(resolver, command, nodes, mesh, acts=False, effect=effect)
+        if selection.elsewhere:
+            say(selection.elsewhere)
+        return [await resolver.near(await resolver.updated(target)) for target in selection.targets]
+    found = []
+    for name in nodes:
+        try:
+            found.append(await resolver.near(await resolver.updated(await resolver.resolve(name))))
+        except Refused as error:
+            if error.code != "gone" or not gone_too:
+                raise
+            client, missing = await resolver.missing(name)
+            found.append(unlisted_target(missing, client))
+    return found
+
+
+async def means_all_hosts(resolver: TargetResolver, verb: str, mesh: str | None, *, acts: bool) -> bool:
+    """Returns False if a host is named `all`. Raises if a command that `acts` could mean a host whose name begins so."""
+    rows = (await all_nodes(await resolver.of(mesh), mesh))["rows"]
+    similar = sorted(row["name"] for row in rows if row["name"].startswith(ALL_HOSTS))
+    if ALL_HOSTS in similar:
+        logger.debug("`all` is the name of a host")
+        return False
+    if similar and acts:
+        # Up to 0.6.0 the word selected that host, like any prefix. A script must not start to act on all hosts.
+        raise Fail(
+            USAGE,
+            f"{verb} {ALL_HOSTS}: this is also the beginning of {some_names(similar)}; "
+            f"write the full name for one host, or '!kind:{CONSOLE}' for all hosts",
+        )
+    return True
+
+
+def _parse_filter(verb: str, terms: Sequence[str]) -> Locator:
+    from agent.views.host_terms import comma_warning
+    from agent.views.registry import VIEWS, LocatorError, parse_locator
 
     try:
         locator = parse_locator(" ".join(["fleet", *terms]))
@@ -104,53 +211,71 @@ async def select_targets(
     warning = comma_warning(locator)
     if warning:
         say(f"{verb}: {warning}")
-    missed: Missed = []
-    elsewhere = left_out = offline = ""
-    if names:
-        targets, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
+    return locator
+
+
+@dataclass(frozen=True)
+class _Candidates:
+    """The nodes that a filter chooses from, and sentences about the matching nodes that it can't select."""
+
+    targets: list[Target]
+    offline: str = ""
+    left_out: str = ""
+    elsewhere: str = ""
+
+
+async def _find_candidates(
+    resolver: TargetResolver,
+    verb: str,
+    locator: Locator,
+    mesh: str | None,
+    *,
+    hosts_only: bool,
+    in_all_meshes: bool,
+) -> _Candidates:
+    from tui.ops.sender import target_of
+
+    client = await resolver.of(locator.mesh)
+    named_mesh = locator.mesh or mesh
+    if named_mesh is not None:
+        meshes = [named_mesh]
+    elif in_all_meshes:
+        meshes = await client.mesh_names()
     else:
-        client = await resolver.of(locator.mesh)
-        named_mesh = locator.mesh or mesh
-        if named_mesh is not None:
-            meshes = [named_mesh]
-        elif in_all_meshes or not acts:
-            meshes = await client.mesh_names()
-        else:
-            meshes = [await default_mesh(client, verb)]
-        response = await client.nodes_answer(named_mesh)
-        rows = [row for row in response["rows"] if row.get("mesh") in meshes and row.get("state")]
-        able = _filtered(resolver, rows, locator, acts)
-        targets = [target_of(row, client) for row in able]
-        left_out = _left_out([row for row in rows if row not in able], locator)
-        away = response.get("away")
-        if acts and away and away["count"]:
-            offline_rows = await _offline_rows(client, meshes, rows)
-            offline = _skipped_offline(_filtered(resolver, offline_rows, locator, acts), locator)
-        if named_mesh is None:
-            elsewhere = await matches_elsewhere(resolver, meshes, locator, acts)
-    by_id = {target.id: target for target in targets}
-    seen = [target.row for target in targets if target.row is not None]
-    kept = targets
-    if terms:
-        kept = [by_id[row.id] for row in VIEWS["fleet"].select_rows(seen, locator)]
-        kept.sort(key=targets.index if names else _name)
+        meshes = [await default_mesh(client, verb)]
+    response = await client.nodes_answer(named_mesh)
+    rows = [row for row in response["rows"] if row.get("mesh") in meshes and row.get("state")]
+    able = _filtered(resolver, rows, locator, hosts_only)
+
+    offline = ""
+    away = response.get("away")
+    if hosts_only and away and away["count"]:
+        offline_rows = await _offline_rows(client, meshes, rows)
+        offline = _skipped_offline(_filtered(resolver, offline_rows, locator, hosts_only), locator)
+    elsewhere = ""
+    if named_mesh is None:
+        elsewhere = await matches_elsewhere(resolver, meshes, locator, hosts_only)
+    able_ids = {row["id"] for row in able}
+    left_out = _left_out([row for row in rows if row["id"] not in able_ids], locator)
+    return _Candidates([target_of(row, client) for row in able], offline, left_out, elsewhere)
+
+
+def _other_kinds(rows: Sequence[NodeInfo], locator: Locator) -> str:
+    """Says which hosts only a condition on `kind` excludes, such as the gateways for `kind:compute`."""
+    from agent.views.registry import VIEWS
+
+    other_terms = tuple(term for term in locator.terms if term.column != "kind" or term.kind == "tag")
+    if other_terms == locator.terms:
+        return ""
+    fleet = VIEWS["fleet"]
+    selected_ids = {row.id for row in fleet.select_rows(rows, locator)}
+    of_any_kind = fleet.select_rows(rows, replace(locator, terms=other_terms))
+    names = sorted(
+        f"{row.name} ({row.kind})" for row in of_any_kind if row.is_host and row.id not in selected_ids
+    )
     if not names:
-        # If the filter matches only such nodes, they stay selected, so that their refusals tell the user why.
-        kept = without_refusing(kept, effect) or kept
-    if not kept and not missed:
-        hint = (
-            offline
-            or left_out
-            or elsewhere
-            or suggest_correction(VIEWS["fleet"], seen, locator)
-            or "`qd nodes` lists all nodes"
-        )
-        raise Fail(USAGE, f"{verb} {' '.join(words)}: no node is selected; {hint}")
-    if offline:
-        say(f"{verb}: {offline}")
-    if terms and confirm_with is not None:
-        confirm_added_hosts(confirm_with, verb, locator, [target.row for target in kept if target.row])
-    return Selection(kept, missed, elsewhere)
+        return ""
+    return f"hosts of other kinds are left out: {some_names(names, LISTED)}; `{ALL_HOSTS}` selects every host"
 
 
 def without_refusing(targets: Sequence[Target], effect: Effect | None) -> list[Target]:
@@ -269,10 +394,3 @@ async def resolve_targets(
             continue
         targets.setdefault((target.id, target.name), target)
     return list(targets.values()), missed
-
-
-def ask_confirmation(scope: Scope, verb: str, what: str, selection: Selection) -> None:
-    """Asks for confirmation. Raises unless the answer is yes."""
-    if (names := [target.name for target in selection.targets]) and asks(scope):
-        hosts = f"{verb} on {counted(len(names), 'host')}: {some_names(names, LISTED)}"
-        require_yes(verb, "continue?", hosts, f"  {what}", selection.elsewhere and f"  {selection.elsewhere}")

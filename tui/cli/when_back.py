@@ -12,7 +12,7 @@ from agent.core.quantities import duration_ms
 from discovery.errors import Refused
 from discovery.levels import too_old
 from tui.cli.send_op import send_op
-from tui.cli.targets import is_term
+from tui.cli.targets import selects_group
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import TAKEN, OpResult
 from tui.ops.scope import Scope
@@ -69,7 +69,7 @@ async def split_away(resolver: TargetResolver, words: Sequence[str]) -> tuple[li
     await resolver.first()
     for word in words:
         try:
-            if is_term(word):
+            if selects_group(word):
                 raise Refused("filter", word)
             client, node = await resolver.missing(word)
             away[node["id"]] = unlisted_target(node, client)

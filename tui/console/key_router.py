@@ -6,6 +6,7 @@ import logging
 
 from textual.app import App
 
+from discovery.errors import LocalError
 from tui.console.context import ConsoleContext
 from tui.console.global_actions import GlobalActions
 from tui.console.keymap import Action
@@ -58,8 +59,12 @@ class KeyRouter:
 
     def paste(self, text: str) -> None:
         """Passes pasted text to the open overlay. Pasted text never runs actions."""
-        if self._overlays.current is not None:
+        if self._overlays.current is None:
+            return
+        try:
             self._overlays.current.paste(text)
+        except LocalError as error:
+            self.ctx.show_status(str(error), "error")
 
     def _find_action(self, key: str, character: str | None) -> Action | None:
         if character and character.isprintable() and character != " ":

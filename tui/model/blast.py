@@ -41,8 +41,6 @@ class Forecast:
     warnings: tuple[str, ...]
     danger: bool
     """True if a mesh loses its last gateway or console, its last node, or the last copy of a chain."""
-    must_type_count: bool
-    """True if the user must type the number of targets."""
     data_age_ms: float | None
     """Age of the oldest row that was used; None if one of them has no age."""
     count: int
@@ -56,6 +54,13 @@ class Forecast:
     """Effect on all targets together; empty for a single one."""
     side_effects: tuple[str, ...] = ()
     """The parts of `lines` that are about leases, the work of others and copies."""
+    changes_hosts: bool = True
+    """False if the operation only changes alerts or jobs."""
+
+    @property
+    def must_type_count(self) -> bool:
+        """True if the user must type the number of targets to confirm, instead of only agreeing."""
+        return self.danger or (self.changes_hosts and self.count > 1)
 
 
 def forecast(
@@ -123,8 +128,6 @@ def forecast(
     old = [row.name for row in targets if row.is_stale(now)]
     if old:
         warnings.append(f"no recent data about {_some(old)}: the forecast may be wrong there")
-    known = [row.age_ms(now) for row in targets]
-    age = max((a for a in known if a is not None), default=None) if None not in known else None
     count = len(targets) + len(unknown)
     title = VERBS[verb].title.format(n=counted(count, "node"))
     summary = ""
@@ -137,10 +140,17 @@ def forecast(
             gone = f"{deaf} can't be reached: dead, leaving or in an unreachable mesh"
             summary = f"{summary}; {gone}" if summary else gone
     return Forecast(
-        title, tuple(lines), tuple(warnings), danger, count > 1 or danger, age, count,
+        title, tuple(lines), tuple(warnings), danger, data_age_ms(targets, now), count,
         _reach(targets, known_meshes), summary=summary,
         side_effects=tuple(text for row in targets for text in (leases.get(row.id), *notes[row.id]) if text),
     )  # fmt: skip
+
+
+def data_age_ms(rows: Iterable[NodeRow], now: float) -> float | None:
+    """Returns the age of the oldest row, or None if a row has no age."""
+    ages = [row.age_ms(now) for row in rows]
+    known = [age for age in ages if age is not None]
+    return max(known, default=None) if len(known) == len(ages) else None
 
 
 def effect_counts(effects: Iterable[str]) -> str:

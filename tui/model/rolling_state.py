@@ -95,7 +95,7 @@ def rolling_text(verb: str, names: Sequence[str], answering: str = "") -> str:
     get it at once."""
     if not VERBS[verb].rolling or len(names) < 2:
         return ""
-    last = f", {answering} last, because this console uses it" if answering in names else ""
+    last = f", {answering} last, because it relays the commands" if answering in names else ""
     rule = "the next node starts when the previous one is alive and its daemons run"
     return f"One node at a time{last}: {rule}. Stops at the first problem."
 

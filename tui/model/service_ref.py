@@ -134,4 +134,4 @@ def forecast_services(
     what = "daemon" if all(is_daemon(name.partition("/")[2]) for name, _ in effects) else "service"
     title = VERBS[verb].title.format(n=counted(count, what))
     summary = effect_counts(effect for _, effect in effects) if count > 1 else ""
-    return Forecast(title, tuple(effects), (), False, count > 1, data_age_ms, count, summary=summary)
+    return Forecast(title, tuple(effects), (), False, data_age_ms, count, summary=summary)

@@ -385,6 +385,7 @@ CLIENT_OPTIONS: tuple[Option, ...] = (
         "Don't ask for confirmation. Without a terminal (cron, scripts) and with --json, commands never ask.",
         False,
         flag=True,
+        short=("-y",),
     ),
     Option("dry_run", parse.boolean, "Show what would happen, and change nothing.", False, flag=True),
     Option(

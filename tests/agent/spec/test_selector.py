@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,7 +12,7 @@ from agent.alerts.evaluate.matchers import RuleMatcher, can_never_fire
 from agent.alerts.silence.silence_matcher import SilenceMatcher
 from agent.chain.admin.admin_state import Silence
 from agent.spec.alert_rules import AlertRule
-from agent.spec.compat import unsupported_keys
+from agent.spec.compat import needed_levels, unsupported_keys
 from agent.spec.placement import Candidate
 from agent.spec.rule_coverage import changed_coverage, coverage_lines
 from agent.spec.selector import read_selector, space_warning
@@ -174,3 +176,16 @@ def test_coverage_names_the_hosts_and_the_rules_that_changed():
     ]
     assert [line[0] for line in changed_coverage(alerts, daemons=["api"])] == ["a"]
     assert [line[0] for line in changed_coverage(alerts, daemons=[])] == ["a", "c"]
+
+
+def test_all_selects_every_host_but_no_console_or_workstation() -> None:
+    def node(kind: str, workstation: bool = False):
+        return SimpleNamespace(id=1, name="n", kind=kind, tags={}, workstation=workstation)
+
+    nodes = [node("compute"), node("gateway"), node("console"), node("compute", workstation=True)]
+    assert list(map(read_selector("all").matches, nodes)) == [True, True, False, False]
+
+
+@pytest.mark.parametrize("table", ["daemon", "check", "patch", "host", "route", "silence"])
+def test_all_needs_version_0_7_in_every_table(table: str) -> None:
+    assert next(needed_levels(f'[[{table}]]\non = "all"\n')) == (7, f'`on = "all"` in [[{table}]]')

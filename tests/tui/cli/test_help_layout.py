@@ -44,7 +44,7 @@ def test_common_option_with_a_special_meaning_stays_with_the_commands_own() -> N
     assert flags_in(common) == ["--home", "--operator-key", "--json", "--help"]
 
 
-@pytest.mark.parametrize(("name", "section"), [("contacts", "Commands"), ("view", "Views")])
+@pytest.mark.parametrize(("name", "section"), [("meshes", "Commands"), ("view", "Views")])
 def test_command_without_options_of_its_own_has_no_empty_section(name: str, section: str) -> None:
     headings = re.findall(r"^(\w[\w ]*):$", help_of(named(name)), re.MULTILINE)
     assert headings == [section, "Common options"]

@@ -97,7 +97,7 @@ def test_first_word_that_is_neither_command_nor_view_is_usage_and_suggests_only_
     ("word", "right"),
     [
         *(
-            ("hosts", "nodes"),
+            ("servers", "nodes"),
             ("notify", "contacts"),
             ("updates", "patch"),
             ("df", "disks"),

@@ -95,6 +95,58 @@ def test_offline_hosts_that_match_are_named_and_skipped(seen: TwoMeshes, qd: Qd)
     assert "no node is selected; the filter skips offline hosts: queue" in one_line(qd.err)
 
 
+ALL_HOSTS = [*BROKERS, "alpha.compute.c1", "alpha.gateway.aaaaaa"]
+
+
+@pytest.mark.parametrize(
+    ("words", "targets"),
+    [
+        (["cordon", "all"], ALL_HOSTS),
+        (["kill", "all"], ALL_HOSTS),
+        (["cordon", "all", "kind:broker"], BROKERS),
+        (["cordon", "all", "alpha.compute.mine"], sorted([*ALL_HOSTS, "alpha.compute.mine"])),
+        (["cordon", "--mesh", "beta", "all"], ["beta.compute.x1", "beta.compute.x2"]),
+    ],
+)
+def test_all_selects_every_host_of_the_mesh_but_no_console_or_workstation(seen, qd, words, targets):
+    assert [result["target"] for result in qd.json(*words)] == targets
+
+
+def test_all_names_the_offline_hosts(seen, qd):
+    seen.rows.append(row("nas", "f1" * 8, state="leaving", away=True))
+    assert qd("cordon", "all") == 0
+    assert "skips offline hosts: nas" in qd.err
+
+
+def test_host_named_all_wins(seen, qd):
+    seen.rows += [row("all", "f1" * 8), row("allegro", "f2" * 8)]
+    assert [result["target"] for result in qd.json("cordon", "all")] == ["all"]
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+@pytest.mark.parametrize(
+    "words",
+    [["cordon", "all"], ["cordon", "--when-back", "all"], ["reboot", "all"], ["restart", "all/nginx"]],
+)
+def test_change_is_refused_if_all_begins_the_name_of_a_host(seen, qd, words, is_away):
+    seen.rows.append(row("allegro", "f2" * 8, away=is_away))
+    assert qd(*words, "-y") == 2
+    assert "allegro" in one_line(qd.err) and "'!kind:console'" in qd.err
+    assert seen.ops == []
+
+
+def test_way_out_of_an_ambiguous_all_selects_every_host(seen, qd):
+    seen.rows.append(row("allegro", "f2" * 8))
+    assert [result["target"] for result in qd.json("cordon", "!kind:console")] == ["allegro", *ALL_HOSTS]
+
+
+def test_preview_by_kind_names_the_hosts_of_other_kinds(seen, qd):
+    assert qd("drain", "--dry-run", "kind:broker") == 0
+    assert "left out: alpha.compute.c1 (compute), alpha.gateway.aaaaaa (gateway); `all`" in qd.err
+    assert qd("drain", "--dry-run", "all") == 0
+    assert "left out" not in qd.err
+
+
 @pytest.mark.parametrize("verb", ["kill", "forget"])
 def test_command_that_cannot_be_undone_takes_names_only(seen: TwoMeshes, qd: Qd, verb: str) -> None:
     assert qd(verb, "state:alive") == 2

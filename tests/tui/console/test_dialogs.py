@@ -85,9 +85,29 @@ def test_enter_in_a_burst_after_escape_does_not_confirm():
 def test_paste_fills_a_field_and_never_runs_an_action():
     async def scenario(here):
         here.app.post_message(events.Paste("X\r"))
-        send_burst(here, b"c\x1b[200~new\r\x07disk\r\x1b[201~")
-        await here.shows("Cordon 1 node", "new disk")
+        send_burst(here, b"c\x1b[200~new \x07disk\r\x1b[201~")
+        await here.shows("Cordon 1 node", "new", "disk")
         assert here.app.ctx.sent_ops.entries == []
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("opener", ["$", ":", "/", "c"])
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("rm -rf /srv/cache\nls /srv/data\n", "the text has 2 lines"),
+        ("rm -rf /srv/cache\rls /srv/data", "the text has 2 lines"),
+        ("rm -rf /srv/" + "x" * 500, "at most 500 characters"),
+    ],
+    ids=["newline", "carriage return", "too long"],
+)
+def test_paste_that_would_be_joined_or_cut_is_refused(opener, text, error):
+    async def scenario(here):
+        await here.press(opener)
+        here.app.post_message(events.Paste(text))
+        await here.shows(error)
+        assert "rm -rf" not in here.text
 
     play(scenario)
 
@@ -120,7 +140,7 @@ def test_input_has_the_editing_keys_of_a_shell_and_a_length_limit():
             await here.press(*keys, "enter")
             assert submitted[0]["name"] == expected
         submitted = open_form(here)
-        here.app.overlays.current.paste("x" * 497 + "END, and more")
+        here.app.overlays.current.paste("x" * 497 + "END")
         await here.shows("xEND")
         await here.press("y", "enter")
         assert len(submitted[0]["name"]) == 500

@@ -107,8 +107,8 @@ def test_marked_hosts_go_one_after_the_other_once_their_number_is_typed():
 @pytest.mark.parametrize(
     ("second", "options", "why"),
     [
-        ({"state": "dead"}, {}, "web-2 is not running"),
-        ({"max_role": "operate"}, {}, "allows no jobs"),
+        ({"state": "dead"}, {}, "web-2: not running"),
+        ({"max_role": "operate"}, {}, "max_role"),
         ({"level": 1}, {}, "older version"),
         ({}, {"read_only": True}, "read-only mode"),
     ],

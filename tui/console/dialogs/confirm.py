@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +16,8 @@ from tui.console.dialogs.base import Command
 from tui.console.dialogs.controls import paragraph
 from tui.console.dialogs.form import SHORT_FIELD, Field, FieldRow, Form
 from tui.model.blast import Forecast, age_text
+
+logger = logging.getLogger(__name__)
 
 FORECAST_INTERVAL_S = 0.5
 SORT_ABOVE_TARGETS = 8
@@ -63,10 +66,11 @@ class Confirm(Form):
         max_deadline_ms: int = YEAR_MS,
         asks_reason: bool = False,
         alternatives: Sequence[Command] = (),
+        is_complete: Callable[[], bool] = lambda: True,
     ) -> None:
         """`send` gets the deadline in milliseconds and the reason. `deadline` is the default of that field; None
         omits the field. `hidden_targets` counts the marked rows that the filter hides. Each of the
-        `alternatives` closes the dialog without sending."""
+        `alternatives` closes the dialog without sending. Nothing can be sent until the forecast `is_complete`."""
         fields = []
         if deadline is not None:
             hint = "such as 30s, 5m, 2h, 1d"
@@ -94,6 +98,9 @@ class Confirm(Form):
         self._signer = signer
         self._hidden_targets = hidden_targets
         self._max_deadline_ms = max_deadline_ms
+        self._is_complete = is_complete
+        self._shows_all_warnings = is_complete()
+        self._has_early_enter = False
         self.forecast = make_forecast()
         self._forecast_at = time.monotonic()
 
@@ -104,6 +111,32 @@ class Confirm(Form):
             Command("escape", "to cancel", self.close),
         ]
 
+    def submit(self) -> None:
+        if self._shows_all_warnings:
+            super().submit()
+        else:
+            logger.debug("deferring Enter, because a warning may still arrive")
+            self._has_early_enter = True
+
+    def handle_other_key(self, key: str, character: str | None) -> None:
+        self._has_early_enter = False
+        super().handle_other_key(key, character)
+
+    def _refresh_forecast(self) -> None:
+        seen = self.forecast
+        self._shows_all_warnings = self._is_complete()
+        self.forecast = self._make_forecast()
+        self._forecast_at = time.monotonic()
+        if self._has_early_enter and self._shows_all_warnings:
+            self._has_early_enter = False
+            # Enter counts only for what the user has seen.
+            if (self.forecast.warnings, self.forecast.count) == (seen.warnings, seen.count):
+                self.call_later(self._submit_if_open)
+
+    def _submit_if_open(self) -> None:
+        if self.is_open:
+            self.submit()
+
     def _close_and_run(self, run: Callable[[], object]) -> None:
         self.close()
         run()
@@ -112,9 +145,9 @@ class Confirm(Form):
         return [row for name, row in self.fields.items() if name != "count" or self.forecast.must_type_count]
 
     def update_content(self) -> None:
-        if time.monotonic() - self._forecast_at >= FORECAST_INTERVAL_S:
-            self.forecast = self._make_forecast()
-            self._forecast_at = time.monotonic()
+        has_new_details = self._is_complete() and not self._shows_all_warnings
+        if has_new_details or time.monotonic() - self._forecast_at >= FORECAST_INTERVAL_S:
+            self._refresh_forecast()
         self.title = self.forecast.title
         self.fields["count"].label = f"Type {self.forecast.count} to confirm"
         self.set_class(self.forecast.danger, "-danger")
@@ -123,6 +156,8 @@ class Confirm(Form):
     def intro_lines(self, cells: int) -> list[Line]:
         forecast = self.forecast
         lines: list[Line] = []
+        if not self._shows_all_warnings:
+            lines += paragraph("Querying the hosts for warnings…", cells, "soft")
         for warning in forecast.warnings:
             lines += warning_lines(warning, cells)
         if self._hidden_targets:

@@ -14,6 +14,7 @@ from textual.widgets.option_list import Option
 
 from agent.core.safe_text import clean, width, wrap
 from agent.views.spans import Line
+from discovery.errors import LocalError
 from tui.console.widgets.lines import Themed, paint
 
 LineSource = Callable[[int], Sequence[Line]]
@@ -124,9 +125,23 @@ class TextInput(Input):
         self.action_end()
 
     def type_text(self, text: str) -> None:
-        """Inserts typed or pasted text, without control characters."""
-        room = max(0, INPUT_MAX_CHARS - len(self.value))
-        self.replace(clean(text)[:room], *self.selection)
+        """Inserts text without its control characters."""
+        self.replace(clean(text)[: self._room()], *self.selection)
+
+    def paste(self, text: str) -> None:
+        """Inserts one pasted line. Raises LocalError if only a joined or cut text would fit, which has another meaning."""
+        lines = [line for line in text.splitlines() if line.strip()]
+        if len(lines) > 1:
+            raise LocalError(f"not pasted: the text has {len(lines)} lines; paste one line at a time")
+        line = lines[0] if lines else ""
+        if len(clean(line)) > self._room():
+            raise LocalError(
+                f"not pasted: this field takes at most {INPUT_MAX_CHARS} characters; shorten the text"
+            )
+        self.type_text(line)
+
+    def _room(self) -> int:
+        return max(0, INPUT_MAX_CHARS - len(self.value) + len(self.selected_text))
 
     def edit(self, key: str, character: str | None) -> None:
         """Applies a typed character or an editing key."""

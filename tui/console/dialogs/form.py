@@ -181,7 +181,7 @@ class Form(Dialog):
         row = self.active_field
         if row is not None:
             row.error = ""
-            row.input.type_text(text)
+            row.input.paste(text)
 
     def on_mouse_down(self, event: events.MouseDown) -> None:
         for row in self.visible_fields():

@@ -67,7 +67,7 @@ class Help(TextDialog):
 
     def paste(self, text: str) -> None:
         if self._search.display:
-            self._search.type_text(text)
+            self._search.paste(text)
 
     def _lines(self, cells: int) -> list[Line]:
         sections = {} if self._search.display else self._summary(cells)

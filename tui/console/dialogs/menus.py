@@ -160,7 +160,7 @@ class Palette(ActionList):
             self._input.edit(key, character)
 
     def paste(self, text: str) -> None:
-        self._input.type_text(text)
+        self._input.paste(text)
 
 
 def matching_actions(actions: Sequence[Action], query: str) -> list[Action]:

@@ -46,7 +46,7 @@ class Overlay(Themed):
         raise NotImplementedError
 
     def paste(self, text: str) -> None:
-        """Inserts pasted text, if there is an input field."""
+        """Inserts pasted text, if there is an input field. Raises LocalError if the field refuses the text."""
 
     def focus_target(self) -> Widget | None:
         """Returns the input field that has the caret."""

@@ -67,7 +67,7 @@ class PromptBar(Overlay):
         self._submit()  # a prompt confirms nothing
 
     def paste(self, text: str) -> None:
-        self._input.type_text(text)
+        self._input.paste(text)
         self._text_edited()
 
     def on_option_list_option_selected(self, event: OptionList.OptionSelected) -> None:

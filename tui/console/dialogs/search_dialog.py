@@ -81,7 +81,7 @@ class SearchDialog(ListDialog):
             self._input.edit(key, character)
 
     def paste(self, text: str) -> None:
-        self._input.type_text(text)
+        self._input.paste(text)
 
     def update_content(self) -> None:
         # The cursor stays at the top until the user moves it. Then it follows its hit as newer ones arrive.

@@ -113,7 +113,7 @@ def _forecast(
         lines=tuple(effects),
         warnings=(),
         danger=False,
-        must_type_count=False,
+        changes_hosts=False,
         data_age_ms=data_age_ms,
         count=len(effects),
         summary=summary,

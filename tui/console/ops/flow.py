@@ -8,8 +8,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agent.core.ops.message import VERBS
-from agent.core.quantities import YEAR_MS
+from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
 from agent.views.node_row import NodeRow
+from discovery.errors import QuarterdeckError
 from discovery.wording import some_names
 from tui.console.context import ConsoleContext
 from tui.console.keymap import OP_VERBS
@@ -21,6 +22,7 @@ from tui.ops.permissions import Permissions
 if TYPE_CHECKING:
     from tui.console.dialogs.base import Command
     from tui.model.blast import Forecast
+    from tui.ops.prepare import Operation, Prepared
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +65,36 @@ class OpFlow:
         """Returns the age of the oldest of these arrival times."""
         return (self.ctx.now() - min(received)) * 1000
 
+    def confirm_operation(
+        self,
+        targets: Sequence[NodeRow],
+        make_operation: Callable[[], Operation],
+        send: Callable[[Prepared, float | None, str], None],
+        *,
+        deadline: str | None = None,
+        asks_reason: bool = False,
+        alternatives: Sequence[Command] = (),
+    ) -> None:
+        """Prepares an operation on hosts and opens its confirmation, or says why the operation can't start."""
+        from tui.console.ops.preview import LivePreview
+
+        try:
+            preview = LivePreview(self.ctx, make_operation)
+        except QuarterdeckError as error:
+            self.ctx.show_status(str(error), "error")
+            return
+        self.dispatcher.spawn(preview.read_details())
+        self.confirm(
+            targets,
+            preview.forecast,
+            lambda deadline_ms, reason: send(preview.prepared, deadline_ms, reason),
+            deadline=deadline,
+            max_deadline_ms=DEADLINE_MAX_MS,
+            asks_reason=asks_reason,
+            alternatives=alternatives,
+            is_complete=lambda: preview.is_complete,
+        )
+
     def confirm(
         self,
         targets: Sequence[NodeRow],
@@ -73,6 +105,7 @@ class OpFlow:
         max_deadline_ms: int = YEAR_MS,
         asks_reason: bool = False,
         alternatives: Sequence[Command] = (),
+        is_complete: Callable[[], bool] = lambda: True,
     ) -> None:
         """Opens the confirmation if the operation is permitted. `Confirm` describes the arguments."""
         from tui.console.dialogs.confirm import Confirm
@@ -90,6 +123,7 @@ class OpFlow:
             max_deadline_ms,
             asks_reason,
             alternatives,
+            is_complete,
         )
         self.when_permitted(targets, lambda: self.overlays.open(dialog))
 

@@ -8,49 +8,50 @@ from agent.views.jobs import JobRow
 from agent.views.node_row import NodeRow
 from discovery.wording import some_names
 from tui.console.messages import OpenView
-from tui.console.ops.dispatcher import node_of_mesh
 from tui.console.ops.flow import OpFlow
-from tui.console.ops.job_forecast import JOBS, forecast_job, forecast_job_control, why_no_job
+from tui.console.ops.job_control_forecast import forecast_job_control
 from tui.console.screens.tables import selected_rows
 from tui.model.blast import Forecast
-from tui.model.job_plan import job_fields
+from tui.model.job_plan import Rolling, job_fields
 from tui.ops.job_client import change_fields
+from tui.ops.prepare import JobOperation, Prepared
+
+JOB_DEFAULTS: dict[str, tuple[Mapping[str, object], Rolling]] = {
+    "patch": ({"patch": {"security": False}}, Rolling(drain=True, reboot="needed")),
+    "reboot": ({}, Rolling(drain=True, reboot="always")),
+    "run": ({}, Rolling()),
+}
+"""The fields and options of each action, which match the defaults of its `qd` command."""
 
 
 def confirm_new_job(
-    flow: OpFlow, action: str, selected: Sequence[NodeRow], fields: Mapping[str, object] | None = None
+    flow: OpFlow, action: str, hosts: Sequence[NodeRow], fields: Mapping[str, object] | None = None
 ) -> None:
     """Confirms a patch, a reboot or a command as a rolling job. `fields` replaces the action's defaults."""
     ctx = flow.ctx
-    if not selected:
+    if not hosts:
         ctx.show_status(f"{action}: put the cursor on a host", "error")
         return
-    receiver_id = node_of_mesh(ctx, selected[0].mesh)
-    # The console is connected through the receiver, so that host goes last.
-    hosts = sorted(selected, key=lambda row: row.id == receiver_id)
-    obstacle = why_no_job(action, hosts, ctx.fleet.rows.get(receiver_id or ""))
-    if obstacle:
-        ctx.show_status(f"{action}: {obstacle}", "error")
+    # As on the command line, only a typed name selects the operator's own machine.
+    other_node = next((row for row in hosts if not row.is_host), None)
+    if other_node is not None:
+        ctx.show_status(f"{action}: {other_node.name} is not a host", "error")
         return
-    _confirm_job(flow, action, fields or JOBS[action].fields, hosts)
-
-
-def _confirm_job(flow: OpFlow, action: str, fields: Mapping[str, object], hosts: Sequence[NodeRow]) -> None:
-    ctx = flow.ctx
+    default_fields, options = JOB_DEFAULTS[action]
+    job = JobOperation(fields or default_fields, options, [row.id for row in hosts])
     mesh = hosts[0].mesh
+    names = {row.id: row.name for row in hosts}
 
-    def send(_deadline_ms: float | None, _reason: str) -> None:
+    def send(prepared: Prepared, _deadline_ms: float | None, _reason: str) -> None:
         members = [row.data for row in ctx.fleet.rows.values() if row.mesh == mesh]
-        batches = [[row.id] for row in hosts]
-        job = job_fields(fields, JOBS[action].options, batches, members, ctx.wall_ms())
-        name = f"{action} {some_names((row.name for row in hosts), 2)}"
-        flow.dispatcher.send_to_mesh("job", mesh, name, job, key=ctx.key_of(action))
+        args = job_fields(prepared.fields, options, prepared.batches, members, ctx.wall_ms())
+        planned = [names[host] for batch in prepared.batches for host in batch]
+        name = f"{action} {some_names(planned, 2)}"
+        flow.dispatcher.send_to_mesh("job", mesh, name, args, key=ctx.key_of(action))
         ctx.filled_views.add("jobs")
         ctx.post(OpenView("jobs"))
 
-    flow.confirm(
-        flow.receivers([mesh]), lambda: forecast_job(action, fields, hosts, ctx.fleet, ctx.now()), send
-    )
+    flow.confirm_operation(flow.receivers([mesh]), lambda: job, send)
 
 
 def confirm_job_control(flow: OpFlow) -> None:

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import replace
 
-from agent.core.lists.chains import CHAINS
-from agent.core.lists.listing import Query
 from agent.core.ops.message import VERBS
-from agent.core.quantities import DEADLINE_MAX_MS
 from agent.core.safe_text import clean
-from agent.views.chains import Chains
 from agent.views.node_row import NodeRow
-from discovery.error_log import log_and_continue, log_error
+from discovery.error_log import log_error
 from tui.console.dialogs.checklists import Pick
 from tui.console.messages import ClearStatus
-from tui.console.ops.flow import MAX_QUERIED_TARGETS, OpFlow
-from tui.model.blast import Forecast, forecast
+from tui.console.ops.flow import OpFlow
 from tui.model.replica_sections import chain_text, held_chains
-from tui.model.rolling_state import rolling_text
+from tui.ops.prepare import NodeOperation, Prepared
 
 logger = logging.getLogger(__name__)
 
@@ -38,20 +32,18 @@ def confirm_node_op(flow: OpFlow) -> None:
 
 
 class NodeOp:
-    """Fetches the details for one operation's forecast, and sends the operation in a safe order."""
+    """Confirms one operation, and sends it in a safe order."""
 
     def __init__(self, flow: OpFlow, targets: Sequence[NodeRow]) -> None:
         self.ctx = flow.ctx
         self._flow = flow
         self._verb = VERBS[flow.verb]
         self._targets = targets
-        self._mesh_chains: list[Chains] = []
         self._dropped_chains: dict[str, str] = {}
         """Chain → display name, for `drop_replicas`."""
 
     def start(self) -> None:
         if self._flow.verb != "drop_replicas":
-            self._fetch_details()
             self._confirm()
         elif len(self._targets) > 1:
             marked = len(self._targets)
@@ -63,34 +55,17 @@ class NodeOp:
             self._flow.dispatcher.spawn(self._pick_chains(self._targets[0]))
 
     def _confirm(self) -> None:
-        self._flow.confirm(
+        fields = {"chains": list(self._dropped_chains.values())}
+        operation = NodeOperation(self._flow.verb, [row.id for row in self._targets], fields)
+        self._flow.confirm_operation(
             self._targets,
-            self._forecast,
+            lambda: operation,
             self._send,
             deadline=self._verb.deadline,
-            max_deadline_ms=DEADLINE_MAX_MS,
             asks_reason=self._verb.explained,
         )
 
-    def _forecast(self) -> Forecast:
-        fleet = self.ctx.fleet
-        now = self.ctx.now()
-        names = {row.id: row.name for row in self._targets}
-        effects = forecast(
-            fleet.rows.values(),
-            list(names),
-            self._flow.verb,
-            attached=fleet.my_id,
-            now=now,
-            meshes=fleet.directory.rows.values(),
-            daemons=self.ctx.daemons.running_names(now),
-            chains=list(self._dropped_chains.values()),
-            holdings=[chain for chains in self._mesh_chains for chain in chains.recent(now)],
-        )
-        order_text = rolling_text(self._flow.verb, list(names.values()), names.get(fleet.my_id, ""))
-        return replace(effects, order_text=order_text)
-
-    def _send(self, deadline_ms: float | None, reason: str) -> None:
+    def _send(self, _prepared: Prepared, deadline_ms: float | None, reason: str) -> None:
         args: dict[str, object] = {}
         if self._dropped_chains:
             args["chains"] = list(self._dropped_chains)
@@ -110,32 +85,6 @@ class NodeOp:
         tasks = [flow.dispatcher.send(flow.verb, row.id, row.name, args) for row in others]
         for row in relays:
             flow.dispatcher.send(flow.verb, row.id, row.name, args, after=tasks)
-
-    def _fetch_details(self) -> None:
-        """Requests the daemons that would stop and the chains that would lose copies, for the open forecast."""
-        known = self.ctx.daemons.running_names(self.ctx.now())
-        unknown = [row for row in self._targets if row.id not in known and row.daemons and row.daemons[0]]
-        if self._verb.stops_daemons and len(unknown) <= MAX_QUERIED_TARGETS:
-            for row in unknown:
-                self._flow.dispatcher.spawn(self._fetch_daemons(row))
-        if self._flow.verb == "kill":
-            for mesh in {row.mesh for row in self._targets}:
-                self._flow.dispatcher.spawn(self._fetch_chains(mesh))
-
-    async def _fetch_daemons(self, row: NodeRow) -> None:
-        with log_and_continue(logger, "reading a node's daemons"):  # the forecast then only counts them
-            page = await self.ctx.session.connected.node(row.id)
-            if clean(page.get("answered_by")) == row.name:
-                self.ctx.daemons.add_page(row.id, page.get("daemons"), self.ctx.now())
-                self.ctx.request_repaint()
-
-    async def _fetch_chains(self, mesh: str) -> None:
-        with log_and_continue(logger, "listing chains"):  # the forecast then omits chains
-            listing = await self.ctx.session.connected.fetch(CHAINS, Query(mesh=mesh))
-            chains = Chains()
-            chains.fold(listing, self.ctx.now())
-            self._mesh_chains.append(chains)
-            self.ctx.request_repaint()
 
     async def _pick_chains(self, row: NodeRow) -> None:
         """Asks which of a node's copies to drop."""

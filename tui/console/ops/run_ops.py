@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
-from discovery.wording import some_names
 from tui.console.context import ConsoleContext
 from tui.console.messages import OpenView
 from tui.console.ops.flow import OpFlow
@@ -17,7 +15,6 @@ from tui.console.prompt import Prompt
 
 if TYPE_CHECKING:
     from tui.console.ops.command_runner import CommandRunner
-    from tui.model.blast import Forecast
 
 
 class RunOps:
@@ -48,6 +45,7 @@ class RunOps:
     def _confirm(self, flow: OpFlow, hosts: Sequence[NodeRow], command: str) -> None:
         from tui.console.dialogs.base import Command
         from tui.console.ops.job_ops import confirm_new_job
+        from tui.ops.prepare import CommandOperation
 
         ctx = self.ctx
         if not command.strip():
@@ -64,28 +62,12 @@ class RunOps:
         if ctx.options.visiting:  # a console over ssh can send jobs, but has no `qd run`
             confirm_rolling()
             return
-        flow.confirm(
+        operation = CommandOperation("run", [row.id for row in hosts], shlex.join(argv))
+        flow.confirm_operation(
             hosts,
-            lambda: self._forecast(argv, hosts),
-            lambda _deadline_ms, _reason: self._start(command, hosts),
+            lambda: operation,
+            lambda _prepared, _deadline_ms, _reason: self._start(command, hosts),
             alternatives=[Command("r", "as a rolling job", confirm_rolling)],
-        )
-
-    def _forecast(self, argv: Sequence[str], hosts: Sequence[NodeRow]) -> Forecast:
-        from tui.model.blast import Forecast, forecast
-
-        rows = [self.ctx.fleet.find(host.id) or host for host in hosts]
-        is_parallel = len(rows) > 1
-        return Forecast(
-            title=f"Run a command on {some_names([row.name for row in rows], 2)}",
-            lines=tuple((row.name, _effect(row)) for row in rows),
-            warnings=(),
-            danger=False,
-            must_type_count=is_parallel,
-            data_age_ms=forecast(rows, [row.id for row in rows], "drain", now=self.ctx.now()).data_age_ms,
-            count=len(rows),
-            summary=clean(shlex.join(argv)),
-            order_text="On all hosts in parallel." if is_parallel else "",
         )
 
     def _start(self, command: str, hosts: Sequence[NodeRow]) -> None:
@@ -96,7 +78,3 @@ class RunOps:
         self._runner = CommandRunner(self.ctx, command, hosts)
         self.ctx.command_run = self._runner.run
         self.ctx.post(OpenView("output"))
-
-
-def _effect(row: NodeRow) -> str:
-    return "runs it as the agent's user" if row.present else f"can't be reached ({row.word})"

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from agent.views.daemons import DaemonRow
 from tui.console.ops.flow import OpFlow
-from tui.model.blast import Forecast
 from tui.model.compose_projects import operation_stages
-from tui.model.service_ref import forecast_services, service_effect
+from tui.ops.prepare import Prepared, ServiceOperation, ServiceTarget
 
 
 def confirm_service_op(flow: OpFlow) -> None:
@@ -21,12 +20,12 @@ def confirm_service_op(flow: OpFlow) -> None:
         listed = flow.ctx.daemons.rows.get(row.id, row)
         return listed if listed.received >= row.received else row
 
-    def make_forecast() -> Forecast:
+    def make_operation() -> ServiceOperation:
         latest = [newest_report(row) for stage in stages for row in stage]
-        effects = [(f"{row.node}/{row.op_name}", service_effect(flow.verb, row.data)) for row in latest]
-        return forecast_services(flow.verb, effects, flow.age_ms(row.received for row in latest))
+        targets = [ServiceTarget(row.node_id, row.node, row.op_name, row.data) for row in latest]
+        return ServiceOperation(flow.verb, targets, flow.age_ms(row.received for row in latest))
 
-    def send(_deadline_ms: float | None, _reason: str) -> None:
+    def send(_prepared: Prepared, _deadline_ms: float | None, _reason: str) -> None:
         flow.dispatcher.send_stages(flow.verb, stages)
 
-    flow.confirm(flow.nodes(row.node_id for row in services), make_forecast, send)
+    flow.confirm_operation(flow.nodes(row.node_id for row in services), make_operation, send)

@@ -1,0 +1,176 @@
+"""The arguments that every list command takes: hosts, a filter on its own columns, and `--since` if its rows have a time."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import click
+
+from tui.cli.common import document, node_names, out, run
+from tui.cli.help_layout import QdGroup
+from tui.cli.time_options import time_option
+from tui.exit_codes import nearest
+from tui.ops.scope import Scope, say
+
+Row = TypeVar("Row", bound=Mapping[str, Any])
+HostsOf = Callable[[Mapping[str, Any]], Iterable[object] | None]
+"""Returns the ids or names of the hosts that a row belongs to, or None for a row that concerns its whole mesh."""
+
+HELP = (
+    "NODE: the name of a host, `all`, or a filter of hosts such as tag.zone=a. "
+    "FILTER: a condition on a column of this list; see `qd view --help`."
+)
+HAS_SUBCOMMAND = "tui.cli.list_arguments.has_subcommand"
+
+
+def own_node(row: Mapping[str, Any]) -> list[object]:
+    return [row.get("node_id"), row.get("node")]
+
+
+def whole_mesh(row: Mapping[str, Any]) -> None:
+    """Marks the rows of a list that is the same for all hosts of a mesh."""
+
+
+@dataclass(frozen=True)
+class ListArguments:
+    """Declares how the words of a list command select rows."""
+
+    view: str
+    """The view whose columns a filter can use."""
+    hosts_of: HostsOf | None = None
+    """None if the command sends its request only to the selected hosts."""
+    time_key: str = ""
+    """The key that `--since` compares: a time if it ends in `at_ms`, and otherwise an age."""
+    default_since: str | None = None
+    prefers_rows: bool = False
+    """True if a condition that fits both hosts and rows filters the rows, although the request names hosts."""
+    noun: str = ""
+    """The word for several rows, if that isn't the name of the view."""
+    is_own_word: Callable[[str], bool] = lambda word: False
+    """Returns True for a word that looks like a condition, but that the command reads by itself among the hosts."""
+
+
+@dataclass(frozen=True)
+class RowSelection:
+    """The hosts and rows that the words of a list command select."""
+
+    hosts: tuple[str, ...] = ()
+    """The words that select the hosts to ask."""
+    tests: tuple[Callable[[Mapping[str, Any]], bool], ...] = ()
+    since_ms: int | None = None
+    noun: str = "rows"
+
+    @property
+    def is_filtered(self) -> bool:
+        return bool(self.tests)
+
+    def keep(self, rows: Iterable[Row]) -> list[Row]:
+        """Returns the selected rows, in their order."""
+        return [row for row in rows if all(test(row) for test in self.tests)]
+
+    def print_if_none_match(self, scope: Scope, rows: Sequence[Mapping[str, Any]]) -> bool:
+        """Returns True, after printing how many rows there are, if the filter excludes all of them."""
+        if not rows or any(all(test(row) for test in self.tests) for row in rows):
+            return False
+        text = f"none of {len(rows)} {self.noun} matches"
+        if scope.json:
+            document([])
+            say(text)
+        else:
+            out(text)
+        return True
+
+
+EVERYTHING = RowSelection()
+
+
+def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], Any]:
+    """Decorates a list command below `scoped`. The command gets the argument `selection`."""
+
+    def decorate(command: Callable[..., Any]) -> Any:
+        @functools.wraps(command)
+        def wrapped(
+            *, scope: Scope, words: Sequence[str] = (), since: int | None = None, **given: Any
+        ) -> Any:
+            selection = EVERYTHING
+            has_subcommand = click.get_current_context().invoked_subcommand is not None
+            if (words or since is not None) and not has_subcommand:
+                from tui.cli.list_selection import select_rows  # late: loading the views takes time
+
+                selection = run(select_rows(scope, declared, words, since))
+            return command(scope=scope, selection=selection, **given)
+
+        wrapped.__doc__ = _with_help(command.__doc__ or "")
+        wrapped.list_arguments = declared  # type: ignore[attr-defined]
+        decorated = wrapped
+        if declared.time_key:
+            decorated = time_option("since", "Only rows since this time", declared.default_since)(decorated)
+        words = click.argument("words", nargs=-1, metavar="[NODE|FILTER]...", shell_complete=_complete_word)
+        return words(decorated)
+
+    return decorate
+
+
+def _with_help(text: str) -> str:
+    """Returns a command's help with the explanation of its words, before the examples."""
+    about, mark, examples = inspect.cleandoc(text).partition("\b\nExample")
+    return f"{about.rstrip()}\n\n{HELP}\n\n{mark}{examples}"
+
+
+def _complete_word(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+    is_first_word_of_group = isinstance(ctx.command, ListGroup) and not ctx.params.get("words")
+    subcommands = sorted(getattr(ctx.command, "commands", ())) if is_first_word_of_group else []
+    return [name for name in subcommands if name.startswith(incomplete)] + node_names(ctx, param, incomplete)
+
+
+class ListGroup(QdGroup):
+    """A list command that takes either its words or a subcommand."""
+
+    aliases: Mapping[str, str] = {}
+    """Other spellings of subcommands, which the help doesn't list."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        options |= {"invoke_without_command": True, "subcommand_metavar": "| COMMAND [ARGS]..."}
+        super().__init__(*args, **options)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
+
+    def names_subcommand(self, ctx: click.Context, positional: Sequence[str], args: Sequence[str]) -> bool:
+        """Returns True for a subcommand, and also for a misspelt one, whose arguments must not be looked up as hosts."""
+        if not positional:
+            return False
+        word = positional[0]
+        is_misspelt = len(positional) > 1 and nearest(word, self.commands) is not None
+        return self.get_command(ctx, word) is not None or is_misspelt or word in ("list", "ls")
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        has_subcommand = self.names_subcommand(ctx, self._positional(args), args)
+        ctx.meta[HAS_SUBCOMMAND] = has_subcommand
+        ctx.allow_interspersed_args = not has_subcommand
+        return super().parse_args(ctx, args)
+
+    def get_params(self, ctx: click.Context) -> list[click.Parameter]:
+        params = super().get_params(ctx)
+        if ctx.meta.get(HAS_SUBCOMMAND):
+            return [param for param in params if isinstance(param, click.Option)]
+        return params
+
+    def _positional(self, args: list[str]) -> list[str]:
+        """Returns the arguments without the group's own options."""
+        options = {
+            name: param for param in self.params if isinstance(param, click.Option) for name in param.opts
+        }
+        positional = []
+        remaining = iter(args)
+        for argument in remaining:
+            option = options.get(argument.partition("=")[0])
+            if option is None:
+                positional.append(argument)
+            elif not option.is_flag and "=" not in argument:
+                next(remaining, None)
+        return positional

@@ -1,0 +1,144 @@
+"""Decides which words of a list command select hosts and which filter rows, and builds the tests for the rows."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import click
+
+from agent.core.formatting import number
+from agent.core.lists.config import CONFIG
+from agent.views.host_terms import needs_hosts
+from agent.views.list_view import list_view
+from agent.views.locator import Locator, LocatorError, parse
+from agent.views.registry import VIEWS, AnyView
+from agent.views.row_filter import check_columns, check_values, compile_filter
+from tui.cli.host_filters import with_hosts
+from tui.cli.list_arguments import HostsOf, ListArguments, RowSelection
+from tui.cli.targets import is_term, select_for_reading
+from tui.client.all_nodes import all_nodes
+from tui.client.reconnect import retry_on_lost_link
+from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
+
+logger = logging.getLogger(__name__)
+
+RowTest = Callable[[Mapping[str, Any]], bool]
+
+
+@retry_on_lost_link
+async def select_rows(
+    scope: Scope, declared: ListArguments, words: Sequence[str], since_ms: int | None
+) -> RowSelection:
+    """Returns the selection of a list command. Raises a usage error for a condition that fits neither hosts nor rows."""
+    view = list_view(CONFIG) if declared.view == CONFIG.name else VIEWS[declared.view]
+    terms = [word for word in words if is_term(word) and not declared.is_own_word(word)]
+    row_terms = await _row_terms(scope, declared, view, terms)
+    hosts = tuple(word for word in words if word not in row_terms)
+    tests: list[RowTest] = []
+    if row_terms:
+        tests.append(await _filter_test(scope, view, row_terms))
+    if since_ms is not None:
+        tests.append(_since_test(declared.time_key, since_ms))
+    if hosts and declared.hosts_of is not None:
+        tests.append(await _host_test(scope, hosts, declared.hosts_of))
+        hosts = ()
+    return RowSelection(hosts, tuple(tests), since_ms, declared.noun or declared.view)
+
+
+async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms: Sequence[str]) -> list[str]:
+    """Returns the conditions that filter rows. The others select hosts."""
+    row_terms = []
+    host_attributes = []
+    selected_hosts_in_0_6 = declared.hosts_of is None and not declared.prefers_rows
+    for term in terms:
+        locator = _parse_for(view, term)
+        host_locator = _parse_for(VIEWS["fleet"], term)
+        if isinstance(locator, LocatorError):
+            if isinstance(host_locator, LocatorError):
+                raise Fail(USAGE, f"{_command()} {term}: {locator.text}; see `qd view --help`")
+            logger.debug("%s selects hosts: the rows can't match it", term)
+        elif isinstance(host_locator, LocatorError):
+            row_terms.append(term)
+        elif needs_hosts(locator, view.schema):
+            host_attributes.append(term)
+        elif selected_hosts_in_0_6 and _names_hosts(locator):
+            logger.debug("%s selects hosts by their name or mesh", term)
+        elif selected_hosts_in_0_6 and await _matches_a_host(scope, host_locator):
+            if not scope.json:
+                say(f"`{term}` selects hosts here; `qd view '{view.name} {term}'` filters the rows")
+        else:
+            row_terms.append(term)
+    if row_terms and not selected_hosts_in_0_6:
+        row_terms += host_attributes  # as in `qd view`
+    return row_terms
+
+
+def _command() -> str:
+    return str(click.get_current_context().info_name)
+
+
+def _parse_for(view: AnyView, text: str) -> Locator | LocatorError:
+    """Returns the conditions as a filter of this view, or the reason why no row of the view could match them."""
+    try:
+        parsed = parse(text)
+        if parsed.sort and view.name != "fleet":
+            raise LocatorError(0, "only `qd view` sorts")
+        locator = Locator(view.name, parsed.terms, mesh=parsed.mesh)
+        check_columns(locator, view.schema)
+        check_values(locator, view.schema, view.values)
+    except LocatorError as error:
+        return error
+    return locator
+
+
+def _names_hosts(locator: Locator) -> bool:
+    return all(term.column in ("node", "mesh") for term in locator.terms)
+
+
+async def _matches_a_host(scope: Scope, locator: Locator) -> bool:
+    async with await scope.attach() as client:
+        response = await all_nodes(client, scope.mesh, away=False)
+    return bool(VIEWS["fleet"].select_rows(response["rows"], locator))
+
+
+async def _filter_test(scope: Scope, view: AnyView, terms: Sequence[str]) -> RowTest:
+    locator = _parse_for(view, " ".join(terms))
+    if isinstance(locator, LocatorError):
+        raise Fail(USAGE, f"{_command()} {' '.join(terms)}: {locator.text}; see `qd view --help`")
+    locator = await with_hosts(scope, locator, view.schema)
+    matches = compile_filter(locator, view.schema, lambda item: item.search, view.tags)
+    return lambda row: matches is None or any(matches(item, 0.0) for item in view.items([row], 0.0))
+
+
+def _since_test(time_key: str, since_ms: int) -> RowTest:
+    now_ms = time.time() * 1000
+
+    def is_recent(row: Mapping[str, Any]) -> bool:
+        value = number(row.get(time_key))
+        if value is None:
+            return False
+        at_ms = value if time_key.endswith("at_ms") else now_ms - value
+        return at_ms >= since_ms
+
+    return is_recent
+
+
+async def _host_test(scope: Scope, words: Sequence[str], hosts_of: HostsOf) -> RowTest:
+    async with scope.resolver() as resolver:
+        hosts = await select_for_reading(resolver, words, scope.mesh, None, gone_too=True)
+    ids = {host.id for host in hosts}
+    names = {(mesh, host.name) for host in hosts for mesh in (host.mesh, None)}
+    meshes = {None, *(host.mesh for host in hosts)}  # older agents send rows without their mesh
+
+    def belongs_to_a_host(row: Mapping[str, Any]) -> bool:
+        mesh = row.get("mesh")
+        row_hosts = hosts_of(row)
+        if row_hosts is None:
+            return mesh in meshes
+        return any(str(host) in ids or (mesh, str(host)) in names for host in row_hosts)
+
+    return belongs_to_a_host

@@ -1,0 +1,116 @@
+"""Shows a prepared operation on the command line, and asks for its confirmation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from tui.cli.common import document, out
+from tui.cli.send_op import Missed, asks, require_yes
+from tui.exit_codes import FAILED, OK, Fail
+from tui.ops.op_result import blank_result
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from tui.cli.targets import Selection
+    from tui.model.blast import Forecast
+    from tui.ops.prepare import Operation, Prepared
+    from tui.ops.sender import Target, TargetResolver
+
+
+async def prepare_for(resolver: TargetResolver, operation: Operation, targets: Sequence[Target]) -> Prepared:
+    """Prepares an operation from the views through which its targets are seen."""
+    from agent.views.meshes import MeshRow
+    from agent.views.node_row import NodeRow
+    from tui.ops.prepare import FleetView, prepare, read_details
+
+    clients = {id(target.client): target.client for target in targets}.values()
+    nodes = [row for client in clients for row in await resolver.rows(client)]
+    nodes += [target.row for target in targets if target.row is not None]
+    meshes = [MeshRow(row, 0.0) for client in clients for row in await client.meshes()]
+    receiver = next((target for target in targets if target.is_agent), next(iter(targets), None))
+    view = FleetView(
+        {row["id"]: NodeRow(row, 0.0) for row in nodes},
+        meshes,
+        receiver_id=receiver.client.id if receiver else "",
+    )
+    client_by_node = {target.id: target.client for target in targets}
+    return prepare(operation, view, await read_details(operation, view, client_by_node.__getitem__))
+
+
+async def confirm_command(
+    scope: Scope, resolver: TargetResolver, verb: str, summary: str, selection: Selection
+) -> None:
+    """Asks a person on a terminal to confirm a `run` or `copy`. Raises unless the person agrees."""
+    if not selection.targets or not asks(scope):
+        return
+    from tui.ops.prepare import CommandOperation  # late: a script shouldn't wait for these imports
+
+    targets = selection.targets
+    prepared = await prepare_for(
+        resolver, CommandOperation(verb, [each.id for each in targets], summary), targets
+    )
+    selection.say_left_out()
+    await confirm(scope, verb, targets, prepared.forecast)
+
+
+def show_forecast(
+    verb: str,
+    scope: Scope,
+    targets: Sequence[Target],
+    missed: Missed,
+    forecast: Forecast,
+) -> int:
+    """Prints the forecast and sends nothing. With --json a row for each target, like an op's result, with the forecast
+    in `blast`."""
+    if scope.json:
+        effects = dict(forecast.lines)
+        printed_row = [
+            {
+                **blank_result(verb, target.name),
+                "state": target.state,
+                "id": target.id,
+                "mesh": target.mesh,
+                "dry_run": True,
+                "blast": effects.get(target.name),
+                "warnings": list(forecast.warnings),
+                "data_age_ms": forecast.data_age_ms,
+            }
+            for target in targets
+        ]
+        document(printed_row + [row for _, _, row in missed])
+    else:
+        out("\n".join([*forecast_lines(forecast), "nothing was sent"]))
+    return max((status for _, status, _ in missed), default=OK)
+
+
+async def confirm(
+    scope: Scope, verb: str, targets: Sequence[Target], forecast: Forecast, command: str = ""
+) -> None:
+    """Shows the forecast and asks. Raises unless the person says yes, or types the number of targets.
+
+    `command` names the command in the error, if that isn't the `verb`.
+    """
+    from tui.keys.signers import choose_signer
+
+    signer = await choose_signer(await scope.signer(), targets[0].client, targets[0].id, verb)
+    for line in (*forecast_lines(forecast), f"signed as {signer.fingerprint}"):
+        say(line)
+    if not forecast.must_type_count:
+        return require_yes(command or verb, "continue?")
+    asked = f"type {forecast.count} to confirm, anything else to cancel"
+    if click.prompt(asked, default="", show_default=False, err=True).strip() != str(forecast.count):
+        raise Fail(FAILED, f"{command or verb}: not confirmed; nothing was sent")
+
+
+def forecast_lines(forecast: Forecast) -> list[str]:
+    """Formats a forecast as lines."""
+    from agent.core.safe_text import pad, width
+    from tui.model.blast import age_text
+
+    widest = max((width(name) for name, _ in forecast.lines), default=0)
+    lines = [f"{forecast.title}:", *(f"  {pad(name, widest)}  {effect}" for name, effect in forecast.lines)]
+    lines += filter(None, (forecast.summary, forecast.order_text, forecast.shown_text))
+    return [*lines, *(f"  ! {warning}" for warning in forecast.warnings), age_text(forecast.data_age_ms)]

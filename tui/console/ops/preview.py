@@ -1,0 +1,59 @@
+"""Keeps the preview of an operation current while its confirmation is open."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+
+from discovery.error_log import log_error
+from discovery.errors import QuarterdeckError
+from tui.console.context import ConsoleContext
+from tui.console.ops.dispatcher import node_of_mesh
+from tui.model.blast import Forecast
+from tui.ops.prepare import Details, FleetView, Operation, prepare, read_details
+
+logger = logging.getLogger(__name__)
+
+
+class LivePreview:
+    """Prepares an operation again from the console's newest data. Raises a QuarterdeckError if it can't start at all."""
+
+    def __init__(self, ctx: ConsoleContext, make_operation: Callable[[], Operation]) -> None:
+        self._ctx = ctx
+        self._make_operation = make_operation
+        self._details = Details()
+        operation = make_operation()
+        self.is_complete = not operation.has_remote_warnings
+        """False while a response from the hosts may still add a warning."""
+        self.prepared = prepare(operation, self._view(operation), self._details)
+        """The last result that was shown."""
+
+    async def read_details(self) -> None:
+        operation = self._make_operation()
+        try:
+            self._details = await read_details(
+                operation, self._view(operation), lambda node_id: self._ctx.session.connected
+            )
+        except Exception as error:
+            log_error(logger, "reading the details of an operation", error)
+            self._details = Details(warnings=["can't query the hosts, so warnings may be missing"])
+        self.is_complete = True
+        self._ctx.request_repaint()
+
+    def forecast(self) -> Forecast:
+        operation = self._make_operation()
+        try:
+            self.prepared = prepare(operation, self._view(operation), self._details)
+        except QuarterdeckError as error:
+            logger.debug("the operation has become impossible while its confirmation is open")
+            last = self.prepared.forecast
+            return replace(last, warnings=(str(error), *last.warnings))
+        return self.prepared.forecast
+
+    def _view(self, operation: Operation) -> FleetView:
+        fleet = self._ctx.fleet
+        first_target = next((fleet.rows[each] for each in operation.node_ids if each in fleet.rows), None)
+        receiver_id = node_of_mesh(self._ctx, first_target.mesh) if first_target else None
+        meshes = list(fleet.directory.rows.values())
+        return FleetView(fleet.rows, meshes, self._ctx.now(), receiver_id or "", fleet.my_id)

@@ -1,0 +1,144 @@
+"""Asks the hosts for the facts that the preview of an operation needs beyond the fleet's rows."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.jobs import JOBS
+from agent.core.lists.listing import Query
+from agent.core.lists.services import SERVICES
+from agent.core.ops.message import VERBS
+from agent.core.safe_text import clean
+from agent.views.chains import Chains
+from agent.views.daemons import Daemons
+from agent.views.node_row import NodeRow
+from discovery.errors import QuarterdeckError, Refused
+from tui.model.reboot_warnings import reboot_warnings
+from tui.model.service_ref import is_daemon
+from tui.ops.prepare.operations import (
+    Details,
+    FleetView,
+    JobOperation,
+    NodeOperation,
+    Operation,
+    ServiceOperation,
+    ServiceTarget,
+)
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
+logger = logging.getLogger(__name__)
+
+QUERIED_NODES_MAX = 16
+"""The preview names the daemons of this many targets, and counts those of the others."""
+TIMEOUT_S = 10.0
+
+
+async def read_details(operation: Operation, view: FleetView, client_of: Callable[[str], Client]) -> Details:
+    """Returns the details of an operation. `client_of(node id)` returns the client that reaches a target.
+
+    A request that fails becomes a warning if its response could have led to one.
+    """
+    reader = _DetailReader(client_of, view.now)
+    targets = view.find_rows(operation.node_ids)
+    await asyncio.gather(*reader.requests_for(operation, targets))
+    reader.details.warnings.sort()  # the order of the responses varies
+    return reader.details
+
+
+class _DetailReader:
+    def __init__(self, client_of: Callable[[str], Client], now: float) -> None:
+        self.details = Details()
+        self._client_of = client_of
+        self._now = now
+
+    def requests_for(self, operation: Operation, targets: Sequence[NodeRow]) -> list[Awaitable[None]]:
+        requests = []
+        match operation:
+            case NodeOperation():
+                if VERBS[operation.verb].stops_daemons:
+                    requests += self._daemon_requests(targets)
+                if operation.verb == "kill":
+                    for node in {row.mesh: row for row in targets}.values():
+                        subject = f"whether other nodes of {node.mesh} have copies of its files"
+                        requests.append(self._try(partial(self._read_chains, node), subject))
+            case JobOperation() if targets:
+                if operation.options.drain:
+                    requests += self._daemon_requests(targets)
+                if "patch" in operation.fields:
+                    subject = "the result of the last patch job"
+                    requests.append(self._try(partial(self._read_last_patch, targets[0]), subject))
+                if operation.options.reboot != "never":
+                    subject = "which services are not enabled"
+                    requests.append(self._try(partial(self._read_reboot_effects, targets), subject))
+            case ServiceOperation() if operation.verb != "start":
+                daemons = [service for service in operation.services if is_daemon(service.name)]
+                requests += [self._try(partial(self._read_dependents, daemon)) for daemon in daemons]
+        return requests
+
+    def _daemon_requests(self, targets: Sequence[NodeRow]) -> list[Awaitable[None]]:
+        with_daemons = [row for row in targets if row.present and row.daemons and row.daemons[0]]
+        return [self._try(partial(self._read_daemons, row)) for row in with_daemons[:QUERIED_NODES_MAX]]
+
+    async def _try(self, read: Callable[[], Awaitable[None]], subject: str = "") -> None:
+        """Makes one request. If the request fails, a warning says that its `subject` is unknown."""
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                await read()
+        except (QuarterdeckError, TimeoutError) as error:
+            logger.debug("a request for the preview failed: %r", error)
+            # A version without that list also lacks the feature that the warning is about.
+            is_unsupported = isinstance(error, Refused) and error.code in ("unknown_method", "old_build")
+            if subject and not is_unsupported:
+                reason = clean(str(error)) or "no response"
+                self.details.warnings.append(f"can't determine {subject}: {reason}")
+
+    async def _read_daemons(self, node: NodeRow) -> None:
+        page = await self._client_of(node.id).node(node.id)
+        if clean(page.get("answered_by")) == node.name:
+            daemons = Daemons()
+            daemons.add_page(node.id, page.get("daemons"), self._now)
+            self.details.daemons.update(daemons.running_names(self._now))
+
+    async def _read_chains(self, node: NodeRow) -> None:
+        listing = await self._client_of(node.id).fetch(CHAINS, Query(mesh=node.mesh))
+        chains = Chains()
+        chains.fold(listing, self._now)
+        self.details.chains += chains.recent(self._now)
+
+    async def _read_last_patch(self, host: NodeRow) -> None:
+        """Warns if the last patch job has failed: a new job may bring its packages to further hosts."""
+        listing = await self._client_of(host.id).fetch(JOBS, Query(mesh=host.mesh))
+        patches = [job for job in listing.typed_rows() if job.op == "patch" and not job.missed]
+        last = max(patches, key=lambda job: job.started_at_ms, default=None)
+        if last is not None and last.state == "failed" and any(each["upgraded"] for each in last.hosts):
+            self.details.warnings.append(
+                f"the last patch job failed, and this one may harm more hosts: {clean(last.reason)}"
+            )
+
+    async def _read_reboot_effects(self, hosts: Sequence[NodeRow]) -> None:
+        """Warns about everything that the health gate doesn't wait for after a reboot."""
+        query = Query(mesh=hosts[0].mesh, nodes=tuple(host.id for host in hosts), all=True)
+        listing = await self._client_of(hosts[0].id).fetch(SERVICES, query)
+        services = SERVICES.parse(listing.rows)
+        incomplete = {*listing.missing.names, *(each.node for each in listing.unread if not each.is_absent)}
+        for host in hosts:
+            warnings = reboot_warnings([service for service in services if service.node_id == host.id])
+            if host.name in incomplete:
+                warnings.insert(
+                    0, f"can't determine which services are not enabled; see `qd services {host.name}`"
+                )
+            self.details.host_warnings[host.id] = [clean(f"{host.name}: {text}") for text in warnings]
+
+    async def _read_dependents(self, daemon: ServiceTarget) -> None:
+        query = Query(nodes=(daemon.node_id,), usage=False)
+        listing = await self._client_of(daemon.node_id).fetch(SERVICES, query)
+        for service in listing.typed_rows():
+            if service.wanted_as == daemon.name and service.dependents:
+                self.details.dependents[daemon.node_id, daemon.name] = service.dependents

@@ -1,0 +1,100 @@
+"""Prepares the operations that go directly to their targets: on nodes, on services, and parallel commands. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from agent.core.formatting import age
+from agent.core.safe_text import clean
+from agent.views.node_row import NodeRow
+from discovery.wording import some_names
+from tui.model.blast import Forecast, data_age_ms, forecast
+from tui.model.rolling_state import rolling_text
+from tui.model.service_ref import forecast_services, service_effect
+from tui.ops.prepare.operations import (
+    CommandOperation,
+    Details,
+    FleetView,
+    NodeOperation,
+    Prepared,
+    ServiceOperation,
+)
+
+COMMAND_TEXTS = {
+    "run": ("Run a command on", "runs it as the agent's user"),
+    "copy": ("Copy files to", "writes them as the agent's user"),
+}
+"""The beginning of the title, and the effect on a host."""
+
+
+def prepare_node_operation(operation: NodeOperation, view: FleetView, details: Details) -> Prepared:
+    effects = forecast(
+        view.rows.values(),
+        operation.node_ids,
+        operation.verb,
+        attached=view.console_id,
+        now=view.now,
+        meshes=view.meshes,
+        daemons=details.daemons,
+        chains=operation.fields.get("chains", ()),
+        holdings=details.chains,
+    )
+    names = {row.id: row.name for row in view.find_rows(operation.node_ids)}
+    order_text = rolling_text(operation.verb, list(names.values()), names.get(view.receiver_id, ""))
+    return Prepared(
+        replace(
+            effects,
+            warnings=(*effects.warnings, *details.warnings),
+            order_text="" if operation.at_once else order_text,
+            shown_text=_shown_text(operation.fields),
+        )
+    )
+
+
+def _shown_text(fields: Mapping[str, Any]) -> str:
+    """Returns a line with the given reason and planned end, or an empty string without them."""
+    planned = f"planned for {age(fields['for_ms'])}" if "for_ms" in fields else ""
+    terms = ": ".join(filter(None, (planned, fields.get("reason", ""))))
+    return f"Shown with your name: {terms}" if terms else ""
+
+
+def prepare_command(operation: CommandOperation, view: FleetView) -> Prepared:
+    title, effect = COMMAND_TEXTS[operation.verb]
+    lines = [_command_line(view.rows.get(node_id), node_id, effect) for node_id in operation.node_ids]
+    is_parallel = len(lines) > 1
+    return Prepared(
+        Forecast(
+            title=hosts_title(title, [name for name, _ in lines]),
+            lines=tuple(lines),
+            warnings=(),
+            danger=False,
+            data_age_ms=data_age_ms(view.find_rows(operation.node_ids), view.now),
+            count=len(lines),
+            summary=clean(operation.summary),
+            order_text="On all hosts in parallel." if is_parallel else "",
+        )
+    )
+
+
+def _command_line(row: NodeRow | None, node_id: str, effect: str) -> tuple[str, str]:
+    if row is None:
+        return node_id, "not in this view: its state is not known"
+    return row.name, effect if row.present else f"can't be reached ({row.word})"
+
+
+def hosts_title(beginning: str, names: Sequence[str]) -> str:
+    return f"{beginning} {some_names(names, 2)}"
+
+
+def prepare_service_operation(operation: ServiceOperation, details: Details) -> Prepared:
+    effects = []
+    for service in operation.services:
+        row = service.row
+        dependents = details.dependents.get((service.node_id, service.name))
+        if row is not None and dependents:
+            row = {**row, "dependents": dependents}
+        effect = f"not known: {service.error}" if service.error else service_effect(operation.verb, row)
+        effects.append((f"{service.node}/{service.name}", effect))
+    return Prepared(forecast_services(operation.verb, effects, operation.data_age_ms))

@@ -1,0 +1,162 @@
+"""Prepares a job: which hosts can take part, in which batches, and what happens on each. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agent.core.ops.job_args import HOSTS_MAX, SETTLE_MS
+from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order, tag_key
+from agent.core.rights import ADMIN, require_max_role
+from agent.views.node_row import NodeRow
+from discovery.errors import Refused
+from discovery.levels import PATCHING, SETTLING, supports, too_old
+from discovery.wording import counted, some_names
+from tui.exit_codes import UNREACHABLE, USAGE, Fail
+from tui.model.blast import Forecast, data_age_ms, forecast
+from tui.model.job_plan import plan_text
+from tui.ops.prepare.forecasts import COMMAND_TEXTS, hosts_title
+from tui.ops.prepare.operations import Details, FleetView, JobOperation, Prepared
+
+ONE_MESH = "all hosts must be in one mesh; name it with --mesh, or one of its nodes with --via"
+
+
+def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepared:
+    warnings: list[str] = []
+    hosts = _able_hosts(job, view, warnings)
+    if not job.is_named:
+        hosts.sort(key=lambda host: host.id == view.receiver_id)  # the user follows the job through that host
+    batches = _batches(job, hosts, warnings)
+    receiver = view.rows.get(view.receiver_id)
+    if "patch" in job.fields:
+        _require_level(job, PATCHING, "patch", hosts, receiver)
+    settle_fields = _settle_fields(job, hosts, receiver, warnings)
+
+    warnings += details.warnings
+    for host in hosts:
+        warnings += details.host_warnings.get(host.id, ())
+    names = {host.id: host.name for host in hosts}
+    title = job.verb.capitalize() if job.verb in ("patch", "reboot") else COMMAND_TEXTS["run"][0]
+    effects = Forecast(
+        title=hosts_title(title, list(names.values())),
+        lines=_host_lines(job, hosts, view, details),
+        warnings=tuple(warnings),
+        danger=False,
+        data_age_ms=data_age_ms(hosts, view.now),
+        count=len(hosts),
+        order_text=plan_text(job.fields, job.options, batches, names),
+    )
+    return Prepared(effects, batches, {**job.fields, **settle_fields})
+
+
+def _able_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> list[NodeRow]:
+    """Returns the hosts that take part. Raises if the job can't start with this selection."""
+    hosts = _without_limited(job, view.find_rows(job.node_ids), warnings)
+    if len({host.mesh for host in hosts}) > 1:
+        raise Fail(USAGE, f"{job.verb}: {ONE_MESH}")
+    offline = [host.name for host in hosts if not host.present]
+    offline += [node_id for node_id in job.node_ids if node_id not in view.rows]
+    if offline:
+        hint = "exclude such hosts with !state:dead in a filter"
+        raise Fail(UNREACHABLE, f"{job.verb}: {', '.join(offline)}: not running; {hint}")
+    if len(hosts) > HOSTS_MAX:
+        raise Fail(USAGE, f"{job.verb}: a job can have at most {HOSTS_MAX} hosts; select fewer")
+    return hosts
+
+
+def _without_limited(job: JobOperation, hosts: Sequence[NodeRow], warnings: list[str]) -> list[NodeRow]:
+    """Returns the hosts whose `max_role` allows a job. Raises Refused for a named host that doesn't, or if none is left."""
+    limited = [host for host in hosts if host.fields.max_role not in (None, ADMIN)]
+    if not limited:
+        return list(hosts)
+    if job.is_named or len(limited) == len(hosts):
+        require_max_role(limited[0].name, str(limited[0].fields.max_role), ADMIN, f"{job.verb}: a job")
+    warnings.append(
+        f"skipped, because their max_role allows no jobs: {', '.join(host.name for host in limited)}"
+    )
+    return [host for host in hosts if host.fields.max_role in (None, ADMIN)]
+
+
+def _batches(job: JobOperation, hosts: Sequence[NodeRow], warnings: list[str]) -> list[list[str]]:
+    """Returns the batches of host ids. A named host never goes before a host that was named earlier."""
+    options = job.options
+    host_ids = [host.id for host in hosts]
+    try:
+        size = batch_size(options.batch, len(hosts))
+    except ValueError as error:
+        raise Fail(USAGE, f"{job.verb}: --batch {options.batch}: {error}") from error
+    if options.apart is None:
+        return plan_batches(host_ids, size)
+
+    try:
+        key = tag_key(options.apart)
+    except ValueError as error:
+        raise Fail(USAGE, f"{job.verb}: --apart {options.apart}: {error}") from error
+    untagged = [host.name for host in hosts if key not in host.tags]
+    if len(untagged) == len(hosts):
+        raise Fail(USAGE, f"{job.verb}: --apart {options.apart}: none of these hosts has this tag")
+    if untagged:
+        warnings.append(f"without {options.apart}, so never two of them at a time: {', '.join(untagged)}")
+    groups = {host.id: host.tags.get(key, "") for host in hosts}
+    plan = plan_in_order if job.is_named else plan_batches
+    return plan(host_ids, size, groups.__getitem__)
+
+
+def _require_level(
+    job: JobOperation, level: int, feature: str, hosts: Sequence[NodeRow], receiver: NodeRow | None
+) -> None:
+    """Raises Refused `old_build` if a host, or the node that receives the job, is too old to read the job."""
+    if receiver is not None and not supports(receiver.data, level):
+        old = [receiver.name]
+    else:
+        old = [host.name for host in hosts if not supports(host.data, level)]
+    if old:
+        raise Refused("old_build", f"{job.verb}: {too_old(*old, to=feature)}")
+
+
+def _settle_fields(
+    job: JobOperation, hosts: Sequence[NodeRow], receiver: NodeRow | None, warnings: list[str]
+) -> dict[str, int]:
+    """Returns `--settle` as an argument of the job, if it changes anything. 0.3.0 can't read it, and behaves as with 0."""
+    settle_ms = job.options.settle_ms
+    old = [host.name for host in hosts if not supports(host.data, SETTLING)]
+    if settle_ms is None:
+        if old:
+            warnings.append(
+                f"{some_names(old)}: an older version, which only waits until the services run again"
+            )
+        return {}
+    is_default_of_old_hosts = settle_ms == 0 and len(old) == len(hosts)
+    is_default_of_new_hosts = settle_ms == SETTLE_MS and not old
+    if is_default_of_old_hosts or is_default_of_new_hosts:
+        return {}
+    _require_level(job, SETTLING, "take --settle", hosts, receiver)
+    return {"settle_ms": settle_ms}
+
+
+def _host_lines(
+    job: JobOperation, hosts: Sequence[NodeRow], view: FleetView, details: Details
+) -> tuple[tuple[str, str], ...]:
+    """Returns the name of each host with the job's effect on that host."""
+    host_ids = [host.id for host in hosts]
+    drain = forecast(view.rows.values(), host_ids, "drain", now=view.now, daemons=details.daemons)
+    lines = []
+    for host, (_, drain_effect) in zip(hosts, drain.lines, strict=True):
+        effect = _host_effect(job, host)
+        stops_daemons = job.options.drain and bool(host.daemons and host.daemons[0])
+        if stops_daemons:
+            effect += f"; {drain_effect}"
+        lines.append((host.name, effect))
+    return tuple(lines)
+
+
+def _host_effect(job: JobOperation, host: NodeRow) -> str:
+    if job.verb == "reboot":
+        return "is offline while it reboots"
+    if job.verb != "patch":
+        return COMMAND_TEXTS["run"][1]
+    if host.fields.patches is None:
+        return "pending upgrades are not known yet"
+    effect = f"{counted(round(host.fields.patches), 'upgrade')} pending"
+    if host.fields.security_patches:
+        effect += f", {host.fields.security_patches:.0f} for security"
+    return effect

@@ -1,0 +1,132 @@
+"""The input and the result of preparing an operation."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from agent.views.chains import ChainRow
+from agent.views.meshes import MeshRow
+from agent.views.node_row import NodeRow
+from tui.model.blast import Forecast
+from tui.model.job_plan import Rolling
+
+
+@dataclass(frozen=True)
+class NodeOperation:
+    """A change of the state of nodes, such as a drain. `verb` is a key of `VERBS`."""
+
+    verb: str
+    node_ids: Sequence[str]
+    fields: Mapping[str, Any] = field(default_factory=dict)
+    at_once: bool = False
+    """True if a rolling verb goes to all nodes together."""
+
+    @property
+    def has_remote_warnings(self) -> bool:
+        """True if `read_details` can find a reason for a warning."""
+        return self.verb == "kill"
+
+
+@dataclass(frozen=True)
+class JobOperation:
+    """A patch, a reboot or a rolling command. `fields` has the command's `argv`, or `patch`."""
+
+    fields: Mapping[str, Any]
+    options: Rolling
+    node_ids: Sequence[str]
+    is_named: bool = False
+    """True if the user named each host. The job then keeps their order, and leaves none out."""
+
+    @property
+    def verb(self) -> str:
+        """The command that starts such a job."""
+        if "patch" in self.fields:
+            return "patch"
+        return "run --rolling" if self.fields.get("argv") else "reboot"
+
+    @property
+    def has_remote_warnings(self) -> bool:
+        return "patch" in self.fields or self.options.reboot != "never"
+
+
+@dataclass(frozen=True)
+class CommandOperation:
+    """A `run` or a `copy` on all hosts in parallel. `summary` is the command line, or says what is copied."""
+
+    verb: str
+    node_ids: Sequence[str]
+    summary: str
+    has_remote_warnings = False
+
+
+@dataclass(frozen=True)
+class ServiceTarget:
+    """A daemon, unit or container. `name` is the name in the operation, which has a kind unless it is a daemon's."""
+
+    node_id: str
+    node: str
+    name: str
+    row: Mapping[str, object] | None
+    """None if its node has no such service."""
+    error: str = ""
+    """The reason why the row couldn't be read."""
+
+
+@dataclass(frozen=True)
+class ServiceOperation:
+    """A start, stop or restart of services."""
+
+    verb: str
+    services: Sequence[ServiceTarget]
+    data_age_ms: float = 0.0
+    has_remote_warnings = False
+
+    @property
+    def node_ids(self) -> Sequence[str]:
+        return list(dict.fromkeys(service.node_id for service in self.services))
+
+
+Operation = NodeOperation | JobOperation | CommandOperation | ServiceOperation
+
+
+@dataclass(frozen=True)
+class FleetView:
+    """The nodes and meshes as the caller sees them at the monotonic time `now`."""
+
+    rows: Mapping[str, NodeRow]
+    meshes: Sequence[MeshRow] = ()
+    now: float = 0.0
+    receiver_id: str = ""
+    """The node to which the operation is sent first."""
+    console_id: str = ""
+    """The node that an open console is connected to."""
+
+    def find_rows(self, node_ids: Sequence[str]) -> list[NodeRow]:
+        """Returns the rows of the known nodes among these."""
+        return [self.rows[node_id] for node_id in node_ids if node_id in self.rows]
+
+
+@dataclass
+class Details:
+    """The facts about an operation's targets that only the hosts know."""
+
+    daemons: dict[str, Sequence[str]] = field(default_factory=dict)
+    """Names of the running daemons, by node id."""
+    chains: list[ChainRow] = field(default_factory=list)
+    dependents: dict[tuple[str, str], list[str]] = field(default_factory=dict)
+    """Containers that depend on the container that a daemon adopts, by node id and daemon."""
+    host_warnings: dict[str, list[str]] = field(default_factory=dict)
+    """Warnings by node id."""
+    warnings: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Prepared:
+    forecast: Forecast
+    """The effects, the warnings, and the confirmation that is needed."""
+    batches: Sequence[Sequence[str]] = ()
+    """For a job: the ids of its hosts, without those that it leaves out."""
+    fields: Mapping[str, object] = field(default_factory=dict)
+    """For a job: its command, with the options that its hosts can read."""
