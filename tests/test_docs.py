@@ -20,7 +20,9 @@ from agent.process.systemd_unit import unit_text
 from agent.spec.parser import read_spec
 from discovery.lifecycle import MOVES, Actor, State
 from tests.manual import DOCS, ROOT, TEXTS, setup_example
+from tui.cli.list_arguments import ListGroup
 from tui.cli.program import command_first, program, split_verbose
+from tui.cli.targets import is_term
 
 PAGES = (ROOT / "CHANGELOG.md", *TEXTS)
 ARCHITECTURE = TEXTS[DOCS / "internals/architecture.md"]
@@ -134,7 +136,7 @@ def test_command_of_an_example_is_accepted(line: str) -> None:
         assert command is not None, name
         if not isinstance(command, click.Group) or not words or words[0].startswith("-"):
             break
-        if name == "checks" and words[0] not in command.commands:  # a host or a filter
+        if isinstance(command, ListGroup) and (is_term(words[0]) or words[0].startswith("web-")):
             break
         group = command
     command.make_context(name, words)

@@ -235,7 +235,7 @@ class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     timezone: Annotated[str, Meta(max_length=64)]
     """The time zone of the schedule: `"Europe/Berlin"`."""
     on: str
-    """The hosts, as a selector: `kind=compute,tag.zone=a`, or `node=*` for all. Never consoles and workstations."""
+    """The hosts, as a selector: `kind=compute,tag.zone=a`, or `all`. Never consoles and workstations."""
     window: str | int | float = "3h"
     """Length of the window, after which no more hosts start; at most a week."""
     security: bool = False
@@ -381,7 +381,7 @@ class SilenceSpec(
     """One `[[silence]]`: a recurring maintenance window. It delays notifications about some hosts, and stops nothing."""
 
     on: str
-    """The hosts, as a selector: `node=backup`, or `node=*` for all."""
+    """The hosts, as a selector: `node=backup`, or `all`."""
     schedule: Annotated[str, Meta(max_length=256)]
     """When the window begins, as in a crontab: `"0 23 * * *"`."""
     for_: str | int | float

@@ -166,7 +166,7 @@ def test_hardware_and_a_past_minute_can_be_asked_for(user: User) -> None:
 
 
 def test_command_runs_on_all_hosts(user: User) -> None:
-    assert user.types("qd run kind:compute -- uptime").count("load average") >= len(HOSTS)
+    assert user.types("qd run all -- uptime").count("load average") >= len(HOSTS)
     with user.opens("qd ssh web-1") as shell:
         shell.shows("root@web-1:")
         shell.keys("exit", "Enter")
@@ -238,8 +238,8 @@ def test_hosts_are_patched_one_after_the_other(
         repository.add("unused", "1")
         repository.publish()
     assert "kernel" in user.types("qd patches --refresh")
-    assert "nothing was started" in user.types("qd patch kind:compute --dry-run")
-    user.types("qd patch kind:compute", "--settle 1s")
+    assert "nothing was started" in user.types("qd patch all --dry-run")
+    user.types("qd patch all", "--settle 1s")
     hosts[1].wait()
     assert [host.output(BOOT_ID) not in boots for host in hosts] == [False, True, False]
     (job,) = operator.ask("view", "jobs")
@@ -252,7 +252,7 @@ def test_hosts_reboot_while_somebody_is_logged_in(
 ) -> None:
     boots = {host.output(f"systemctl is-active user@1000 && {BOOT_ID}").split()[1] for host in hosts}
     own_boot = operator.output(BOOT_ID)
-    user.types("qd reboot kind:compute", "--settle 1s")
+    user.types("qd reboot all", "--settle 1s")
     assert not boots & {host.wait().output(BOOT_ID).strip() for host in hosts}
     assert operator.output(BOOT_ID) == own_boot
     wait_until(lambda: operator.sees(*HOSTS) and healthy_on(operator), "all are back, with the daemon", 60)
@@ -387,7 +387,7 @@ def test_ssh_login_is_all_that_the_operator_needs(
     settings = (operator.home / ".ssh/config").read_text()
     operator.write(".ssh/config", f"{settings}Host web-2 db-1\n  ProxyJump root@web-1\n")
     try:
-        assert user.types("qd run kind:compute -- uptime").count("load average") == len(HOSTS)
+        assert user.types("qd run all -- uptime").count("load average") == len(HOSTS)
         assert operator.qd("ssh", "db-1", "whoami").stdout == "root\n"
         user.types("qd rotate-key")
         hosts[0].output("systemctl kill --kill-whom=main -s STOP quarterdeck")

@@ -21,15 +21,10 @@ from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    ListArguments,
-    ListGroup,
-    RowSelection,
-    list_arguments,
-    own_node,
-)
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
+from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import reason_field, report, send_op
 from tui.cli.targets import matches_elsewhere
 from tui.client.reconnect import retry_on_lost_link

@@ -12,13 +12,10 @@ from agent.core.lists.listing import Listing
 from discovery.wording import counted
 from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    ListArguments,
-    RowSelection,
-    list_arguments,
-)
+from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import say_missing
 from tui.cli.mesh_choice import is_for_script, mesh_choices, say_omitted
+from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.reconnect import retry_on_lost_link
 from tui.ops.scope import Scope, require_mesh, say
 

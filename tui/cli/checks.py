@@ -12,14 +12,10 @@ from discovery.errors import Refused
 from tui.cli.common import document, out, run, scoped
 from tui.cli.completion import check_names
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    ListArguments,
-    ListGroup,
-    RowSelection,
-    list_arguments,
-)
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
+from tui.cli.row_selection import ListArguments, RowSelection
 from tui.exit_codes import OK, USAGE, Fail, nearest
 from tui.ops.scope import Scope, say
 

@@ -9,12 +9,9 @@ import click
 from agent.core.lists.config import CONFIG, JSON_KEYS, ListedSetting
 from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    ListArguments,
-    RowSelection,
-    list_arguments,
-)
+from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import read_list, say_missing
+from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.text_table import table
 from tui.ops.scope import Scope
 

@@ -23,16 +23,11 @@ from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 from tui.cli.common import STDIN, document, out, run, scoped
 from tui.cli.completion import contact_names
-from tui.cli.list_arguments import (
-    ListArguments,
-    ListGroup,
-    RowSelection,
-    list_arguments,
-    whole_mesh,
-)
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.cli.secrets import check_name, checked_value, print_outcome, read_value, remove_named
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 from tui.ops.contacts import TEST_S, removal_warnings, send_test, service_of

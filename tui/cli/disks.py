@@ -11,10 +11,8 @@ from discovery.errors import Refused
 from discovery.levels import too_old
 from tui.cli.common import run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    RowSelection,
-)
 from tui.cli.lists import list_command, print_list, read_list, sort_rows
+from tui.cli.row_selection import RowSelection
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope
 

@@ -14,9 +14,7 @@ import click
 
 from discovery.errors import QuarterdeckError
 from tui.cli.common import cancel_tasks, is_terminal, json_line, out
-from tui.cli.list_arguments import (
-    RowSelection,
-)
+from tui.cli.row_selection import RowSelection
 from tui.client.all_nodes import has_left, watch
 from tui.client.reconnect import reconnecting
 from tui.console.remote_events import EventCursors

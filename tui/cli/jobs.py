@@ -13,14 +13,10 @@ from discovery.errors import Refused
 from discovery.levels import SETTLING, supports, too_old
 from discovery.wording import some_names
 from tui.cli.common import document, out, run, scoped
-from tui.cli.list_arguments import (
-    ListArguments,
-    ListGroup,
-    RowSelection,
-    list_arguments,
-)
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
+from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.send_op import print_failure, send_op
 from tui.client.reconnect import retry_on_lost_link
 from tui.ops.scope import Scope, say

@@ -17,7 +17,7 @@ from agent.views.locator import Locator, LocatorError, parse
 from agent.views.registry import VIEWS, AnyView
 from agent.views.row_filter import check_columns, check_values, compile_filter
 from tui.cli.host_filters import with_hosts
-from tui.cli.list_arguments import HostsOf, ListArguments, RowSelection
+from tui.cli.row_selection import HostsOf, ListArguments, RowSelection
 from tui.cli.targets import is_term, select_for_reading
 from tui.client.all_nodes import all_nodes
 from tui.client.reconnect import retry_on_lost_link

@@ -24,15 +24,10 @@ from agent.core.restrictions import METHOD_EFFECTS, Effect
 from discovery.errors import Refused
 from tui.cli.common import document, out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    ListArguments,
-    RowSelection,
-    list_arguments,
-    own_node,
-    whole_mesh,
-)
+from tui.cli.list_arguments import list_arguments
 from tui.cli.mesh_choice import is_for_script
 from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
+from tui.cli.row_selection import ListArguments, RowSelection, own_node, whole_mesh
 from tui.client.reconnect import optional_request, retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
 from tui.ops.scope import Scope, say

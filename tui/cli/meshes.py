@@ -9,14 +9,9 @@ import click
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.levels import MESH_WATCH, supports
 from tui.cli.common import document, out, run, scoped
-from tui.cli.list_arguments import (
-    ListArguments,
-    ListGroup,
-    RowSelection,
-    list_arguments,
-    whole_mesh,
-)
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.mesh_client import known_meshes
+from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.cli.send_op import asks, print_failure, printed_row, require_yes, send_op
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK

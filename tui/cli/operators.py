@@ -14,9 +14,10 @@ from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from discovery.errors import LocalError, RemoteError
 from tui.cli.common import document, out, run, scoped
-from tui.cli.list_arguments import ListArguments, ListGroup, RowSelection, list_arguments, own_node
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
+from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import OK, USAGE, Fail
 from tui.ops.op_result import OpResult, blank_result

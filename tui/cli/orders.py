@@ -9,15 +9,10 @@ import click
 from agent.core.lists.orders import ORDERS, ListedOrder
 from discovery.errors import Refused
 from tui.cli.common import run, scoped
-from tui.cli.list_arguments import (
-    ListArguments,
-    ListGroup,
-    RowSelection,
-    list_arguments,
-    own_node,
-)
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
+from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import report, send_op
 from tui.ops.find_by_id import find_id, ids_like
 from tui.ops.scope import Scope

@@ -18,13 +18,10 @@ from agent.core.safe_text import clean
 from agent.patches.kernels import is_kernel
 from tui.cli.common import document, node_names, out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    ListArguments,
-    RowSelection,
-    list_arguments,
-)
+from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import print_list, read_list, say_missing, sort_rows
 from tui.cli.rolling_run import batch_options, run_rolling, settle_option
+from tui.cli.row_selection import ListArguments, RowSelection
 from tui.model.job_plan import Rolling
 from tui.ops.scope import Scope, say
 

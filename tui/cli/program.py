@@ -221,6 +221,7 @@ class Program(click.Group):
         return sorted(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        cmd_name = ALIASES.get(cmd_name, cmd_name)
         if cmd_name not in COMMANDS:
             return None
         module, _, attribute = COMMANDS[cmd_name][0].partition(":")
@@ -298,7 +299,6 @@ def help_(word: str | None, every: bool) -> None:
     """
     root = click.get_current_context().find_root()
     if word is not None:
-        word = ALIASES.get(word, word)
         if (command := program.get_command(root, word)) is None:
             raise _unknown(word)
         click.echo(command.get_help(click.Context(command, root, word)))

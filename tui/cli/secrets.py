@@ -13,16 +13,11 @@ from agent.core.lists.secrets import SECRETS
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE, VALUE_MAX_BYTES
 from tui.cli.common import document, is_terminal, out, run, scoped
 from tui.cli.completion import secret_names
-from tui.cli.list_arguments import (
-    ListArguments,
-    ListGroup,
-    RowSelection,
-    list_arguments,
-    whole_mesh,
-)
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, say

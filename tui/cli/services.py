@@ -16,12 +16,9 @@ from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import out, run, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    ListArguments,
-    RowSelection,
-    list_arguments,
-)
+from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import print_list, read_list, say_missing, sort_rows
+from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.targets import selects_group
 from tui.cli.time_options import time_option
 from tui.client.reconnect import retry_on_lost_link

@@ -19,12 +19,9 @@ from discovery.wording import some_names
 from tui.cli.common import document, is_terminal, node_names, out, run, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, is_meant, watch_nodes
 from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import (
-    ListArguments,
-    RowSelection,
-    list_arguments,
-)
+from tui.cli.list_arguments import list_arguments
 from tui.cli.mesh_client import known_meshes, tell_hidden
+from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.all_nodes import all_nodes, has_left
 from tui.client.reconnect import optional_request, retry_on_lost_link
 from tui.exit_codes import TIMED_OUT, USAGE, Fail

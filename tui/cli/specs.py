@@ -10,14 +10,9 @@ import click
 from agent.core.lists.specs import SPECS, ListedSpec
 from discovery.errors import LocalError
 from tui.cli.common import document, is_terminal, out, run, scoped
-from tui.cli.list_arguments import (
-    ListArguments,
-    ListGroup,
-    RowSelection,
-    list_arguments,
-    whole_mesh,
-)
+from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
+from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.client.mesh_requests import ask_meshes
 from tui.client.reconnect import retry_on_lost_link
 from tui.ops.find_by_id import ids_like

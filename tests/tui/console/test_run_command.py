@@ -109,7 +109,7 @@ def test_several_hosts_need_their_number():
 def test_refused_rolling_job_does_not_fall_back_to_a_parallel_run():
     async def scenario(here, hosts):
         await here.press("/", "=name:web", "enter", "*", "$", "=uptime", "enter", "r")
-        await here.shows("web-3 is not running")
+        await here.shows("web-3: not running")
         assert here.app.overlays.current is None
 
     play(scenario)

@@ -66,7 +66,7 @@ def test_restarted_daemon_counts_once_it_is_another_process_or_began_since() -> 
 
 
 def test_only_rolling_ops_describe_their_order() -> None:
-    assert "a last, because this console uses it" in rolling_text("update", ["a", "b"], "a")
+    assert "a last, because it relays the commands" in rolling_text("update", ["a", "b"], "a")
     assert rolling_text("update", ["a"]) == rolling_text("drain", ["a", "b"]) == ""
 
 
