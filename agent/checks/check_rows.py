@@ -20,6 +20,7 @@ from agent.core.lists.checks import (
     TLS,
     UNKNOWN,
     UP,
+    CheckHistory,
     CheckHost,
     Fault,
     HostResult,
@@ -48,8 +49,11 @@ def check_rows(
     for name, status in aggregator.statuses.items():
         if query.name not in (None, name):
             continue
+        outages = status.history.recent_outages(now.ms) if query.recovered else []
+        if query.recovered and not outages:
+            continue
         failure = recent_failure(aggregator, status.check, now)
-        if query.brief and failure is None and _is_steadily_healthy(status, now):
+        if query.brief and failure is None and not outages and _is_steadily_healthy(status, now):
             continue
         results = _results(aggregator, status, now)
         away = _away_probers(aggregator, status)
@@ -74,6 +78,8 @@ def check_rows(
             row = replace(row, uptime=status.history.uptime(now.ms), recent=status.history.recent(now.ms))
         if query.name:
             row = replace(row, history=status.history.listed(now.ms))
+        elif outages:
+            row = replace(row, history=CheckHistory([], [], outages))
         rows.append(row)
     return rows
 

@@ -20,6 +20,8 @@ DAYS = 30
 RECENT = 24
 """Number of half hours shown in a check's uptime bar."""
 CHANGES_MAX = 60
+OUTAGES_MS = DAY_MS
+OUTAGES_MAX = 8
 REASON_CHARS = 200
 CONCLUSIVE_STATES = (UP, WARNING, PARTIAL, DOWN)
 """The check states whose time counts towards uptime."""
@@ -193,6 +195,11 @@ class History(msgspec.Struct, omit_defaults=True):
         return "".join(
             _worst_state_letter(each) for _, each in self.half_hours.last(RECENT, now_ms // HALF_HOUR_MS)
         )
+
+    def recent_outages(self, now_ms: int) -> list[StateChange]:
+        """Returns the last changes to `down`, for the failure ring."""
+        recent = [each for each in self.changes if now_ms - each.at_ms < OUTAGES_MS]
+        return [each for each in recent if each.state == DOWN][-OUTAGES_MAX:]
 
     def listed(self, now_ms: int) -> CheckHistory:
         half_hours, days = (

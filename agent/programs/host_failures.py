@@ -12,6 +12,7 @@ from agent.core.rights import OBSERVE
 from agent.host.host_events import HostEvents
 from agent.host.kernel_log import KernelLog
 from agent.host.memory_kills import KillCounter, MemoryKill
+from agent.host.past_failures import PastFailures
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices, own_unit
 from agent.host.services.service import KILLED_UNWARNED, FoundService, parse_cgroup
@@ -46,6 +47,8 @@ class HostFailures:
         self._kernel = kernel
         self._is_host = context.settings.kind != "console" and not context.settings.workstation
         self._events = HostEvents(context.journal, names_processes=context.settings.max_role != OBSERVE)
+        self._past = PastFailures(context.journal)
+        failed_services.polled.subscribe(self._past.record)
         self._kills_from_ms = self._events.last_record_ms or context.start_ms
         """Kills before this time were noted by an earlier process. It may have been killed itself."""
         self._tasks = Tasks("reports")
@@ -61,10 +64,14 @@ class HostFailures:
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def rows(self, *, brief: bool = False) -> list[Mapping[str, object]]:
-        """Returns the rows of `qd failures` about this host; none if another node of the mesh reports it."""
-        events = self._events.rows() if self._failed_services.is_reporter() else []
-        return [*events, *await self._failed_services.rows(brief=brief)]
+    async def rows(self, *, brief: bool = False, recovered: bool = False) -> list[Mapping[str, object]]:
+        """Returns the rows of `qd failures` about this host; none if another node of the mesh reports it. `recovered` adds
+        the earlier failures of services."""
+        is_reporter = self._failed_services.is_reporter()
+        events = self._events.rows() if is_reporter else []
+        current = await self._failed_services.rows(brief=brief)
+        earlier = self._past.recovered(current) if recovered and is_reporter else []
+        return [*events, *earlier, *current]
 
     def unread(self) -> list[Unread]:
         """Returns the sources whose rows are the last known ones."""

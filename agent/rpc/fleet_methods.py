@@ -78,7 +78,7 @@ class FleetMethods:
     async def _failures(self, query: Query) -> list[Row]:
         """Returns the recent failures of this node and of its host."""
         who = {"node": self._context.name, "node_id": id_text(self._context.id), "mesh": self._context.mesh}
-        of_host = await self._host_failures.rows(brief=query.brief)
+        of_host = await self._host_failures.rows(brief=query.brief, recovered=query.recovered)
         rows = [*self._local_node.failures(), *({**row, **who} for row in of_host)]
         changes = await self._changes() if rows and not query.brief else []
         related = [decode_row(RelatedChange, change) for change in changes]
@@ -132,11 +132,18 @@ class FleetMethods:
         return found
 
     async def failures(self, query: Query) -> Listing:
-        """Returns every live node's last failures, and then those of dead nodes. Any node may hold these, so all are
-        asked."""
-        found = await self._lists.ask(
-            FAILURES, Query(mesh=query.mesh, all=True, brief=query.brief, announced=query.announced)
+        """Returns the last failures of live nodes, and then those of dead nodes. Any node may hold the latter, so all are
+        asked unless the query selects only live nodes."""
+        asked = query.nodes if await self._selects_live_nodes(query) else None
+        request = Query(
+            mesh=query.mesh,
+            nodes=asked,
+            all=True,
+            brief=query.brief,
+            announced=query.announced,
+            recovered=query.recovered,
         )
+        found = await self._lists.ask(FAILURES, request)
         older = {node["node_id"] for node, response in found.responses if "dead" not in response}
         members = (
             [m for m in await self._fanout.live_nodes(query.mesh) if id_text(m.id) in older] if older else []
@@ -146,7 +153,15 @@ class FleetMethods:
             found.rows += _valid(
                 FAILURES, response, "dead", {"mesh": node["mesh"], "from_replica": node["node"]}
             )
+        if query.nodes is not None:
+            found.rows = [row for row in found.rows if row.get("node_id") in query.nodes]
         return found
+
+    async def _selects_live_nodes(self, query: Query) -> bool:
+        if query.nodes is None:
+            return False
+        live_ids = {self._context.id, *(member.id for member in await self._fanout.live_nodes(query.mesh))}
+        return all(int(node, 16) in live_ids for node in query.nodes)
 
     async def past(self, link: Link, request: PastRequest) -> AsyncGenerator[PastFrame, None]:
         """Yields the loads that nodes recorded from `from_ms` to `to_ms`; `now_ms` is the caller's time. There is one

@@ -28,6 +28,7 @@ from tui.cli.list_arguments import list_arguments
 from tui.cli.mesh_choice import is_for_script
 from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
 from tui.cli.row_selection import ListArguments, RowSelection, own_node, whole_mesh
+from tui.client.failure_history import fetch_failure_history
 from tui.client.reconnect import optional_request, retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
 from tui.ops.scope import Scope, say
@@ -50,7 +51,10 @@ async def read_list(
     wanted = msgspec.structs.replace(Query(mesh=scope.mesh), **query)
 
     async def ask(client: Client, ids: tuple[str, ...] | None) -> Listing[R]:
-        return await client.fetch(spec, msgspec.structs.replace(wanted, nodes=ids))
+        request = msgspec.structs.replace(wanted, nodes=ids)
+        if spec is FAILURES and request.recovered:
+            return (await fetch_failure_history(client, request)).of_type(spec.row)
+        return await client.fetch(spec, request)
 
     if nodes:
         effect = METHOD_EFFECTS.get(spec.own_method.name)
@@ -203,7 +207,6 @@ def list_command(
     return click.command(spec.command_name, cls=QdCommand)(decorated)
 
 
-failures = list_command(FAILURES, "List recent failures on all nodes, including dead ones.")
 hardware = list_command(
     HARDWARE,
     "Show the health of drives (SMART), RAID arrays, pools and temperature sensors. Problems come first.",
@@ -266,3 +269,21 @@ def changes(scope: Scope, selection: RowSelection, skip: int) -> int:
     found = run(read_list(scope, CHANGES, selection.hosts, since_ms=since_ms, skip=skip))
     sort_rows(found, lambda change: change.at_ms)
     return print_list(scope, CHANGES, found, selection, by_name=False)
+
+
+@click.command(cls=QdCommand)
+@scoped(
+    "all",
+    all="Include recovered services and checks that went down, which otherwise appear only on a terminal.",
+)
+@list_arguments(ListArguments(FAILURES.name, time_key="at_ms"))
+def failures(scope: Scope, selection: RowSelection) -> int:
+    """List recent failures on all nodes, including dead ones.
+
+    \b
+    Example:
+      qd failures --since 1h
+    """
+    with_history = scope.more["all"] or not is_for_script(scope)
+    found = run(read_list(scope, FAILURES, selection.hosts, recovered=with_history))
+    return print_list(scope, FAILURES, found, selection)

@@ -11,6 +11,7 @@ import click
 
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
@@ -20,6 +21,7 @@ from tui.cli.common import document, is_terminal, node_names, out, run, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, is_meant, watch_nodes
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
+from tui.cli.mesh_choice import is_for_script
 from tui.cli.mesh_client import known_meshes, tell_hidden
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.all_nodes import all_nodes, has_left
@@ -309,7 +311,10 @@ async def show_view(
     mesh, me = scope.mesh or locator.mesh, ""
     # In JSON `daemons` has the rows of `qd daemons`, as scripts expect; by its other names the view has units, too.
     if spec.name in LISTS and (spec.name != DAEMONS.name or (scope.json and text.split()[0] == DAEMONS.name)):
-        listing = await read_list(scope, LISTS[spec.name], **locator.query(mesh).params())
+        with_history = spec.name == FAILURES.name and not is_for_script(scope)
+        listing = await read_list(
+            scope, LISTS[spec.name], **locator.query(mesh).params(), recovered=with_history
+        )
     else:
         async with await scope.attach() as client:
             listing, me = await _read_view(scope, client, locator, mesh), client.id

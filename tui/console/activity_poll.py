@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from textual.widget import Widget
 
-from agent.core.lists.failures import FAILURES
 from agent.core.lists.listing import Listing, Query
 from agent.views.node_row import NodeRow
 from discovery.error_log import log_and_continue
+from tui.client.failure_history import fetch_failure_history
 from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.fleet_poll import FleetPoll, Poll
@@ -65,7 +65,7 @@ class ActivityPoll:
 
     async def _fetch_failures(self, client: Client) -> Listing:
         self._requested_counts = self._gossiped_counts()
-        return await client.fetch_progressively(FAILURES, Query(), self._failure_poll.show_partial)
+        return await fetch_failure_history(client, Query(), self._failure_poll.show_partial)
 
 
 class LastReportPoll:

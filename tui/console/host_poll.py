@@ -20,6 +20,7 @@ from agent.views.node_row import NodeRow
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import too_old
+from tui.client.failure_history import fetch_failure_history
 from tui.client.mesh_connections import is_denied
 from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
@@ -125,7 +126,9 @@ class HostPoll:
             query = Query(nodes=(row.id,), limit=PROCESS_LIMIT)
         else:
             query = Query(nodes=(row.id,), all=name == "services", brief=name == "patches")
-        listing = await client.fetch(LISTS[name], query)
+        listing = await (
+            fetch_failure_history(client, query) if name == "failures" else client.fetch(LISTS[name], query)
+        )
         missing = listing.missing
         if not listing.rows and missing.refused:
             raise next(iter(missing.refused.values()))

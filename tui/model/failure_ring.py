@@ -43,7 +43,7 @@ class FleetFailures(Failures):
         self._by_host: dict[str, list[FailureRow]] = {}
         self._indexed_version = self.version
         self._service_failures: dict[str, FailureRow] = {}
-        """Failures of units and containers in the last hour. A host only lists those that still last."""
+        """Failures of units and containers in the last hour. A host of 0.6.0 only lists those that still last."""
 
     def fold_stepwise(self, response: PollResponse, now: float) -> Iterator[FailureRow]:
         yield from super().fold_stepwise(response, now)

@@ -45,6 +45,9 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Of the units only these, also if `all` would leave them out, as the job of a timer."""
     usage: bool = True
     """False omits the CPU and memory use of services, which costs each host two scans of its processes and a pause."""
+    recovered: bool = False
+    """For `failures`: also those of services that have recovered. For `checks`: only those that went down recently, with
+    these changes as their `history`."""
 
     def params(self) -> Row:
         params: Row = msgspec.to_builtins(self)

@@ -56,7 +56,10 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     source: Annotated[
         str | None,
-        Doc("what failed: `action`, `daemon`, `probe`, `unit`, `container`, `boot`, `oom` …", kind="word"),
+        Doc(
+            "what failed: `action`, `daemon`, `probe`, `unit`, `container`, `check`, `boot`, `oom` …",
+            kind="word",
+        ),
     ] = None
     action: Annotated[str | None, Doc("what the node tried to do", kind="word")] = None
     target: Annotated[str | None, Doc("the service, file or node concerned", "operate", _quotes)] = None

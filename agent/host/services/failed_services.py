@@ -25,6 +25,7 @@ from agent.host.services.unit_crashes import units_changed_ns
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.process.ticker import tick
+from discovery.topic import Topic
 
 logger = logging.getLogger(__name__)
 
@@ -84,6 +85,8 @@ class FailedServices:
         self._units: list[Service] = []
         self._services: Sequence[Service] | None = None
         self._failed: dict[tuple[str, str], ServiceFailure] = {}
+        self.polled: Topic[[Sequence[ServiceFailure]]] = Topic()
+        """The failures that each poll has found."""
 
     async def run(self) -> None:
         """Polls for failed services as long as the node runs."""
@@ -213,6 +216,7 @@ class FailedServices:
                 "until_ms": None,
                 "from_replica": None,
             }
+        self.polled.publish(list(self._failed.values()))
         if before.keys() != self._failed.keys():
             logger.debug("failed services are now: %s", list(self._failed))
             self._on_change(list(self._failed))

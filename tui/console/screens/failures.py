@@ -7,9 +7,12 @@ from collections.abc import Iterator
 from textual.widget import Widget
 
 from agent.core import formatting
+from agent.core.lists.listing import Listing
 from agent.views.daemons import DaemonRow
 from agent.views.failures import VIEW, FailureRow
 from agent.views.spans import Line
+from tui.client.client import Client
+from tui.client.failure_history import fetch_failure_history
 from tui.console import action_labels
 from tui.console.context import ConsoleContext
 from tui.console.keymap import Action
@@ -27,6 +30,10 @@ class FailuresView(ListView[FailureRow]):
         super().__init__(ctx, VIEW)
         self._timeline = TimelinePanel()
         self._timeline_revision = -1
+
+    async def ask(self, client: Client) -> Listing:
+        query = self.table.locator.query(self._mesh())
+        return await fetch_failure_history(client, query, self.poll.show_partial)
 
     def lower_panels(self) -> list[Widget]:
         return [self.whole, self._timeline]

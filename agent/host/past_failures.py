@@ -1,0 +1,89 @@
+"""Remembers the failures of units and containers, so that they stay in the failure ring after their recovery.
+
+They are stored among the facts of the node's journal, and so survive a restart of the agent or the host.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from agent.chain.journal.journal import Journal
+from agent.host.services.failed_services import ServiceFailure
+from agent.process.event_log import wall_ms
+
+logger = logging.getLogger(__name__)
+
+FACT = "service_failures"
+RETENTION_MS = 7 * 24 * 3_600_000
+FAILURES_MAX = 32
+PER_SERVICE_MAX = 8
+"""Limit for one service, so that a flapping service doesn't displace all others."""
+REASON_CHARS = 240
+
+
+class PastFailure(msgspec.Struct, frozen=True):
+    at_ms: int
+    source: str
+    target: str
+    reason: str
+
+    @property
+    def key(self) -> tuple[int, str, str]:
+        return self.at_ms, self.source, self.target
+
+
+def _key_of(row: ServiceFailure) -> tuple[int, str, str]:
+    return row["at_ms"], row["source"], row["target"]
+
+
+class PastFailures:
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._failures: list[PastFailure] = journal.get(FACT, [], list[PastFailure])
+
+    def record(self, current: Iterable[ServiceFailure]) -> None:
+        """Stores the failures that last now, and writes to the journal only if that changes the stored ones."""
+        by_key = {failure.key: failure for failure in self._failures}
+        for row in current:
+            by_key[_key_of(row)] = PastFailure(*_key_of(row), row["reason"][:REASON_CHARS])
+        kept = _within_limits(sorted(by_key.values(), key=lambda failure: failure.key), wall_ms())
+        if kept != self._failures:
+            logger.debug("storing %s failures of services", len(kept))
+            self._failures = kept
+            self._journal.set(FACT, kept)
+
+    def recovered(self, current: Iterable[ServiceFailure]) -> list[ServiceFailure]:
+        """Returns a row of `qd failures` for each stored failure that is not among the `current` ones."""
+        lasting = set(map(_key_of, current))
+        now_ms = wall_ms()
+        return [
+            {
+                "at_ms": failure.at_ms,
+                "age_ms": max(0, now_ms - failure.at_ms),
+                "source": failure.source,
+                "action": None,
+                "target": failure.target,
+                "reason": failure.reason,
+                "retry_after_ms": None,
+                "until_ms": None,
+                "from_replica": None,
+            }
+            for failure in _within_limits(self._failures, now_ms)
+            if failure.key not in lasting
+        ]
+
+
+def _within_limits(oldest_first: Sequence[PastFailure], now_ms: int) -> list[PastFailure]:
+    """Returns the newest failures that the limits allow, oldest first."""
+    counts = Counter[tuple[str, str]]()
+    kept = []
+    for failure in reversed(oldest_first):
+        service = (failure.source, failure.target)
+        counts[service] += 1
+        if counts[service] <= PER_SERVICE_MAX and now_ms - failure.at_ms < RETENTION_MS:
+            kept.append(failure)
+    return kept[:FAILURES_MAX][::-1]
