@@ -381,7 +381,7 @@ def _key(column: Field, now: float, down: bool) -> Callable[[Any], Any]:
     get = column.value
     if column.weight is not None:
         return column.weight
-    if column.kind in ("text", "word"):
+    if column.kind in ("text", "word", "nested"):
         last = "" if down else _LAST_TEXT
         return lambda item: get(item, now) or last
     unknown = -math.inf if down else math.inf

@@ -116,6 +116,12 @@ class MeshRow:
         return self.data.get("listed") is False
 
     @property
+    def cut_from(self) -> list[str]:
+        """Names of the meshes that have lost their link to this mesh, while the viewer still reaches it."""
+        names = self.data.get("cut_from")
+        return list(map(clean, names)) if isinstance(names, list) else []
+
+    @property
     def has_no_publisher(self) -> bool:
         """True if no node holds the mesh's lease."""
         return not self.expired and not self.publisher_id
@@ -202,6 +208,9 @@ class MeshRow:
             heard = "" if age is None else f" for {formatting.age(age)}"
             sentence = f"unreachable{heard}: if it is gone for good, run `qd meshes forget {self.name}`"
             found.append(MeshMark("EXPIRED", "dead", sentence))
+        if self.cut_from:
+            sentence = f"unreachable from {', '.join(self.cut_from)}: check the network between the sites"
+            found.append(MeshMark("link down", "hot", sentence))
         if self.backbone_problem:
             sentence = (
                 f"{self.backbone_problem}: nodes connect the meshes directly for now; check its servers"

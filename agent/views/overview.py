@@ -147,7 +147,7 @@ def overview(
         replace(each, is_unsent=False) if sent & {c.subject for c in each.cases} else each for each in found
     ]
     found += _alerts(alerts, listed, now, for_scripts)
-    found += _broken_mesh_links(alerts, meshes)
+    found += _broken_mesh_links(meshes)
     return sorted(found, key=lambda trouble: trouble.rank)
 
 
@@ -336,19 +336,14 @@ def _alerts(
     return found
 
 
-def _broken_mesh_links(alerts: Iterable[AlertRow], meshes: Mapping[str, MeshRow]) -> list[TroubleLine]:
+def _broken_mesh_links(meshes: Mapping[str, MeshRow]) -> list[TroubleLine]:
     """Returns a note for each mesh that this machine reaches, but other meshes don't. Until their `mesh down` alerts
     fire, nothing else shows that the link between two sites is broken."""
-    reachable = {mesh.name for mesh in meshes.values() if not mesh.expired}
-    watchers: dict[str, set[str]] = {}
-    for alert in alerts:
-        is_pending_outage = alert.name == "mesh down" and alert.fields.builtin and alert.state == "pending"
-        if is_pending_outage and alert.subject in reachable:
-            watchers.setdefault(alert.subject, set()).add(alert.mesh)
     notes = []
-    for mesh, names in sorted(watchers.items()):
-        brief = f"mesh {mesh} is unreachable from {name_list(sorted(names), NAMES_MAX)}"
-        notes.append(notice(NOTED, "alerts", f"{brief}; check the network between the sites", brief))
+    for name, mesh in sorted(meshes.items()):
+        if mesh.cut_from:
+            brief = f"mesh {name} is unreachable from {name_list(mesh.cut_from, NAMES_MAX)}"
+            notes.append(notice(NOTED, "meshes", f"{brief}; check the network between the sites", brief))
     return notes
 
 

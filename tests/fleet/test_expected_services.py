@@ -56,5 +56,7 @@ def test_missing_service_is_a_problem_across_a_killed_agent_and_a_stopped_timer_
         wait_for_status(fleet, 1, "processes have ended")
         assert fleet.qd("stop", "n1/mailer", "--yes").returncode == 0
         wait_for_status(fleet, 0, "dump.timer")
+        wait_until(lambda: fleet.qd_json("failures") == [], "scripts no longer get the failure")
+        assert {row["target"] for row in fleet.qd_json("failures", "--all")} == {"mailer.service"}
 
     asyncio.run(main())

@@ -205,7 +205,7 @@ ANSWERS: dict[str, Answer] = {
             "mem": "mean memory use of its running nodes, 0 to 1",
             "age_ms": "time since its last update",
             "backbone": "how meshes find each other: `pool` or `nats`",
-            "route": "how its publisher is reached: `direct`, `relay`",
+            "route": "how its publisher is reached: `direct`, `relay`, or `backbone` if only through NATS",
             "rtt_ms": "round-trip time to its publisher",
             "listed": "true if this mesh may see its nodes",
             "access": "`unreachable` or `refused` if this machine could not log in there; else null",

@@ -1,4 +1,4 @@
-"""Draws the links from the console's own mesh to the other meshes on the Map. Relayed links are dashed. Pure."""
+"""Draws the links from the console's own mesh to the other meshes on the Map. Indirect and lost links are dashed. Pure."""
 
 from __future__ import annotations
 
@@ -19,22 +19,32 @@ DROP_X = 6
 @dataclass(frozen=True)
 class MeshLink:
     route: str
-    """`direct`, `relay`, or empty if unknown."""
+    """`direct`, `relay`, `backbone`, or empty if unknown."""
     rtt_ms: float | None
+    is_down: bool = False
 
     @property
-    def is_relayed(self) -> bool:
-        return self.route == "relay"
+    def is_dashed(self) -> bool:
+        return self.is_down or self.route in ("relay", "backbone")
 
     @property
     def label(self) -> str:
+        if self.is_down:
+            return "✕ link down"
         rtt = "" if self.rtt_ms is None else formatting.rtt(self.rtt_ms)
-        route = {"relay": "relayed", "direct": "direct"}.get(self.route, "")
+        route = {"relay": "relayed", "direct": "direct", "backbone": "via NATS"}.get(self.route, "")
         return f"{rtt} {route}".strip()
 
+    @property
+    def role(self) -> str:
+        """The colour role of the label."""
+        return "error+bold" if self.is_down else "text"
 
-def link_to(mesh: MeshRow) -> MeshLink | None:
-    """Returns the link that the agent reports to a mesh. An expired mesh has none."""
+
+def link_to(mesh: MeshRow, hub: MeshRow | None) -> MeshLink | None:
+    """Returns the link from the hub to a mesh. The link is down if either end has lost the other. An expired mesh has none."""
+    if hub is not None and (hub.name in mesh.cut_from or mesh.name in hub.cut_from):
+        return MeshLink("", None, is_down=True)
     link = MeshLink(mesh.route, mesh.figure("rtt_ms"))
     if mesh.expired or not link.label:
         return None
@@ -80,17 +90,17 @@ def draw_links(boxes: Sequence[MeshBox], links: Mapping[str, MeshLink]) -> dict[
 def _draw_side_link(canvas: _Canvas, hub: MeshBox, box: MeshBox, link: MeshLink) -> None:
     y = min(hub.height, box.height) // 2
     length = box.x - hub.right
-    stroke = "┄" if link.is_relayed else "─"
+    stroke = "┄" if link.is_dashed else "─"
     label = f" {link.label} "
     canvas.write(hub.right, y, stroke * length)
-    canvas.write(hub.right + (length - len(label)) // 2, y, label, "text")
+    canvas.write(hub.right + (length - len(label)) // 2, y, label, link.role)
 
 
 def _draw_drop(canvas: _Canvas, x: int, top: int, box: MeshBox, link: MeshLink) -> None:
-    stroke = "┆" if link.is_relayed else "│"
+    stroke = "┆" if link.is_dashed else "│"
     for y in range(top, box.y):
         canvas.write(x, y, stroke)
-    canvas.write(x + 2, (top + box.y - 1) // 2, link.label, "text")
+    canvas.write(x + 2, (top + box.y - 1) // 2, link.label, link.role)
 
 
 def _draw_trunk(canvas: _Canvas, hub: MeshBox, boxes: Sequence[MeshBox]) -> None:

@@ -85,9 +85,33 @@ def merge_mesh_rows(
         impostors = own_rows[mesh].get("impostors") or merged[mesh].get("impostors") or []
         merged[mesh] = {**own_rows[mesh], "home": False, "impostors": impostors}
     _use_routes_of(next(iter(reports.values()), ()), merged)
+    for mesh in own_rows:
+        cut_from = _meshes_that_lost(mesh, reports)
+        if cut_from:
+            merged[mesh] = {**merged[mesh], "cut_from": cut_from}
     for mesh, failure in failures.items():
         merged[mesh] = _failed_mesh_row(mesh, failure, merged.get(mesh))
     return list(merged.values())
+
+
+def _meshes_that_lost(mesh: str, reports: Mapping[str, Sequence[MeshInfo]]) -> list[str]:
+    """Returns the meshes that once heard from `mesh`, and no longer do."""
+    return sorted(
+        source
+        for source, rows in reports.items()
+        if any(row.get("mesh") == mesh and row.get("expired") for row in rows)
+    )
+
+
+def _route_to(row: MeshInfo) -> str | None:
+    """Returns how an agent hears from another mesh.
+
+    Meshes that don't accept each other's logins, as after two deploys, still exchange summaries over the backbone.
+    """
+    has_refused_login = row.get("listed") is False
+    if row.get("route") or not has_refused_login:
+        return row.get("route")
+    return "backbone" if row.get("backbone") == "nats" else "direct"
 
 
 def _use_routes_of(primary_report: Sequence[MeshInfo], merged: dict[str, MeshInfo]) -> None:
@@ -101,7 +125,7 @@ def _use_routes_of(primary_report: Sequence[MeshInfo], merged: dict[str, MeshInf
         if seen is None:
             merged[mesh] = {**row, "route": None, "rtt_ms": None}
         else:
-            merged[mesh] = {**row, "route": seen.get("route"), "rtt_ms": seen.get("rtt_ms")}
+            merged[mesh] = {**row, "route": _route_to(seen), "rtt_ms": seen.get("rtt_ms")}
 
 
 def _failed_mesh_row(mesh: str, failure: MeshFailure, from_directory: MeshInfo | None) -> MeshInfo:

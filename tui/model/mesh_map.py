@@ -121,7 +121,7 @@ def group_by_mesh(fleet: Fleet, rows: Iterable[NodeRow], always_shown: Iterable[
         link = None
         # Links begin at the hub, so there are none while the filter hides the hub.
         if listing is not None and name != hub and hub in shown:
-            link = link_to(listing)
+            link = link_to(listing, fleet.directory.rows.get(hub))
         meshes.append(MapMesh(name, shown[name], members.get(name, ()), listing, link, is_federated))
     return meshes
 

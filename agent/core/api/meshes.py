@@ -48,6 +48,8 @@ class MeshInfo(TypedDict):
     reason: str | None
     access: NotRequired[str | None]
     """Set by a client that has no data from the mesh: `connecting`, `unreachable` or `refused`."""
+    cut_from: NotRequired[list[str]]
+    """Set by a client that reaches the mesh: the other meshes that no longer do."""
 
 
 class MeshesResponse(TypedDict):

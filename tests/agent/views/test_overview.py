@@ -115,19 +115,17 @@ def test_one_cause_under_two_alerts_is_one_line_and_a_longer_name_hides_none() -
     assert len(overview([], 0.0, daemons=failed, alerts=alerts)) == 2
 
 
-def test_mesh_that_only_other_meshes_miss_is_a_note_until_the_alert_fires() -> None:
-    def problems(state: str, expired: bool) -> list[TroubleLine]:
+def test_mesh_that_only_other_meshes_miss_is_a_note_and_a_problem_once_the_alert_fires() -> None:
+    def problems(state: str, cut_from: list[str]) -> list[TroubleLine]:
         alert = {"name": "mesh down", "builtin": True, "subject": "shop", "state": state}
         alerts = Alerts.read([{**alert, "id": mesh, "mesh": mesh} for mesh in ("lab", "home")])
-        shop = MeshRow({"mesh": "shop", "expired": expired}, 0.0)
+        shop = MeshRow({"mesh": "shop", "expired": False, "cut_from": cut_from}, 0.0)
         return overview([], 0.0, alerts=alerts, meshes={"shop": shop})
 
-    [note] = problems("pending", expired=False)
+    [note] = problems("pending", ["home", "lab"])
     assert note.is_note and note.brief == "mesh shop is unreachable from home, lab"
-    [problem] = problems("firing", expired=False)
-    assert not problem.is_note
-    assert problems("pending", expired=True) == []
-    assert problems("over", expired=False) == []
+    assert not problems("firing", ["home", "lab"])[0].is_note
+    assert problems("over", []) == []
 
 
 def test_cause_of_a_crash_comes_before_the_time_of_its_restart() -> None:

@@ -11,12 +11,13 @@ from hypothesis import strategies as st
 from textual.geometry import Region
 
 from agent.views.fleet import Fleet
+from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
 from agent.views.spans import line_text, line_width
 from tests.tui.console.fake_client import first_frame, mesh, meshes, row, wide_frame
 from tests.tui.model.map_text import map_text
 from tui.model.map_layout import CardSize, MeshShape, lay_out
-from tui.model.map_links import MeshLink, draw_links
+from tui.model.map_links import MeshLink, draw_links, link_to
 from tui.model.merged_rows import merge_mesh_rows
 from tui.model.mesh_map import MapScene, group_by_mesh
 from tui.model.node_card import Control, control_at, controls_line
@@ -161,3 +162,26 @@ def test_control_is_found_only_under_its_label() -> None:
         kill,
         None,
     ]
+
+
+@pytest.mark.parametrize(
+    ("backbone", "lost_by", "label"),
+    [
+        ("pool", None, "direct"),
+        ("nats", None, "via NATS"),
+        ("pool", "lab", "✕ link down"),
+        ("pool", "shop", "✕ link down"),
+    ],
+)
+def test_sites_that_refuse_each_others_logins_have_a_link_until_either_loses_the_other(
+    backbone, lost_by, label
+):
+    def report(own, other):
+        return [
+            {"mesh": own, "listed": None, "backbone": backbone},
+            {"mesh": other, "listed": False, "backbone": backbone, "expired": lost_by == own},
+        ]
+
+    merged = merge_mesh_rows({"lab": report("lab", "shop"), "shop": report("shop", "lab")}, {})
+    lab, shop = (MeshRow(row, 0.0) for row in merged)
+    assert link_to(shop, lab).label == label
