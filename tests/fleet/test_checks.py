@@ -109,6 +109,9 @@ def test_failing_site_is_down_everywhere_and_gives_one_message_and_one_end(watch
 
     del watched.site.statuses["/shop"]
     assert 0 <= watched.wait("shop", "up", 3)["uptime"] < 1
+    outages = [row for row in fleet.qd_json("failures", "--all") if row["source"] == "check"]
+    assert any(row["target"] == "shop" and "502 Bad Gateway" in row["reason"] for row in outages)
+    assert fleet.qd_json("failures", "source:check") == []
     assert "use `qd check shop`" in fleet.qd("checks", "shop").stderr
     page = fleet.qd("check", "shop").stdout
     assert page.count("200 OK") == 3 and "502 Bad Gateway" in page.partition("changes, newest first")[2]

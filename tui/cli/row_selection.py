@@ -63,7 +63,8 @@ class RowSelection:
         """Returns True, after printing how many rows there are, if the filter excludes all of them."""
         if not rows or any(all(test(row) for test in self.tests) for row in rows):
             return False
-        text = f"none of {len(rows)} {self.noun} matches"
+        noun = self.noun if len(rows) > 1 else "row"
+        text = f"none of {len(rows)} {noun} matches"
         if scope.json:
             document([])
             say(text)
