@@ -79,7 +79,7 @@ def check_rows(
         if query.name:
             row = replace(row, history=status.history.listed(now.ms))
         elif outages:
-            row = replace(row, history=CheckHistory([], [], outages))
+            row = replace(row, history=CheckHistory([], [], outages, now.ms))
         rows.append(row)
     return rows
 

@@ -193,7 +193,9 @@ def list_command(
 ) -> click.Command:
     """Returns the command of a list that has no options of its own. With `refresh` it has that flag, with this help."""
     hosts_of = whole_mesh if spec.asks == "nobody" else None
-    arguments = arguments or ListArguments(spec.name, hosts_of, "at_ms" if "at_ms" in spec.fields else "")
+    time_key = "at_ms" if "at_ms" in spec.fields else ""
+    noun = spec.name if spec.name.endswith("s") else "rows"
+    arguments = arguments or ListArguments(spec.name, hosts_of, time_key, noun=noun)
 
     def command(scope: Scope, selection: RowSelection, refresh: bool = False) -> int:
         limit = ROWS_PER_NODE if selection.is_filtered else None

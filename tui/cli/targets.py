@@ -106,9 +106,8 @@ async def select_targets(
     selects_all = ALL_HOSTS in names and await means_all_hosts(resolver, verb, mesh, acts=acts)
     if selects_all:
         names = [name for name in names if name != ALL_HOSTS]
-    if (
-        names and not terms and not selects_all
-    ):  # before the views are loaded, which takes longer than to ask the nodes
+    has_only_names = bool(names) and not terms and not selects_all
+    if has_only_names:  # before the views are loaded, which takes longer than to ask the nodes
         return Selection(*await resolve_targets(resolver, verb, names, away_hint=away_hint))
 
     from agent.views.registry import VIEWS

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
@@ -14,7 +13,7 @@ from agent.core.lists.checks import CHECKS, DOWN, ListedCheck
 from agent.core.lists.failures import FAILURES, ListedFailure
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Note, Query
-from discovery.errors import Refused
+from discovery.errors import QuarterdeckError, Refused
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 CHECK_SOURCE = "check"
+OUTAGES_TIMEOUT_S = 3.0
 
 
 async def fetch_failure_history(
@@ -38,31 +38,36 @@ async def fetch_failure_history(
 
 
 async def _fetch_outages(client: Client, query: Query) -> Listing:
+    """Returns the outages of checks, or a note: the other failures must not be lost with them."""
     try:
-        checks = await client.fetch(CHECKS, Query(mesh=query.mesh, brief=True, recovered=True))
-    except Refused as error:
-        logger.debug("the outages of checks can't be listed: %s", error)
-        is_unsupported = error.code in ("unknown_method", "old_build")
-        return Listing(notes=[] if is_unsupported else [Note(client.name, f"checks are omitted: {error}")])
-    now_ms = round(time.time() * 1000)
-    rows = [row for check in checks.typed_rows() for row in outage_rows(check, now_ms)]
+        async with asyncio.timeout(OUTAGES_TIMEOUT_S):
+            checks = await client.fetch(CHECKS, Query(mesh=query.mesh, brief=True, recovered=True))
+    except (QuarterdeckError, TimeoutError) as error:
+        logger.debug("the outages of checks can't be listed: %r", error)
+        if isinstance(error, Refused) and error.code in ("unknown_method", "old_build"):
+            return Listing()  # that version has no checks
+        return Listing(notes=[Note(client.name, f"failed checks are omitted: {str(error) or 'no response'}")])
+    rows = [row for check in CHECKS.typed_rows(checks.rows) for row in outage_rows(check)]
     return Listing([row for row in rows if query.nodes is None or row["node_id"] in query.nodes])
 
 
-def outage_rows(check: ListedCheck, now_ms: int) -> Iterator[Row]:
+def outage_rows(check: ListedCheck) -> Iterator[Row]:
     """Yields a failure for each time that a check went down, on each host that the check belongs to.
 
     The check of an outside address belongs to no host: its probers haven't failed.
     """
+    history = check.history
+    if history is None or history.now_ms is None:  # from an aggregator before 0.7.0
+        return
     hosts: list[tuple[str | None, str | None]] = [(host.node, host.node_id) for host in check.hosts]
-    for change in check.history.changes if check.history else ():
+    for change in history.changes:
         if change.state != DOWN:
             continue
         for node, node_id in hosts or [(None, None)]:
             yield FAILURES.complete(
                 {
                     "at_ms": change.at_ms,
-                    "age_ms": max(0, now_ms - change.at_ms),
+                    "age_ms": max(0, history.now_ms - change.at_ms),
                     "node": node,
                     "node_id": node_id,
                     "mesh": check.mesh,

@@ -134,12 +134,14 @@ class StateChange(msgspec.Struct, frozen=True):
     reason: str
 
 
-class CheckHistory(msgspec.Struct, frozen=True):
+class CheckHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     """A check's uptime summaries and state changes, oldest first."""
 
     half_hours: list[Period]
     days: list[Period]
     changes: list[StateChange]
+    now_ms: int | None = None
+    """With `Query.recovered`: the aggregator's time, so that the ages of the changes don't depend on the viewer's clock."""
 
 
 class LineDown(msgspec.Struct, frozen=True):
