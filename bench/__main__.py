@@ -57,6 +57,7 @@ SUBJECTS = (
     "commands",
     "checks",
     "host",
+    "service_history",
     "idle",
     "goodbye",
     "crash",

@@ -65,7 +65,7 @@ async def _play(minutes: int, waking: list[int]) -> dict[str, Any]:
     journal: Any = SimpleNamespace(get=lambda *_: {}, set=lambda *_: None)
     disks, usage = (
         DiskWatch(journal, (), str, lambda text: None),
-        UsageSampler(lambda scan: ProcessOwners(scan, {}, ())),
+        UsageSampler(lambda scan: ProcessOwners(scan, {}, ()), lambda minute: None),
     )
 
     async def who() -> None:

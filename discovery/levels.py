@@ -52,6 +52,8 @@ HOST_JOURNAL = 6
 """A node serves the log `journal`."""
 SPEC_0_7 = 7
 """A node reads the parts of a spec that are new in 0.7.0, such as a long URL in `[[route]]`."""
+SERVICE_USAGE = 7
+"""A node records the CPU and memory use of each service by the hour."""
 LOCK_OUTS = 7
 """A node enforces lock-outs, lists the keys that it accepts, and has disabled the keys that earlier versions copied."""
 

@@ -83,6 +83,8 @@ RIGHTS: dict[str, Right] = {
     **{method: right for spec in LISTS.values() for method, right in _of_list(spec).items()},
     **_each(Right(READERS), "past", "history", "search", "unsendable", "alert_rules"),
     **_each(Right(CARRIERS), "dead_failures", "own_past", "own_history", "own_search"),
+    "service_history": Right(READERS),
+    "own_service_history": Right(CARRIERS, OPERATE),
     "own_alerts": Right(CARRIERS, OPERATE),
     "own_checks": Right(CARRIERS, OPERATE),
     **_each(Right(MEMBERS), "check_news", "kept_checks", "probe_checks", "own_ping_port"),

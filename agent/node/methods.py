@@ -69,6 +69,7 @@ from agent.rpc.event_collector import EventCollector
 from agent.rpc.fleet_methods import FleetMethods
 from agent.rpc.forward import Forwarder
 from agent.rpc.greet_methods import GreetMethods
+from agent.rpc.history_sources import HistorySources
 from agent.rpc.host_search import HostSearch
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import LoadHistory, PastLoads
@@ -88,6 +89,7 @@ from agent.rpc.related_changes import NodeHealth, RelatedChanges
 from agent.rpc.remote_logs import RemoteLogs
 from agent.rpc.resolve import NodeResolver
 from agent.rpc.search_methods import SearchMethods
+from agent.rpc.service_history import ServiceHistoryMethods
 from agent.rpc.service_methods import ServiceMethods
 from agent.rpc.spec_methods import SpecMethods
 from agent.rpc.sshd_methods import SshdMethods
@@ -174,7 +176,11 @@ class NodeMethods:
         self._watch_methods = WatchMethods(
             context, swim, federation, self._table, member_rows, inventory, self.watchers, counters.counted
         )
-        self._load_history = LoadHistory(context, swim, chains, self._fanout, self._resolver)
+        history_sources = HistorySources(context, self._fanout, self._resolver)
+        self._load_history = LoadHistory(context, chains, history_sources)
+        self._service_history = ServiceHistoryMethods(
+            context, chains.store, history_sources, self._workload.host_services
+        )
         self._event_collector = EventCollector(context, self._fanout)
         self._chain_methods = ChainMethods(
             context,
@@ -543,6 +549,7 @@ class NodeMethods:
             **DOCTOR.serve(self._doctor_methods.doctor),
             **SELF_TEST.serve(SelfTest(self._context).run),
             **self._load_history.methods(),
+            **self._service_history.methods(),
             **self.lists.methods(),
             **self._job_methods.methods(),
             **self._reach_methods.methods(),

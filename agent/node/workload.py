@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.alerts.wiring.new_contact import check_new_contact
+from agent.chain.journal.service_recorder import ServiceRecorder
 from agent.checks.check_manager import CheckManager
 from agent.context.node_context import NodeContext
 from agent.core.ops.message import Op
@@ -180,7 +181,10 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
 
     patches = PatchWatch(context, failed_services.is_reporter, host_services.adopted_units)
     stack.add(patches)
-    usage = UsageSampler(host_services.owners)
+    service_recorder = ServiceRecorder(context.journal)
+    stack.add(service_recorder)
+    # The top services include the names of processes, which need the role `operate`.
+    usage = UsageSampler(host_services.owners, service_recorder.add, records_top=gives_logs)
     stack.add(usage)
     engine.record_usage_from(usage.take)
 
@@ -191,8 +195,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         if context.settings.kind != "console" and not context.settings.workstation:
             with contained("reports"):
                 host_reporter.take_vitals(vitals)
-            if gives_logs:
-                usage.take_vitals(vitals)
+            usage.take_vitals(vitals)
         gossip.pool.flush()
         context.topics.view_changed.publish(())
 

@@ -4,7 +4,6 @@ chain. For a node that is gone, the holders of its chain answer."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
@@ -12,19 +11,15 @@ import msgspec
 from agent.chain.journal.load_records import Sample, Source, newest_ms, samples
 from agent.chain.journal.load_rollup import STEPS_MOST, LoadSpread, read_loads
 from agent.chain.replication.feed_store import FeedStore
-from agent.chain.replication.rendezvous import holders, node_chain
 from agent.chain.verify import NODE_CHAIN, Feed
 from agent.context.node_context import NodeContext
 from agent.core.api.history import HISTORY, OWN_HISTORY, History, HistoryQuery, OwnHistoryQuery
 from agent.core.api.past import PastRow, PastSpan
-from agent.mesh.federation.fanout import Fanout
-from agent.process.event_log import wall_ms
 from agent.programs.node_chains import NodeChains
-from agent.rpc.resolve import NodeResolver
-from discovery.errors import Refused, RemoteError
+from agent.rpc.history_sources import HistorySources, clock_shift_ms, copied_feed, not_held
+from discovery.errors import RemoteError
 from discovery.identity import id_text, node_id
 from discovery.links import Handler, Link
-from discovery.member import Member
 from discovery.swim import Swim
 
 SPAN_MAX_MS = 2 * 3_600_000
@@ -32,9 +27,6 @@ SPAN_MAX_MS = 2 * 3_600_000
 SAMPLES_PER_ANSWER = 8_000
 """All samples that one node answers with. They fit into a frame."""
 HISTORY_MAX_MS = 366 * 24 * 3_600_000
-CALL_TIMEOUT_S = 4.0
-SKEW_MAX_MS = 1_000
-"""A smaller difference to the caller's clock is ignored: it is mostly the time that the question took."""
 
 
 class PastLoads:
@@ -55,7 +47,7 @@ class PastLoads:
         if not 0 <= to_ms - from_ms <= SPAN_MAX_MS:
             raise RemoteError(f"past: a span of at most {SPAN_MAX_MS // 3_600_000} h expected")
         chains = self._chains
-        shift_ms = _clock_shift_ms(span["now_ms"])
+        shift_ms = clock_shift_ms(span["now_ms"])
         mine = chains.journal.feed()
         found = await _read_samples(chains.journal, mine, from_ms + shift_ms, to_ms + shift_ms)
         rows = [self._row(self._context.id, [(at - shift_ms, *rest) for at, *rest in found], None)]
@@ -128,14 +120,10 @@ async def _read_samples(source: Source, feed: Feed, from_ms: int, to_ms: int) ->
 class LoadHistory:
     """Serves `history`, the load of one node over time."""
 
-    def __init__(
-        self, context: NodeContext, swim: Swim, chains: NodeChains, fanout: Fanout, resolver: NodeResolver
-    ) -> None:
+    def __init__(self, context: NodeContext, chains: NodeChains, sources: HistorySources) -> None:
         self._context = context
-        self._swim = swim
         self._chains = chains
-        self._fanout = fanout
-        self._resolver = resolver
+        self._sources = sources
 
     def methods(self) -> dict[str, Handler]:
         return {**HISTORY.serve(self.history), **OWN_HISTORY.serve(self.own)}
@@ -150,50 +138,22 @@ class LoadHistory:
 
     async def find(self, query: HistoryQuery) -> History:
         """Returns the history of any node, alive or gone. Raises Refused `not_held` if no node that answers has any."""
-        if query.node == id_text(self._context.id):
-            return await self._read_local(query)
-        target = None
-        with contextlib.suppress(Refused):
-            target = self._resolver.by_id(query.node)
-        if target is not None and target.present:
-            answer = await self._call(target, query)
-            if answer is not None and answer.get("from_replica") is None:
-                return answer
-        answers = []
-        with contextlib.suppress(Refused):
-            answers.append(await self._read_local(query))
-        for members in await self._possible_holders(query, target):
-            received = await asyncio.gather(*(self._call(member, query) for member in members))
-            answers += [answer for answer in received if answer is not None]
-            if answers:
-                return max(answers, key=_newest)
-        raise Refused("not_held", "no reachable node has its metrics and runs a version that can send them")
-
-    async def _possible_holders(self, query: HistoryQuery, target: Member | None) -> list[list[Member]]:
-        """Returns members that may hold the node's chain: first those that should hold it now, then the others. The
-        node may have gone before the present holders were chosen."""
-        mesh = target.record.mesh if target is not None else query.mesh or self._context.mesh
-        if mesh != self._context.mesh:
-            return [await self._fanout.live_nodes(mesh)]
-        live = self._fanout.live_members()
-        chain = node_chain(int(query.node, 16))
-        likely = holders(chain, [self._context.id, *(member.id for member in live)])
-        return [[m for m in live if m.id in likely], [m for m in live if m.id not in likely]]
-
-    async def _call(self, member: Member, query: HistoryQuery) -> History | None:
         request = OwnHistoryQuery(**msgspec.structs.asdict(query))
-        found = await self._fanout.ask([member], OWN_HISTORY, request, CALL_TIMEOUT_S, needs=None)
-        return next((answer for _, answer in found.given if isinstance(answer.get("course"), dict)), None)
+        responses = await self._sources.ask(
+            query.node, query.mesh, OWN_HISTORY, request, lambda: self._read_local(query)
+        )
+        valid = [response for response in responses if isinstance(response.get("course"), dict)]
+        if not valid:
+            raise not_held()
+        return max(valid, key=_newest)
 
     async def _read_local(self, query: HistoryQuery) -> History:
-        node, store = int(query.node, 16), self._chains.store
-        if node == self._context.id:
+        if int(query.node, 16) == self._context.id:
             journal = self._chains.journal
-            return await _read_history(journal, journal.feed(), query, _clock_shift_ms(query.now_ms), None)
-        for feed in store.feeds(node_chain(node)):
-            if node_id(feed.writer) == node:
-                return await _read_history(store, feed, query, 0, self._context.name)
-        raise Refused("not_held", f"{self._context.name} has no stored metrics for {query.node}")
+            return await _read_history(journal, journal.feed(), query, clock_shift_ms(query.now_ms), None)
+        store = self._chains.store
+        feed = copied_feed(store, query.node, self._context.name)
+        return await _read_history(store, feed, query, 0, self._context.name)
 
 
 async def _read_history(
@@ -228,9 +188,3 @@ def _checked(query: HistoryQuery) -> HistoryQuery:
     if not 0 < query.to_ms - query.from_ms <= HISTORY_MAX_MS or not 0 < query.steps <= STEPS_MOST:
         raise RemoteError(f"history: at most a year in at most {STEPS_MOST} steps expected")
     return query
-
-
-def _clock_shift_ms(caller_now_ms: int) -> int:
-    """Returns how far this clock is ahead of the caller's, or 0 for up to SKEW_MAX_MS."""
-    skew_ms = wall_ms() - caller_now_ms
-    return skew_ms if abs(skew_ms) > SKEW_MAX_MS else 0

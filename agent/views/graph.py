@@ -135,13 +135,17 @@ def _top(figure: Figure, highest: float) -> tuple[float, str]:
     """Returns a round value for the top of a figure's graph, with its label in four cells."""
     if figure.unit == "share":
         return next((top, share(top)) for top in (0.1, 0.2, 0.5, 1.0) if highest <= top or top == 1)
-    base = 1024 if figure.unit == "bytes_s" else 1000
-    tops = (
-        (count * base**power, f"{count}{letter.strip()}")
-        for power, letter in enumerate(" KMGTP")
-        for count in (1, 2, 5, 10, 20, 50, 100, 200, 500)
-    )
-    return next((top for top in tops if highest <= top[0]), (highest, ""))
+    return round_top(highest, 1024 if figure.unit == "bytes_s" else 1000)
+
+
+def round_top(highest: float, base: int = 1024) -> tuple[float, str]:
+    """Returns the smallest round value that is at least `highest`, and its label, such as `5M`."""
+    for power, prefix in enumerate(("", "K", "M", "G", "T", "P")):
+        for count in (1, 2, 5, 10, 20, 50, 100, 200, 500):
+            top = count * base**power
+            if highest <= top:
+                return top, f"{count}{prefix}"
+    return highest, ""
 
 
 def read_figure(series: LoadSeries, figure: Figure) -> list[float | None]:

@@ -1,4 +1,4 @@
-"""`qd hardware` and `qd top --at` with real agents."""
+"""`qd hardware`, `qd top --at` and `qd history NODE/NAME` with real agents."""
 
 from __future__ import annotations
 
@@ -58,7 +58,28 @@ def test_daemon_that_took_the_memory_is_named_after_the_death_of_its_node(
         lambda: re.search(b"top.{1,400}hog", stored_chains(fleet, second), re.DOTALL),
         "the neighbour has that minute",
     )
+    own = fleet.qd_json("history", "n1/hog", "--via", "n2")
+    assert (own["service"], own["kind"], own["from_replica"], own["step_ms"]) == (
+        "hog",
+        "daemon",
+        None,
+        3_600_000,
+    )
+    assert own["samples"][0]["cpu"] is None
+    assert max(sample["mem_most_bytes"] or 0 for sample in own["samples"]) > 6e8
+    for words in (["n1/hgo"], ["n1/"], ["n1/a b"], ["n1/project:hog"], ["n1/hog", "--for", "31d"]):
+        refused = fleet.qd("history", *words, "--via", "n2")
+        assert (refused.returncode, refused.stderr.count("\n")) == (2, 1), refused.stderr
     first.signal(signal.SIGKILL)
     second.wait("node.changed", node="n1", to="dead")
     assert wait_until(lambda: hogs("--via", "n2"), "the copy has it") == [("n1", None, True)]
     assert "nothing was recorded" in fleet.qd("top", "n1", "--at", "3h", "--via", "n2").stderr
+
+    # The next agent stores the hour that the killed one left, and so the neighbour gets a copy.
+    restarted = fleet.agent("n1").start()
+    restarted.wait("node.ready")
+    wait_until(lambda: b"node.services" in stored_chains(fleet, second), "the neighbour has that hour")
+    restarted.stop()
+    shown = fleet.qd("history", "n1/hog", "--via", "n2")
+    assert "n1/hog of alpha, from the copy of its log on n2" in shown.stdout, shown.stderr
+    assert re.search(r"6\d\d\.\d MiB peak\n +1G", shown.stdout)

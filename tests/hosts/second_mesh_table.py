@@ -203,6 +203,7 @@ READS = (
     ),
     Read("history", "qd history shop-2", r"(?i)mem.*\d%"),
     # The agent of shop-2 restarts too often to have recorded a whole minute.
+    Read("history of a service", "qd history shop-2/ssh", r"shop-2/ssh\.service of shop"),
     Read("usage", "qd top gate --mesh shop --at 30s", r"\.service", role="operate"),
 )  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""`qd history`: the load of a node over hours and days, even if the node is gone."""
+"""`qd history`: the load of a node or of one of its services over hours and days, even if the node is gone."""
 
 from __future__ import annotations
 
@@ -10,18 +10,22 @@ from typing import TYPE_CHECKING
 import click
 
 from discovery.errors import Refused
-from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.common import document, out, run, scoped
+from tui.cli.completion import service_names
 from tui.cli.help_layout import QdCommand
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
-    from agent.core.api.history import History
-    from tui.ops.sender import Target
+    from agent.core.api.history import History, ServiceHistory
+    from agent.views.glyphs import Glyphs
+    from agent.views.spans import Line
+    from tui.ops.sender import Target, TargetResolver
 
 DAY = "24h"
 MINUTE_MS = 60_000
+DAY_MS = 86_400_000
 STEPS = 288
 """Steps in `--json`: five minutes each in a day."""
 LEAST_MS = 5 * MINUTE_MS
@@ -29,7 +33,7 @@ CELLS, CELLS_MOST, LINES = 80, 160, 9
 
 
 @click.command(cls=QdCommand)
-@click.argument("node", metavar="NODE", shell_complete=node_names)
+@click.argument("node", metavar="NODE[/NAME]", shell_complete=service_names)
 @click.option(
     "--for",
     "span",
@@ -40,11 +44,12 @@ CELLS, CELLS_MOST, LINES = 80, 160, 9
 @scoped()
 def history(scope: Scope, node: str, span: str) -> None:
     """Show CPU, memory, disk, load, swap, pressure, temperature and traffic of the host of NODE over time, even if the
-    node is gone.
+    node is gone. With NODE/NAME, show the CPU and memory of one service by the hour, for up to 30 days.
 
     \b
-    Example:
+    Examples:
       qd history web-1 --for 7d
+      qd history web-1/nginx --for 30d
     """
     from agent.core.quantities import duration_ms
 
@@ -54,29 +59,84 @@ def history(scope: Scope, node: str, span: str) -> None:
         raise Fail(USAGE, f"history: --for {span!r}: {error}") from error
     if span_ms < LEAST_MS:
         raise Fail(USAGE, f"history: --for {span!r}: too short; use at least 5m")
-    run(_history(scope, node, span_ms))
+    if "/" in node:  # no node's name contains a slash
+        run(_service_history(scope, node, span_ms))
+    else:
+        run(_history(scope, node, span_ms))
 
 
 @retry_on_lost_link
 async def _history(scope: Scope, text: str, span_ms: int) -> None:
-    from tui.ops.sender import TargetResolver, unlisted_target
+    from tui.ops.sender import TargetResolver
 
-    cells = min(CELLS_MOST, shutil.get_terminal_size((CELLS, LINES)).columns)
+    cells = _cells()
     steps = min(STEPS if scope.json else 2 * cells, span_ms // MINUTE_MS)
     async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
-        try:
-            target = await resolver.resolve(text)
-        except Refused as error:
-            if error.code != "gone":
-                raise
-            client, missing = await resolver.missing(text)
-            target = unlisted_target(missing, client)
+        target = await _resolve(resolver, text)
         now_ms = round(time.time() * 1000)
         response = await target.client.history(target.id, now_ms - span_ms, now_ms, now_ms, steps)
     if scope.json:
         document(document_of(target, response))
     else:
         out("\n".join(page(target, response, cells)))
+
+
+@retry_on_lost_link
+async def _service_history(scope: Scope, text: str, span_ms: int) -> None:
+    from agent.core.api.history import SERVICE_HISTORY, SERVICE_HISTORY_DAYS, ServiceHistoryQuery
+    from tui.model.service_ref import parse_service_ref
+    from tui.ops.sender import TargetResolver
+
+    reference = parse_service_ref(text)
+    if reference.name.startswith("project:"):
+        raise Fail(USAGE, f"{text}: a project has no history of its own; name one of its containers")
+    if span_ms > SERVICE_HISTORY_DAYS * DAY_MS:
+        raise Fail(USAGE, f"history: --for: too long for a service; use at most {SERVICE_HISTORY_DAYS}d")
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        target = await resolver.near(await _resolve(resolver, reference.node))
+        now_ms = round(time.time() * 1000)
+        query = ServiceHistoryQuery(target.id, reference.name, now_ms - span_ms, now_ms, now_ms)
+        response = await target.client.ask(SERVICE_HISTORY, query)
+    if scope.json:
+        document(service_document(target, response))
+    else:
+        out("\n".join(service_page(target, response, _cells())))
+
+
+async def _resolve(resolver: TargetResolver, text: str) -> Target:
+    """Returns the node that `text` names, even if the node is gone."""
+    from tui.ops.sender import unlisted_target
+
+    try:
+        return await resolver.resolve(text)
+    except Refused as error:
+        if error.code != "gone":
+            raise
+        client, missing = await resolver.missing(text)
+        return unlisted_target(missing, client)
+
+
+def service_document(target: Target, response: ServiceHistory) -> dict[str, object]:
+    """Returns a service's history in the shape of `document_of`."""
+    from msgspec.structs import asdict
+
+    from agent.core.api.history import SERVICE_STEP_MS, ServiceHour
+
+    samples = []
+    for count, hour in enumerate(response.hours, start=1):
+        values = dict.fromkeys(ServiceHour.__struct_fields__) if hour is None else asdict(hour)
+        samples.append({"at_ms": response.from_ms + count * SERVICE_STEP_MS, **values})
+    return {
+        "id": target.id,
+        "name": target.name,
+        "mesh": target.mesh,
+        "service": response.name,
+        "kind": response.kind,
+        "from_replica": response.from_replica,
+        "last_ms": response.last_ms,
+        "step_ms": SERVICE_STEP_MS,
+        "samples": samples,
+    }
 
 
 def document_of(target: Target, response: History) -> dict[str, object]:
@@ -115,28 +175,49 @@ def document_of(target: Target, response: History) -> dict[str, object]:
 
 
 def page(target: Target, response: History, cells: int) -> list[str]:
-    """Returns the graphs for people."""
-    from agent.core import formatting
-    from agent.views.glyphs import GLYPH_SETS
+    """Returns the graphs of a host."""
+    from agent.core.formatting import number
     from agent.views.graph import load_graphs
+
+    graphs = load_graphs(response["course"], cells, LINES, glyphs=_glyphs())
+    subject = f"{target.name} of {target.mesh}"
+    return _with_heading(subject, response.get("from_replica"), number(response.get("last_ms")), graphs)
+
+
+def service_page(target: Target, response: ServiceHistory, cells: int) -> list[str]:
+    """Returns the graphs of a service."""
+    from agent.views.service_graph import service_graphs
+
+    graphs = service_graphs(response, cells, LINES, _glyphs())
+    subject = f"{target.name}/{response.name} of {target.mesh}"
+    lines = _with_heading(subject, response.from_replica, response.last_ms, graphs)
+    if response.last_ms is None:
+        lines.append("Only a service with processes of its own is recorded, from a minute after its start.")
+    return lines
+
+
+def _with_heading(subject: str, holder: str | None, last_ms: float | None, graphs: list[Line]) -> list[str]:
+    from agent.core.formatting import date
+    from agent.core.safe_text import clean
     from agent.views.spans import line_text
 
-    holder = response.get("from_replica")
-    whose = f"from the copy of its log on {holder}" if holder else "reported by the node"
-    last = f", last recorded {formatting.date(formatting.number(response.get('last_ms')))}"
-    lines = load_graphs(
-        response["course"], cells, LINES, glyphs=GLYPH_SETS["unicode" if _has_dots() else "ascii"]
-    )
-    return [
-        f"{target.name} of {target.mesh}, {whose}{last}",
-        *(line_text(line).rstrip() for line in lines),
-    ]
+    source = f"from the copy of its log on {holder}" if holder else "reported by the node"
+    heading = f"{subject}, {source}"
+    if last_ms is not None:
+        heading += f", last recorded {date(last_ms)}"
+    return [clean(heading), *(line_text(line).rstrip() for line in graphs)]
 
 
-def _has_dots() -> bool:
-    """Returns True if the output's encoding has the characters that graphs are drawn with."""
+def _cells() -> int:
+    return min(CELLS_MOST, shutil.get_terminal_size((CELLS, LINES)).columns)
+
+
+def _glyphs() -> Glyphs:
+    """Returns ASCII glyphs if the output's encoding lacks the characters that graphs are drawn with."""
+    from agent.views.glyphs import ASCII, UNICODE
+
     try:
         "⣿╰".encode(getattr(sys.stdout, "encoding", None) or "utf-8")
     except UnicodeEncodeError:
-        return False
-    return True
+        return ASCII
+    return UNICODE

@@ -545,6 +545,25 @@ ANSWERS: dict[str, Answer] = {
             ),
         },
     ),
+    "history of a service": Answer(
+        "`qd history NODE/NAME`",
+        ONE,
+        {
+            "id": "the node's id",
+            "name": "the node's name",
+            "mesh": "the node's mesh",
+            "service": "the service's name, as in `qd services`",
+            "kind": "the service's kind",
+            "from_replica": "the node whose copy of the log this comes from; null: the node itself",
+            "last_ms": "time of the service's newest record in the period, as Unix time in milliseconds, or null",
+            "step_ms": "time that each sample covers: one hour",
+            "samples": (
+                "one per hour, the oldest first and the current hour last: `at_ms`, the hour's end; the means `cpu` "
+                "(share of the host, 0 to 1) and `mem_bytes`; the peaks `cpu_most` and `mem_most_bytes`; "
+                "null: nothing was recorded"
+            ),
+        },
+    ),
     "invite": Answer(
         "`qd invite`",
         ONE,

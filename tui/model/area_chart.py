@@ -75,16 +75,6 @@ def _time_axis(labels: Sequence[str], width: int) -> str:
     return axis
 
 
-def round_top(highest: float, base: int = 1024) -> tuple[float, str]:
-    """Returns the smallest round value that is at least `highest`, and its label, such as `5M`."""
-    for power, prefix in enumerate(("", "K", "M", "G", "T", "P")):
-        for count in (1, 2, 5, 10, 20, 50, 100, 200, 500):
-            top = count * base**power
-            if highest <= top:
-                return top, f"{count}{prefix}"
-    return highest, ""
-
-
 def span_labels(seconds: float) -> tuple[str, str, str]:
     """Returns the time labels of a chart that covers the last `seconds`."""
     return _offset_label(round(seconds)), _offset_label(round(seconds / 2)), "now"

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.core import formatting
 from agent.core.host_figures import FIGURES, Unit
-from agent.views.graph import read_figure, read_shares
-from tui.model.area_chart import Chart, round_top
+from agent.views.graph import read_figure, read_shares, round_top
+from tui.model.area_chart import Chart
 from tui.model.host_charts import MetricChart
 
 if TYPE_CHECKING:

@@ -8,9 +8,10 @@ from dataclasses import dataclass, field, replace
 
 from agent.core import formatting
 from agent.core.formatting import number
+from agent.views.graph import round_top
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
-from tui.model.area_chart import Chart, round_top, span_labels
+from tui.model.area_chart import Chart, span_labels
 from tui.model.metric_series import METRICS, Sample, Series, merge, resample
 
 DEFAULT_SPAN_MS = 3_600_000

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -48,6 +48,7 @@ PENDING_MAX = 1024
 """Maximum of records that wait while writes fail."""
 BACKLOG_MAX = 16_384
 """Maximum of records that wait for a slow disk; about 7 MB."""
+SEARCH_BATCH = 32
 KEEP_RECORDS = 75_000
 """About 15 MB. A calm node writes 1,500 records a day, so the changes of a host are kept for 30 days and more."""
 
@@ -122,12 +123,20 @@ class JournalLog(JournalWriter):
                     (self._committed.id, wanted),
                 ).fetchall()
                 stored = [row[0] for row in reversed(rows)]
-        for blob in stored + pending:
-            try:
-                record = decode(blob)
-            except (RemoteError, TypeError):
-                continue
-            yield record
+        yield from _decode_valid(stored + pending)
+
+    def each_containing(self, text: bytes) -> Iterator[Record]:
+        """Yields the records whose bytes contain `text`, oldest first, including those that wait for the disk.
+
+        Records are read in small batches, so the caller can yield to the event loop between them.
+        """
+        last = self._committed.id
+        pending = [blob for _, blob, _ in self._pending if text in blob]
+        rows = self.rows(0, last, SEARCH_BATCH, text)
+        while rows:
+            yield from _decode_valid(blob for _, blob, _ in rows)
+            rows = self.rows(rows[-1][0] + 1, last, SEARCH_BATCH, text)
+        yield from _decode_valid(pending)
 
     def newest_of(self, kinds: Sequence[str], count: int) -> list[Record]:
         """Returns the newest `count` committed records of these kinds, oldest first, however far back they are."""
@@ -281,3 +290,12 @@ class JournalLog(JournalWriter):
             self._write_blocking(Change(durable=True, may_replace_file=False))
         except Refused as error:
             raise LocalError(f"journal {self.path}: {error}; check the disk") from error
+
+
+def _decode_valid(blobs: Iterable[bytes]) -> Iterator[Record]:
+    for blob in blobs:
+        try:
+            record = decode(blob)
+        except (RemoteError, TypeError):
+            continue
+        yield record

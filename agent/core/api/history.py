@@ -1,10 +1,13 @@
-"""Methods that read the recorded metrics of one node."""
+"""Methods that read the recorded metrics of one node, or of one of its services."""
 
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
 from discovery.rpc import Method
+
+SERVICE_HISTORY_DAYS = 30
+SERVICE_STEP_MS = 3_600_000
 
 
 class HistoryQuery(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -50,3 +53,48 @@ HISTORY = Method("history", HistoryQuery, History)
 
 OWN_HISTORY = Method("own_history", OwnHistoryQuery, History)
 """Returns the metrics of a node as far as the called node stores them."""
+
+
+class ServiceHistoryQuery(msgspec.Struct, frozen=True):
+    """A node's id, a service as `NAME` or `KIND:NAME`, and a time range in Unix milliseconds by the caller's clock."""
+
+    node: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    service: str
+    from_ms: int
+    to_ms: int
+    now_ms: int
+
+
+_Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
+
+
+class ServiceHour(msgspec.Struct, frozen=True, array_like=True):
+    """Means and peaks over the minutes of an hour in which the service ran. CPU is a share of the host's processors."""
+
+    cpu: _Share
+    cpu_most: _Share
+    mem_bytes: int
+    mem_most_bytes: int
+
+
+class ServiceHistory(msgspec.Struct, frozen=True):
+    kind: str
+    name: str
+    from_ms: int
+    """Start of the first hour."""
+    hours: list[ServiceHour | None]
+    """Each hour that overlaps the requested range; None if nothing was recorded."""
+    first_ms: int | None = None
+    """Start of the oldest record among `hours`."""
+    last_ms: int | None = None
+    """End of the newest record among `hours`."""
+    from_replica: str | None = None
+    """The node whose copy was read, or None if the node itself responded."""
+
+
+SERVICE_HISTORY = Method("service_history", ServiceHistoryQuery, ServiceHistory)
+"""Returns the hourly usage of a service on any node, alive or dead. Refused `unknown`, `ambiguous`, `not_held` or
+`old_build`."""
+
+OWN_SERVICE_HISTORY = Method("own_service_history", ServiceHistoryQuery, ServiceHistory)
+"""Returns the hourly usage of a service as far as the called node stores it."""

@@ -235,9 +235,8 @@ class HostServices:
 
     def owners(self, scan: ProcessScan) -> ProcessOwners:
         """Maps each process in `scan` to its service. Uses cached container names, so no engine is queried."""
-        return ProcessOwners(
-            scan, self._containers.names, [_daemon_service(row, self._stopped_by) for row in self._daemons()]
-        )
+        daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
+        return ProcessOwners(scan, self._containers.names, daemons, self._adopted())
 
     async def failed_units(self, *, is_unchanged: bool = False) -> list[Service]:
         """Returns the failed or recently crashed units. `is_unchanged`: no unit started or stopped since the last call."""
@@ -341,6 +340,21 @@ class HostServices:
             return FoundService("unit", units[found.name])
         return found
 
+    async def find_any(self, args: ServiceArgs) -> FoundService:
+        """Resolves a name like `find`, but tries the daemons first. An adopting daemon resolves to what it adopts."""
+        adopted = self._adopted_by(args.plain)
+        if adopted is not None:
+            return adopted
+        if args.plain in {row["name"] for row in self._daemons()}:
+            return FoundService("daemon", args.plain)
+        return await self.find(args)
+
+    def _adopted_by(self, name: str) -> FoundService | None:
+        for (kind, service), daemon in self._adopted().items():
+            if daemon == name:
+                return FoundService("unit" if kind == "unit" else "container", service)
+        return None
+
     def daemon_of(self, found: FoundService) -> str | None:
         """Returns the daemon of the spec that adopts this service, or None."""
         return self._adopted().get((found.kind, found.name))
@@ -357,7 +371,7 @@ class HostServices:
             found = await self.find(args)
         except Refused:
             return args.name
-        return self.daemon_of(found) or f"{found.kind}:{found.name}"
+        return self.daemon_of(found) or found.key
 
     async def check(self, found: FoundService) -> None:
         """Raises Refused if a service is protected from starts and stops, or the agent's user may not control it."""
@@ -403,9 +417,9 @@ class HostServices:
         `name` may also be the daemon in the spec that manages the unit or container.
         """
         plain = name.removeprefix("daemon:")
-        for (kind, service), daemon in self._adopted().items():
-            if daemon == plain:
-                return FoundService("unit" if kind == "unit" else "container", service)
+        adopted = self._adopted_by(plain)
+        if adopted is not None:
+            return adopted
         if plain in {row["name"] for row in self._daemons()}:
             raise Refused("unknown", f"{plain}: no output on {self._node}; it never ran")
         task = self._containers.log_container(name.removeprefix("container:"))
@@ -497,10 +511,17 @@ def _daemon_service(row: OwnDaemon, stopped_by: Callable[[str], str | None]) -> 
 
 
 class ProcessOwners:
-    """Maps each process to its service."""
+    """Maps each process to its service. `adopted` is as for `HostServices`."""
 
-    def __init__(self, scan: ProcessScan, ids: Mapping[str, str], daemons: Iterable[Service]) -> None:
+    def __init__(
+        self,
+        scan: ProcessScan,
+        ids: Mapping[str, str],
+        daemons: Iterable[Service],
+        adopted: Mapping[tuple[str, str], str] | None = None,
+    ) -> None:
         self._scan = scan
+        self._adopted = adopted or {}
         self._members: dict[tuple[str, str], list[Process]] = {}
         self._names: dict[int, str] = {}
         own_manager = f"user@{os.geteuid()}.service" if os.geteuid() != 0 else ""
@@ -531,12 +552,24 @@ class ProcessOwners:
     def service_of(self, process: Process) -> str | None:
         return self._names.get(process.pid)
 
+    def _members_of(self, kind: str, name: str) -> list[Process]:
+        return self._members.get((kind, name)) or self._members.get((f"system {kind}", name), [])
+
+    def by_service(self) -> dict[str, list[Process]]:
+        """Returns the processes that count for each service in `qd services`, by `KIND:NAME`."""
+        services = {}
+        for scoped_kind, name in self._members:
+            kind = scoped_kind.removeprefix("system ")
+            members = self._members_of(kind, name)
+            services[f"{kind}:{name}"] = members
+        for (kind, name), daemon in self._adopted.items():
+            members = self._members_of(kind, name)
+            if members:
+                services[f"daemon:{daemon}"] = members
+        return services
+
     def with_usage(self, row: Service) -> Service:
         """Returns a service's row with its CPU and memory use. Both are unknown for daemons inside the agent process."""
-        members = self._members.get((row.kind, row.name)) or self._members.get(
-            (f"system {row.kind}", row.name)
-        )
-        if row.state == "stopped" or members is None:
-            members = []
+        members = [] if row.state == "stopped" else self._members_of(row.kind, row.name)
         usage: Usage = self._scan.usage_of(members)
         return msgspec.structs.replace(row, cpu=usage.cpu, mem_bytes=usage.mem_bytes)

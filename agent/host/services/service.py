@@ -161,6 +161,11 @@ class FoundService(NamedTuple):
     kind: Kind
     name: str
 
+    @property
+    def key(self) -> str:
+        """The name that is unique on a host: `KIND:NAME`."""
+        return f"{self.kind}:{self.name}"
+
 
 def find_service(text: str, units: Collection[str], containers: Collection[str], node: str) -> FoundService:
     """Resolves `NAME` or `KIND:NAME` to a unit or container. The caller has already ruled out daemons.

@@ -1,4 +1,4 @@
-"""Finds the services that used the most CPU time and memory in each minute, for `qd top --at`.
+"""Measures each service's CPU time and memory in each minute, for `qd top --at` and `qd history NODE/NAME`.
 
 Processes are scanned once a minute, and also when the host's load jumps: a process that fills the memory may be gone a
 few seconds later.
@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from heapq import nlargest
 
+from agent.chain.journal.service_rollup import Period, ServiceUsage
 from agent.chain.journal.usage_records import KEY, Usage, UsageWriter
 from agent.host.services.host_services import ProcessOwners
 from agent.host.services.largest_processes import TICKS_A_SECOND, Use, UseReader
@@ -34,19 +35,44 @@ CPU_JUMP = 200
 """Rise in the host's CPU use, in permille, that triggers an immediate process scan."""
 
 
-class UsageSampler:
-    """Accumulates each service's CPU and memory use between calls of `take`. `owners` maps processes to services."""
+class _Totals:
+    """The CPU ticks and the peak memory of named groups of processes."""
 
-    def __init__(self, owners: Callable[[ProcessScan], ProcessOwners]) -> None:
+    def __init__(self) -> None:
+        self.ticks = Counter[str]()
+        self.memory: dict[str, int] = {}
+
+    def add(self, groups: Mapping[str, list[Process]], scan: ProcessScan, ticks: Mapping[int, int]) -> None:
+        for name, processes in groups.items():
+            self.ticks[name] += sum(ticks.get(process.pid, 0) for process in processes)
+            self.memory[name] = max(self.memory.get(name, 0), scan.usage_of(processes).mem_bytes or 0)
+
+
+class UsageSampler:
+    """Accumulates each service's CPU and memory use between calls of `take`.
+
+    `owners` maps processes to services. `on_minute` gets the usage of all services. For the top services, a process
+    counts only once, and also if it belongs to no service.
+    """
+
+    def __init__(
+        self,
+        owners: Callable[[ProcessScan], ProcessOwners],
+        on_minute: Callable[[Period], None],
+        *,
+        records_top: bool = True,
+    ) -> None:
         self._owners = owners
+        self._on_minute = on_minute
+        self._records_top = records_top
         self._reader = UseReader()
         self._writer = UsageWriter()
         self._tasks = Tasks("reports")
         self._uses: dict[int, Use] = {}
         self._processes: Mapping[int, Process] = {}
         self._names: dict[int, str] = {}
-        self._ticks = Counter[str]()
-        self._memory: dict[str, int] = {}
+        self._top = _Totals()
+        self._services = _Totals()
         self._load = Vitals()
         self._began = self._read_at = float("-inf")
         self._taken_at = time.monotonic()
@@ -72,12 +98,19 @@ class UsageSampler:
         uses = await self._reader.read()
         survivors = _surviving_pids(self._uses, uses)
         scan = self._scan(uses, survivors)
-        names = self._service_names(scan, survivors)
+        owners = self._owners(scan)
+        names = self._service_names(scan, owners, survivors)
         if self._uses:
-            self._add_cpu_time(uses, names)
+            parents = {pid: process.parent for pid, process in self._processes.items()}
+            ticks = used_ticks(self._uses, uses, parents)
         else:  # the first scan is only the baseline for CPU time
             self._began = scan.at
-        self._update_peak_memory(scan, names)
+            ticks = {}
+        by_name: dict[str, list[Process]] = {}
+        for pid, process in scan.processes.items():
+            by_name.setdefault(names[pid], []).append(process)
+        self._top.add(by_name, scan, ticks)
+        self._services.add(owners.by_service(), scan, ticks)
         self._uses = uses
         self._processes = scan.processes
         self._names = names
@@ -94,45 +127,47 @@ class UsageSampler:
                 processes[pid] = process
         return ProcessScan(time.monotonic(), processes, {})
 
-    def _service_names(self, scan: ProcessScan, survivors: set[int]) -> dict[int, str]:
+    def _service_names(self, scan: ProcessScan, owners: ProcessOwners, survivors: set[int]) -> dict[int, str]:
         """Maps each pid to its service's name, falling back to its name in the last scan, then to `[program]`."""
-        owners = self._owners(scan)
         names = {}
         for pid, process in scan.processes.items():
             previous_name = self._names.get(pid) if pid in survivors else None
             names[pid] = owners.service_of(process) or previous_name or _program_of(pid)
         return names
 
-    def _add_cpu_time(self, uses: Mapping[int, Use], names: Mapping[int, str]) -> None:
-        parents = {pid: process.parent for pid, process in self._processes.items()}
-        for pid, ticks in used_ticks(self._uses, uses, parents).items():
-            if pid in names:
-                self._ticks[names[pid]] += ticks
-
-    def _update_peak_memory(self, scan: ProcessScan, names: Mapping[int, str]) -> None:
-        members: dict[str, list[Process]] = {}
-        for pid, process in scan.processes.items():
-            members.setdefault(names[pid], []).append(process)
-        for name, processes in members.items():
-            self._memory[name] = max(self._memory.get(name, 0), scan.usage_of(processes).mem_bytes or 0)
-
     def take(self) -> dict[str, object]:
-        """Returns the top services' encoded usage since the last call, and resets the totals. Empty without a new scan."""
+        """Ends the minute: calls `on_minute`, and returns the top services' encoded usage. Empty without a new scan."""
         now = time.monotonic()
         span_s = self._read_at - self._began
         self._taken_at = now
         if not self._uses or span_s <= 0:
             return {}
         all_ticks = span_s * TICKS_A_SECOND * machine().cores()
-        busiest = [name for name, ticks in self._ticks.most_common(BY_EACH) if ticks >= CPU_MIN * all_ticks]
-        names = dict.fromkeys([*busiest, *nlargest(BY_EACH, self._memory, key=self._memory.__getitem__)])
-        services = [
-            Usage(name, min(1.0, self._ticks[name] / all_ticks), self._memory[name]) for name in names
-        ]
-        self._ticks = Counter()
-        self._memory = {}
+        top = _top_services(self._top, all_ticks)
+        services = _service_usages(self._services, all_ticks, span_s)
+        self._top = _Totals()
+        self._services = _Totals()
         self._began = self._read_at
-        return {KEY: self._writer.encode(services, span_s, now - self._read_at, wall_ms())}
+        ago_s = now - self._read_at
+        to_ms = wall_ms() - round(1000 * ago_s)
+        self._on_minute(Period(to_ms - round(1000 * span_s), to_ms, services))
+        if not self._records_top:
+            return {}
+        return {KEY: self._writer.encode(top, span_s, ago_s, wall_ms())}
+
+
+def _top_services(totals: _Totals, all_ticks: float) -> list[Usage]:
+    busiest = [name for name, ticks in totals.ticks.most_common(BY_EACH) if ticks >= CPU_MIN * all_ticks]
+    names = dict.fromkeys([*busiest, *nlargest(BY_EACH, totals.memory, key=totals.memory.__getitem__)])
+    return [Usage(name, min(1.0, totals.ticks[name] / all_ticks), totals.memory[name]) for name in names]
+
+
+def _service_usages(totals: _Totals, all_ticks: float, span_s: float) -> dict[str, ServiceUsage]:
+    usages = {}
+    for key, mem_bytes in totals.memory.items():
+        cpu = min(1.0, totals.ticks[key] / all_ticks)
+        usages[key] = ServiceUsage(span_s, cpu, cpu, mem_bytes, mem_bytes)
+    return usages
 
 
 def used_ticks(

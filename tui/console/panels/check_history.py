@@ -6,10 +6,11 @@ from textual.containers import Vertical
 
 from agent.core.lists.checks import ListedCheck
 from agent.views.checks import took_text, uptime_text
+from agent.views.graph import round_top
 from agent.views.spans import Line
 from tui.console.widgets.chart import ChartPanel
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.area_chart import Chart, round_top
+from tui.model.area_chart import Chart
 from tui.model.check_page import period_states
 from tui.model.uptime_bar import uptime_bar
 

@@ -107,6 +107,14 @@ def test_services_of_a_user_do_not_count_as_those_of_the_system(
     row = ServiceRow(name="dbus.service", kind="unit", state="running")
     assert owners.with_usage(row).mem_bytes == 100 * own
     assert owners.service_of(processes[1]) == "dbus.service"
+    assert owners.by_service()["unit:dbus.service"] == [processes[own - 1]]
+
+
+def test_processes_of_an_adopted_container_also_count_for_its_daemon() -> None:
+    process = Process(7, 1, 1, 1, 0.0, 100, 0, 0, None, "a" * 64)
+    adopted = {("container", "shop-1"): "shop", ("unit", "stopped.service"): "stopped"}
+    owners = ProcessOwners(ProcessScan(0.0, {7: process}, {}), {"a" * 64: "shop-1"}, [], adopted)
+    assert owners.by_service() == {"container:shop-1": [process], "daemon:shop": [process]}
 
 
 @pytest.mark.parametrize(

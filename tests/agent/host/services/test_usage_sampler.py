@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+from agent.chain.journal.service_rollup import Period
 from agent.chain.journal.usage_records import KEY
 from agent.host.services.largest_processes import Use
+from agent.host.services.process_table import ProcessScan
 from agent.host.services.usage_sampler import UsageSampler, used_ticks
 
 
@@ -21,13 +23,18 @@ def test_time_of_children_that_ended_counts_once_for_their_parent() -> None:
 
 
 @pytest.mark.real_time
-def test_service_that_worked_is_in_the_next_record_and_only_there() -> None:
-    owners: Any = SimpleNamespace(
-        service_of=lambda process: "mine" if process.pid == os.getpid() else "others"
-    )
+@pytest.mark.parametrize("records_top", [True, False])
+def test_service_that_worked_is_in_the_next_record_and_only_there(records_top: bool) -> None:
+    minutes: list[Period] = []
+
+    def owners(scan: ProcessScan) -> Any:
+        return SimpleNamespace(
+            service_of=lambda process: "mine" if process.pid == os.getpid() else "others",
+            by_service=lambda: {"daemon:mine": [scan.processes[os.getpid()]]},
+        )
 
     async def play() -> tuple[Any, Any]:
-        sampler = UsageSampler(lambda scan: owners)
+        sampler = UsageSampler(owners, minutes.append, records_top=records_top)
         await sampler.sample()
         until = sum(os.times()[:2]) + 0.05
         while sum(os.times()[:2]) < until:
@@ -36,5 +43,10 @@ def test_service_that_worked_is_in_the_next_record_and_only_there() -> None:
         return sampler.take(), sampler.take()
 
     first, second = asyncio.run(play())
+    (minute,) = minutes
+    assert minute.services["daemon:mine"].cpu > 0 and minute.services["daemon:mine"].mem_bytes > 6e6
+    if not records_top:
+        assert first == {}
+        return
     (cpu, memory), *_ = (figures for name, *figures in first[KEY][3] if name == "mine")
     assert cpu > 0 and memory > 100 and second == {}

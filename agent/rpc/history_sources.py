@@ -1,0 +1,116 @@
+"""Sends a request for a node's history to that node, or to the nodes that hold a copy of its journal."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.rendezvous import holders, node_chain
+from agent.chain.verify import Feed
+from agent.context.node_context import NodeContext
+from agent.mesh.federation.fanout import Fanout
+from agent.process.event_log import wall_ms
+from agent.rpc.resolve import NodeResolver
+from discovery.errors import Refused
+from discovery.identity import id_text, node_id
+from discovery.member import Member
+from discovery.rpc import Method, Request, Response
+
+logger = logging.getLogger(__name__)
+
+CALL_TIMEOUT_S = 4.0
+SKEW_MAX_MS = 1_000
+"""A smaller difference to the caller's clock is ignored: it is mostly the time that the request took."""
+REQUEST_ERRORS = ("unknown", "ambiguous", "role")
+"""Codes of refusals that concern the request, so that the caller has to see them."""
+
+
+class HistorySources:
+    """Finds the nodes that can read a node's journal."""
+
+    def __init__(self, context: NodeContext, fanout: Fanout, resolver: NodeResolver) -> None:
+        self._context = context
+        self._fanout = fanout
+        self._resolver = resolver
+
+    def member(self, node: str) -> Member | None:
+        """Returns the member with this id; None for this node, and for a node that is out of view."""
+        try:
+            return self._resolver.by_id(node)
+        except Refused:
+            return None
+
+    async def ask(
+        self,
+        node: str,
+        mesh: str | None,
+        method: Method[Request, Response],
+        request: Request,
+        read_local: Callable[[], Awaitable[Response]],
+    ) -> list[Response]:
+        """Returns the response of `node`, or else those from copies of its journal. Raises Refused if there is none.
+
+        `mesh` is the mesh of a node that is out of view. `read_local` returns this node's own response.
+        """
+        if node == id_text(self._context.id):
+            return [await read_local()]
+        responses: list[Response] = []
+        refusals: list[Refused] = []
+
+        async def ask_members(members: list[Member]) -> None:
+            found = await self._fanout.ask(members, method, request, CALL_TIMEOUT_S, needs=None)
+            responses.extend(response for _, response in found.given)
+            refusals.extend(found.missing.refused.values())
+
+        target = self.member(node)
+        if target is not None and target.present:
+            await ask_members([target])
+            if responses:
+                return responses
+            _raise_request_error(refusals)
+        logger.debug("%s: reading copies of the journal of %s", method.name, node)
+        try:
+            responses.append(await read_local())
+        except Refused as error:
+            refusals.append(error)
+        for members in await self._possible_holders(node, mesh if target is None else target.record.mesh):
+            await ask_members(members)
+            if responses:
+                return responses
+        _raise_request_error(refusals)
+        raise not_held()
+
+    async def _possible_holders(self, node: str, mesh: str | None) -> list[list[Member]]:
+        """Returns members that may hold the node's chain: first those that should hold it now, then the others. The
+        node may have gone before the present holders were chosen."""
+        if mesh and mesh != self._context.mesh:
+            return [await self._fanout.live_nodes(mesh)]
+        live = self._fanout.live_members()
+        likely = holders(node_chain(int(node, 16)), [self._context.id, *(member.id for member in live)])
+        return [[m for m in live if m.id in likely], [m for m in live if m.id not in likely]]
+
+
+def _raise_request_error(refusals: list[Refused]) -> None:
+    for refusal in refusals:
+        if refusal.code in REQUEST_ERRORS:
+            raise refusal
+
+
+def not_held() -> Refused:
+    return Refused("not_held", "no reachable node has its metrics and runs a version that can send them")
+
+
+def copied_feed(store: FeedStore, node: str, holder: str) -> Feed:
+    """Returns the copy of a node's journal in the store of `holder`. Raises Refused `not_held`."""
+    writer = int(node, 16)
+    for feed in store.feeds(node_chain(writer)):
+        if node_id(feed.writer) == writer:
+            return feed
+    raise Refused("not_held", f"{holder} has no stored metrics for {node}")
+
+
+def clock_shift_ms(caller_now_ms: int) -> int:
+    """Returns how far this clock is ahead of the caller's, or 0 for up to SKEW_MAX_MS."""
+    skew_ms = wall_ms() - caller_now_ms
+    return skew_ms if abs(skew_ms) > SKEW_MAX_MS else 0
