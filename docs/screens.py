@@ -87,7 +87,7 @@ def record(recorder: Recorder, history_s: float) -> None:
     terminal.shows("Deadline")
     recorder.capture()
     terminal.keys("Enter")
-    terminal.shows("Demo 3/5")
+    terminal.shows("Demo 3/7")
     terminal.keys("Escape", "2")
     recorder.capture(3500, "map")
 

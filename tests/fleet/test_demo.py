@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from agent.process.build_id import fingerprint
+from agent.process.home import Home
 from discovery.errors import LocalError
 from tests.fleet.terminal import Terminal
 from tests.needs import needs
@@ -210,7 +211,7 @@ def test_showcase_shows_its_incident_spares_the_machine_and_ends_with_its_termin
         return done.stdout + done.stderr
 
     with Terminal([sys.executable, str(ROOT / "demo_fleet.py")], env) as screen:
-        screen.shows("web-1", "edge-2", "10/10 agents started fresh", "sample data", "Demo 1/5")
+        screen.shows("web-1", "edge-2", "10/10 agents started fresh", "sample data", "Demo 1/7")
         screen.shows("Notification received by contact phone", "payments", "checkout")
         assert "services running" in qd("run", "db-1", "--", "uptime")
         assert "not available in the demo" in qd("run", "db-1", "--", str(fakes.folder / "reboot"))
@@ -219,6 +220,35 @@ def test_showcase_shows_its_incident_spares_the_machine_and_ends_with_its_termin
     wait_until(lambda: not any(_runs(each.pid) for each in processes), "the demo's processes to be gone")
     wait_until(lambda: not list(folder.iterdir()), "the home to be gone")
     assert fakes.calls() == []
+
+
+def test_fault_keys_break_and_heal_agents_and_a_killed_demo_leaves_none_frozen(tmp_path: Path) -> None:
+    env = {name: value for name, value in os.environ.items() if not name.startswith("QD_")}
+    # A home that is kept has no janitor, which would end a frozen agent anyway.
+    argv = [sys.executable, str(ROOT / "demo_fleet.py"), "--fleet", SMALL, "--home", str(tmp_path)]
+    with Terminal(argv, env) as screen:
+        screen.shows("alpha.gateway")
+        screen.keys("2", "/", "kind:gateway", "Enter")
+        for key, symptom in (("x", "✕ dead"), ("#", "? unseen"), ("f", "✕ dead")):
+            screen.shows("● alive")
+            screen.keys(key)
+            screen.shows(symptom, "+ heals")
+            screen.keys("+")
+            screen.shows_not(symptom)
+        screen.shows("● alive")
+        screen.keys("f")
+        screen.shows("✕ dead", "lease: broker")
+        screen.keys("t")
+        screen.shows("kill and restart it")
+        screen.keys("Enter")
+        screen.shows("● alive")
+        screen.keys("Escape", "/", "!kind:console", "Enter", "*", "f")
+        screen.shows("frozen, alpha.")
+        pane = psutil.Process(screen.pid)
+        started = [pane, *pane.children(recursive=True)]
+        agents = [entry.pid for entry in Home.open(tmp_path).running()]
+        next(each for each in started if each.cmdline() == argv).kill()
+        wait_until(lambda: not any(map(_runs, agents)), "the frozen agents to be gone")
 
 
 def test_demo_without_terminal_and_headless_is_usage(tmp_path: Path) -> None:

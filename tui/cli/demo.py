@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.console.options import ConsoleOptions
     from tui.demo.demo_fleet import Fleet
+    from tui.demo.faults import Faults
     from tui.demo.proof import Finding
     from tui.demo.tour import Tour
 
@@ -109,7 +110,7 @@ def command(
                 return ended.status
             if check:
                 return await _check(fleet, ended, as_json)
-            async with _activity(fleet, is_showcase) as tour:
+            async with _faults(fleet) as faults, _activity(fleet, is_showcase, faults) as tour:
                 if headless:
                     return await _stay(fleet, ended, as_json, for_s)
                 return await _console(fleet, ended, for_s, tour)
@@ -128,13 +129,28 @@ def _progress(line: str) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _activity(fleet: Fleet, is_showcase: bool) -> AsyncIterator[Tour]:
+async def _faults(fleet: Fleet) -> AsyncIterator[Faults]:
+    """Yields the faults that a visitor can cause, and heals them after the block, so that all agents can leave."""
+    from tui.demo.faults import Faults
+    from tui.demo.network_cuts import CutFilter
+
+    console_filter = CutFilter(fleet.home, fleet.console_mesh)
+    console_filter.install()
+    faults = Faults(fleet.home, console_filter)
+    try:
+        yield faults
+    finally:
+        faults.clear()
+
+
+@contextlib.asynccontextmanager
+async def _activity(fleet: Fleet, is_showcase: bool, faults: Faults) -> AsyncIterator[Tour]:
     """Runs the showcase's services and incidents during the block. Yields the tour, which receives their notifications."""
     from tui.demo.activity import DemoActivity
     from tui.demo.tour import STEPS, Tour
     from tui.keys.signers import find_signer
 
-    tour = Tour(fleet.build, len(fleet.nodes), STEPS if is_showcase else ())
+    tour = Tour(fleet.build, len(fleet.nodes), STEPS if is_showcase else (), faults)
     if not is_showcase:
         yield tour
         return
@@ -246,7 +262,7 @@ async def _console(fleet: Fleet, ended: Ending, for_s: float | None, tour: Tour)
     os.environ |= {"QD_BIND": "127.0.0.1", "QD_NO_MDNS": "1", "QD_MACHINE": SIMULATED}
     scope = Scope(fleet.home, None, None, None, False, {"attach": None, "read_only": False})
     node = next((each for each in fleet.nodes if each.kind == "console" and each.entry), None)
-    own = None if node else ConsoleNode(fleet.home, fleet.plan[0][0])
+    own = None if node else ConsoleNode(fleet.home, fleet.console_mesh)
 
     async def connect() -> Client:
         """Returns a client of the console node, or of another node if the console node has exited."""

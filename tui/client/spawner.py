@@ -206,7 +206,9 @@ def _register_ready(started: StartedNode, entry: RunEntry, hello: Hello) -> Read
     }
 
 
-async def restart_hanging(home: Home, entry: RunEntry, timeout_s: float = RESTART_TIMEOUT_S) -> ReadyNode:
+async def restart_hanging(
+    home: Home, entry: RunEntry, timeout_s: float = RESTART_TIMEOUT_S, *, ends_with_caller: bool = False
+) -> ReadyNode:
     """Kills and restarts a hung node, waits until it responds, and returns its `name`, `id`, `mesh`, `kind`, `pid`,
     `addr` and `log`.
 
@@ -224,7 +226,9 @@ async def restart_hanging(home: Home, entry: RunEntry, timeout_s: float = RESTAR
     registered = next((node for node in registry.entries() if node.id == entry.id), None)
     logger.debug("node %s: restarting its hung process %d", entry.name, entry.pid)
     # `process` is None if a service manager restarts the node.
-    process = await asyncio.to_thread(end_and_start, entry, log)
+    process = await asyncio.to_thread(end_and_start, entry, log, goodbye_pipe=ends_with_caller)
+    if process is not None and ends_with_caller:
+        threading.Thread(target=process.wait, daemon=True).start()  # keeps the pipe open, and reaps the node
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         if process is not None and process.poll() is not None:
@@ -291,7 +295,7 @@ class Spawner:
             raise LocalError(
                 f"{entry.name}: process {entry.pid} still responds; try again when it has exited"
             )
-        return await restart_hanging(self.home, entry)
+        return await restart_hanging(self.home, entry, ends_with_caller=self.ends_with_caller)
 
     def slot(self, row: NodeRow) -> NodeSlot | None:
         """Returns the slot (mesh, kind and state folder) from which a dead local node can be restarted, or None if

@@ -89,6 +89,7 @@ class QuarterdeckApp(ThemedApp, inherit_bindings=False):
         self._guide: GuideController | None = None
         if self.options.guide is not None:
             self._guide = GuideController(self.ctx, self.navigator, self.options.guide)
+            self.actions.added_handlers |= self._guide.register_actions()
         self._pending_change: FleetChange | None = None
         self._paint_timer: asyncio.TimerHandle | None = None
         self._session_task: asyncio.Task[None] | None = None

@@ -57,6 +57,8 @@ class GlobalActions:
         self.specs = SpecEditor(ctx, navigator, overlays, self._suspend)
         self.command_line = CommandLine(ctx, navigator)
         self.custom = CustomCommands(ctx, navigator, self._suspend)
+        self.added_handlers = dict(self.custom.handlers)
+        """Handlers of the actions that the configuration or a guide adds to the keymap, by id."""
         self.search = GlobalSearch(ctx, navigator)
         self.unconfirmed = UnconfirmedPoll(ctx)
 
@@ -84,8 +86,8 @@ class GlobalActions:
 
     def find_handler(self, action: Action) -> Callable[[], None] | None:
         """Returns the action's `do_ID` method. A method of the current view overrides the global one."""
-        if action.id in self.custom.handlers:
-            return self.custom.handlers[action.id]
+        if action.id in self.added_handlers:
+            return self.added_handlers[action.id]
         if action.id in SETUP_VERBS:
             return partial(self._run_setup, action.id)
         name = f"do_{action.id}"

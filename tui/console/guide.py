@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
+
+from agent.views.node_row import NodeRow
+from tui.console.keymap import Action
 
 
 @dataclass(frozen=True)
@@ -33,6 +37,24 @@ class GuideState:
     notes: tuple[str, ...]
     """Facts about the data on screen, the most important first."""
     notice: Notice | None
+    warning: Hint | None = None
+    """Replaces `verified` and `notes` while it lasts."""
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The marked nodes or the selected one, and the id of the node that the console is connected to."""
+
+    nodes: Sequence[NodeRow]
+    connected_id: str
+
+
+@dataclass(frozen=True)
+class GuideAction:
+    """An action that only a console with this guide has. `run` returns a status message, or raises LocalError."""
+
+    action: Action
+    run: Callable[[Selection], str]
 
 
 class Guide(Protocol):
@@ -40,8 +62,10 @@ class Guide(Protocol):
 
     def state(self) -> GuideState: ...
 
+    def actions(self) -> Sequence[GuideAction]: ...
+
     def record(self, achievement: str) -> None:
-        """Takes the name of a view that is shown, or the verb of an operation that has succeeded."""
+        """Takes the name of a view that is shown, or of an operation or guide action that has succeeded."""
 
     def dismiss(self) -> bool:
         """Closes the notice. Returns False if none is shown."""

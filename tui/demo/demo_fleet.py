@@ -40,6 +40,7 @@ from discovery.error_log import log_and_continue
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.identity import check_kind, check_mesh
 from discovery.wording import counted
+from tui.demo.network_cuts import cuts_file
 from tui.demo.sample_hosts import HOSTS, OPERATOR
 
 if TYPE_CHECKING:
@@ -198,6 +199,11 @@ class Fleet:
         fleet.slots = [NodeSlot(host.mesh, host.kind, host.name, host.name) for host in HOSTS]
         return fleet
 
+    @property
+    def console_mesh(self) -> str:
+        """Returns the mesh that the console joins: that of the first console node, or else the first one."""
+        return next((node.mesh for node in self.nodes if node.kind == "console"), self.plan[0][0])
+
     async def boot(self, preload: Sequence[str] = ()) -> None:
         """Starts every node and returns when all nodes of each mesh see each other. StaleFleet if one runs old code.
 
@@ -210,6 +216,7 @@ class Fleet:
             self._nursery = nursery(self.home, SHOWCASE_MODULES if self.slots else AGENT_MODULES)
         for mesh, _ in self.plan:
             create_mesh(self.home, mesh, OPERATOR if self.slots else "")
+        cuts_file(self.home).unlink(missing_ok=True)  # a demo that was killed may have left cuts
         self._seat()
         meshes = "1 mesh" if len(self.plan) == 1 else f"{len(self.plan)} meshes"
         self.tell(f"booting {counted(len(self.nodes), 'node')} in {meshes} under {self.home.root}")

@@ -8,6 +8,7 @@ services and the sample shell, and neither of those can start a program.
 from __future__ import annotations
 
 import atexit
+import ctypes
 import errno
 import logging
 import os
@@ -36,9 +37,11 @@ from agent.process.program import Program
 from discovery.host_facts import HostFacts
 from discovery.member import Vitals
 from tui.demo import sample_service
+from tui.demo.network_cuts import CutFilter
 from tui.demo.node_usage import NodeUsage
 from tui.demo.sample_hosts import CPU_ALLOWANCE, FILES, FOLDERS, HostState
 from tui.demo.sample_shell import PATCH_STEP, shell_argv
+from tui.deploy.ssh_process import PR_SET_PDEATHSIG
 
 logger = logging.getLogger(__name__)
 
@@ -216,6 +219,9 @@ def simulate(settings: Settings, home: Home) -> Settings:
     state.node_folder.mkdir(mode=0o700, exist_ok=True)
     install_machine(SimulatedMachine(state))
     sys.addaudithook(refuse_host_access)
+    CutFilter(home, settings.mesh).install()
+    # If the demo is killed, the kernel continues a frozen agent, which then finds its pipe closed and leaves.
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)
     # The allowances are only scales. A slow machine that exceeds them must not degrade the nodes.
     return replace(
         settings, reboot_command=tuple(REBOOT), update_command=(), cpu_budget=100.0, mem_budget=100.0

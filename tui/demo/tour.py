@@ -6,7 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from tui.console.guide import GuideState, Hint, Notice
+from tui.console.guide import GuideAction, GuideState, Hint, Notice
+from tui.demo.faults import Faults
 from tui.demo.sample_hosts import CPU_ALLOWANCE
 
 NOTICE_S = 30.0
@@ -26,19 +27,30 @@ STEPS = (
     Step("drain", "In Fleet ({view_fleet}), select web-2 and press {op_drain} to drain its services"),
     Step("update", "Press {op_update} to update web-2: its agent restarts in place"),
     Step("resume", "Press {op_resume} to resume web-2 once it is back: it takes work again"),
+    Step("freeze", "On the Map ({view_map}), select gateway and press {freeze} to freeze its agent"),
+    Step("heal", "Watch it die and its lease move to another node, then press {heal} to heal"),
     Step("kill", "Select edge-2 and press {op_kill}: a signed kill crosses to another mesh"),
 )
-LAST_HINT = Hint("Demo", "Try {run} uptime, {patch} patch or {reboot} reboot: none affects your machine")
+LAST_HINT = Hint(
+    "Demo",
+    "Safe to try: {freeze} freeze, {cut_node} cut off, {cut_mesh} cut mesh, {run} uptime, {patch} patch, {reboot} reboot",
+)
 
 
 class Tour:
     """The `Guide` of the demo. `build` is the build that all `nodes` had at the freshness check."""
 
     def __init__(
-        self, build: str, nodes: int, steps: Sequence[Step], clock: Callable[[], float] = time.monotonic
+        self,
+        build: str,
+        nodes: int,
+        steps: Sequence[Step],
+        faults: Faults,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._verified = f"{nodes}/{nodes} agents started fresh ({build[:7]})"
         self._steps = steps
+        self._faults = faults
         self._clock = clock
         self._achieved: set[str] = set()
         self._notice: Notice | None = None
@@ -46,7 +58,14 @@ class Tour:
 
     def state(self) -> GuideState:
         notice = self._notice if self._clock() < self._notice_until else None
-        return GuideState(self._hint(), self._verified, NOTES, notice)
+        return GuideState(self._hint(), self._verified, NOTES, notice, self._warning())
+
+    def actions(self) -> Sequence[GuideAction]:
+        return self._faults.actions()
+
+    def _warning(self) -> Hint | None:
+        faults = self._faults.describe()
+        return Hint("Faults", "{heal} heals: " + faults) if faults else None
 
     def _hint(self) -> Hint:
         for number, step in enumerate(self._steps, 1):

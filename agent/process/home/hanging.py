@@ -68,11 +68,13 @@ def hanging_text(entry: RunEntry) -> str:
     return f"{entry.name}: its process {entry.pid} is running but doesn't respond; {remedy}"
 
 
-def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:
+def end_and_start(
+    entry: RunEntry, log: Path, *, goodbye_pipe: bool = False
+) -> subprocess.Popen[bytes] | None:
     """Ends the process of a node that hangs, and starts the same command again. Its programs keep running meanwhile.
 
     Returns None where a service manager starts the agent again. LocalError if the process can't be ended, or
-    belongs to a console.
+    belongs to a console. With `goodbye_pipe`, a node that had such a pipe gets a new one, and ends with the caller.
     """
     import psutil  # late: slow to import, and needed only when an agent hangs
 
@@ -102,12 +104,16 @@ def end_and_start(entry: RunEntry, log: Path) -> subprocess.Popen[bytes] | None:
         raise LocalError(f"{entry.name}: process {entry.pid} has exited; try again") from error
     if managed:
         return None
-    words = [word for word in words if word != "--stdin-goodbye"]
+    if words[-2:] == ["", ""]:  # the nursery pads the command line of a forked agent with empty arguments
+        while not words[-1]:
+            words.pop()
+    if not goodbye_pipe:
+        words = [word for word in words if word != "--stdin-goodbye"]
     try:
         with open_log(log) as out:
             return subprocess.Popen(
                 words,
-                stdin=subprocess.DEVNULL,
+                stdin=subprocess.PIPE if goodbye_pipe else subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=out,
                 env=env,

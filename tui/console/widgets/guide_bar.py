@@ -9,7 +9,7 @@ from textual.containers import VerticalGroup
 
 from agent.core.safe_text import clean
 from agent.views.spans import Line, line_width
-from tui.console.guide import GuideState, Notice
+from tui.console.guide import GuideState, Hint, Notice
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.titled_panel import LinesPanel
 from tui.model.line_layout import clip
@@ -20,18 +20,26 @@ BORDER_ROWS = 2
 
 
 def guide_lines(state: GuideState, key_of: Callable[[str], str], cells: int) -> list[Line]:
-    """Returns the hint, and a line with as many facts as fit."""
-    hint: Line = [(f" {state.hint.label} ", "tab")]
-    for text, action, _, _ in Formatter().parse(f" {state.hint.text}"):
-        hint.append((text, "text"))
-        if action:
-            hint.append((key_of(action), "key"))
+    """Returns the hint, and a line with the warning or as many facts as fit."""
+    hint = _hint_line(state.hint, "tab", key_of)
+    if state.warning is not None:
+        warning = _hint_line(state.warning, "warn+bold", key_of)
+        return [clip(hint, cells), clip(warning, cells)]
     facts: Line = [(f" ✓ {state.verified}", "ok")]
     for index, note in enumerate(state.notes):
         longer: Line = [*facts, (f" · {note}", "soft")]
         if index == 0 or line_width(longer) <= cells:
             facts = longer
     return [clip(hint, cells), clip(facts, cells)]
+
+
+def _hint_line(hint: Hint, label_role: str, key_of: Callable[[str], str]) -> Line:
+    line: Line = [(f" {hint.label} ", label_role)]
+    for text, action, _, _ in Formatter().parse(f" {hint.text}"):
+        line.append((text, "text"))
+        if action:
+            line.append((key_of(action), "key"))
+    return line
 
 
 class GuideBar(VerticalGroup):
