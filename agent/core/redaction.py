@@ -95,7 +95,11 @@ def node_page(page: NodePage) -> NodePage:
         shown = CHANGES.for_role(_maps(changes), "observe")
         page["changes"] = [row for row in shown if decode_row(ListedChange, row).text]
     if isinstance(last := page.get("last_seen"), dict):
-        page["last_seen"] = {**last, "processes": None, "commands": None, "lines": None}
+        # Other meshes can read the page too, and need `operate` to list a host's services.
+        page["last_seen"] = {**last, "processes": None, "commands": None, "lines": None, "services": None}
+        reported = last.get("failures")
+        if isinstance(reported, list):
+            page["last_seen"]["failures"] = FAILURES.for_role(_maps(reported), "observe")
     return page
 
 

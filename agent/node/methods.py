@@ -247,6 +247,7 @@ class NodeMethods:
             past_loads=PastLoads(context, swim, chains, name_of),
             chains=chains,
             host_failures=workload.host_failures,
+            last_copies=workload.last_copies,
             changes=self._related_changes.own_soon,
         )
         self._spec_methods = SpecMethods(context, chains)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -125,26 +125,24 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
 
     kernel = KernelLog(Path(os.devnull)) if machine().is_isolated else KernelLog()
     disks, folders = _make_disks(context, swim, engine, kernel, stack)
+    failed_services = FailedServices(
+        host_services,
+        is_reporter=partial(_reports_host, swim, context.settings.kind),
+        on_change=engine.set_failed_services,
+    )
+    host_failures = HostFailures(context, engine, host_services, failed_services, kernel)
     host_reporter = HostReporter(
         host_services,
         kernel,
         disks,
-        last_copies.put,
+        failed_services,
+        host_failures,
+        last_copies,
         has_neighbours=lambda: bool(swim.present),
         on_kernel_error=report_kernel_error,
         figures_only=not gives_logs,
     )
     stack.add(host_reporter)
-
-    def set_failed_services(names: Sequence[tuple[str, str]]) -> None:
-        engine.set_failed_services(names)
-        host_reporter.set_failed_services(names)
-
-    failed_services = FailedServices(
-        host_services,
-        is_reporter=partial(_reports_host, swim, context.settings.kind),
-        on_change=set_failed_services,
-    )
     access = make_access(context, gossip, network, chains, fanout)
     node_handlers = NodeHandlers(
         context,
@@ -206,7 +204,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         assignments,
         host_services,
         failed_services,
-        HostFailures(context, engine, host_services, failed_services, kernel),
+        host_failures,
         ops,
         data,
         last_copies,

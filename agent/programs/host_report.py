@@ -8,29 +8,39 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from agent.core.api.node_page import DiskUse, ReportedLine
 from agent.core.host_figures import shown_disk
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.list_spec import Row
+from agent.core.rights import OBSERVE, OPERATE
 from agent.host.disks.disk_watch import DiskWatch
 from agent.host.kernel_log import KernelLog
 from agent.host.log_query import LogQuery
+from agent.host.services.failed_services import FailedServices, ServiceFailure
 from agent.host.services.host_services import HostServices
 from agent.host.services.largest_processes import LargestProcesses
-from agent.host.services.service import FoundService
+from agent.host.services.service import FoundService, sort_services
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
+from agent.programs.copies.last_copies import Copy, LastCopies
+from agent.programs.host_failures import HostFailures
 from discovery.errors import QuarterdeckError
 from discovery.member import Vitals
+
+logger = logging.getLogger(__name__)
 
 PART = "last_seen"
 """Name of the report among the copies that neighbours keep."""
 PADDED_BYTES = 2048
-"""Size up to which a report is filled with spaces, so that its file keeps its size and is overwritten in place."""
+"""A report is padded to a multiple of this size, so that its file keeps its size and is overwritten in place."""
 INTERVAL_S = 60.0
 TROUBLE_AFTER_S = 5.0
 """Minimum time between two reports when something else turns bad."""
@@ -40,11 +50,26 @@ MEMORY_TIGHT, DISK_TIGHT = 900, 950
 """Permille from which memory or a disk counts as nearly full."""
 DISKS_MAX = 6
 SERVICES_MAX, LINES_A_SERVICE = 5, 8
+LISTED_SERVICES_MAX = 500
+FAILURES_MAX = 12
 LINE_MAX_CHARS = 240
 LOG_TIMEOUT_S = 3.0
 PROCESSES_EVERY_S = 300.0
 LOAD_CHANGE = 100
 """Change of the host's memory or processor load, in permille, after which the largest processes may be others."""
+
+
+class ReportedService(msgspec.Struct, frozen=True, array_like=True):
+    kind: str
+    name: str
+    state: str
+
+
+class ReportedFailure(msgspec.Struct, frozen=True, array_like=True):
+    at_ms: int
+    source: str | None
+    target: str | None
+    reason: str | None
 
 
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +87,35 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     """Largest processes, as in `qd top`."""
     lines: list[ReportedLine] = []
     """Last lines of failed services and errors of the kernel, oldest first."""
+    services: list[ReportedService] | None = None
+    """Units and containers that aren't stopped, problems first. None if unknown, as before 0.7.0."""
+    failures: list[ReportedFailure] | None = None
+    """The newest failures of the host, oldest first. Those of the agent and its daemons are in the node's chain."""
+
+    def service_rows(self, node_fields: Mapping[str, str]) -> list[Row] | None:
+        if self.services is None:
+            return None
+        return [{**node_fields, **msgspec.structs.asdict(service)} for service in self.services]
+
+    def failure_rows(self, node_fields: Mapping[str, str], report_age_ms: int) -> list[Row] | None:
+        if self.failures is None:
+            return None
+        now_ms = self.at_ms + report_age_ms  # by the clock of the dead host, which dated the failures
+        return [
+            FAILURES.complete(
+                {**node_fields, **msgspec.structs.asdict(failure), "age_ms": max(0, now_ms - failure.at_ms)}
+            )
+            for failure in self.failures
+        ]
+
+
+def decode_report(copy: Copy) -> HostReport | None:
+    """Returns the report in a neighbour's copy; None if a crash has damaged the copy."""
+    try:
+        return msgspec.json.decode(copy.data, type=HostReport)
+    except msgspec.DecodeError as error:
+        logger.debug("ignoring a damaged report on %s: %s", copy.kept_by, error)
+        return None
 
 
 def is_due(now: float, sent_at: float, trouble: frozenset[str], reported: frozenset[str]) -> bool:
@@ -79,22 +133,26 @@ def may_have_grown(now: Vitals, before: Vitals) -> bool:
 
 
 class HostReporter:
-    """Sends the reports of one host through `put(part, data)`, as long as `has_neighbours()`. With `figures_only` they have
-    no processes and no lines."""
+    """Sends the reports of one host to the neighbours that keep its copies. With `figures_only` they have
+    no processes, services or lines."""
 
     def __init__(
         self,
         host_services: HostServices,
         kernel: KernelLog,
         disks: DiskWatch,
-        put: Callable[[str, bytes], Awaitable[None]],
+        failed_services: FailedServices,
+        host_failures: HostFailures,
+        copies: LastCopies,
         has_neighbours: Callable[[], bool],
         on_kernel_error: Callable[[str], object],
         figures_only: bool = False,
     ) -> None:
         self._figures_only = figures_only
         self._host_services = host_services
-        self._put = put
+        self._failed_services = failed_services
+        self._host_failures = host_failures
+        self._copies = copies
         self._has_neighbours = has_neighbours
         self._on_kernel_error = on_kernel_error
         self._began_ms = wall_ms()
@@ -111,10 +169,10 @@ class HostReporter:
         self._reported = frozenset[str]()
         self._sent_at = float("-inf")
         self._tasks = Tasks("reports")
+        failed_services.polled.subscribe(self._note_failed_services)
 
-    def set_failed_services(self, names: Sequence[tuple[str, str]]) -> None:
-        """Takes kind and name of each failed service of this host."""
-        self._failed = tuple(names)
+    def _note_failed_services(self, failures: Sequence[ServiceFailure]) -> None:
+        self._failed = tuple((failure["source"], failure["target"]) for failure in failures)
 
     def take_vitals(self, vitals: Vitals) -> None:
         """Takes a sample of the host's load, and sends a report if it is time."""
@@ -158,9 +216,34 @@ class HostReporter:
             lines=[]
             if self._figures_only
             else sorted([*self._service_lines, *kernel], key=lambda line: line["at_ms"] or 0),
+            services=await self._services(),
+            failures=await self._failures(),
             **{key: None if value is None else value / 1000 for key, value in shares.items()},
         )
-        await self._put(PART, msgspec.json.encode(report).ljust(PADDED_BYTES))
+        encoded = msgspec.json.encode(report)
+        await self._copies.put(PART, encoded.ljust(math.ceil(len(encoded) / PADDED_BYTES) * PADDED_BYTES))
+
+    async def _services(self) -> list[ReportedService] | None:
+        if self._figures_only or not self._failed_services.is_reporter():
+            return None
+        failed = await self._failed_services.services()
+        active = await self._host_services.active()
+        if active is None:
+            logger.debug("the report lacks the services: systemd didn't respond")
+            return None
+        # The failed rows win: systemd calls an expected service that has exited only "stopped".
+        by_name = {(row.kind, row.name): row for row in (*active, *failed.rows)}
+        services = sort_services(by_name.values())[:LISTED_SERVICES_MAX]
+        return [ReportedService(row.kind, row.name, row.state) for row in services]
+
+    async def _failures(self) -> list[ReportedFailure]:
+        rows = await self._host_failures.rows(brief=True, recovered=True)
+        allowed = FAILURES.for_role([dict(row) for row in rows], OBSERVE if self._figures_only else OPERATE)
+        newest = sorted(FAILURES.typed_rows(allowed), key=lambda row: row.at_ms)[-FAILURES_MAX:]
+        return [
+            ReportedFailure(row.at_ms, row.source, row.target, row.reason and row.reason[:LINE_MAX_CHARS])
+            for row in newest
+        ]
 
     async def _largest_processes(self, vitals: Vitals) -> list[dict[str, Any]]:
         """Returns the largest processes. On a calm host they are read every few minutes, because that means to read each

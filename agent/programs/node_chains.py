@@ -426,18 +426,21 @@ class NodeChains:
         missed = [name for other, name in others.items() if other not in having]
         return {"reached": sorted([me.name, *reached]), "missed": sorted(missed)}
 
-    def failures_of_dead(self) -> list[Row]:
-        """Returns the recent failures of dead nodes, as far as their chains are held here."""
+    def dead_nodes(self) -> dict[int, str]:
+        """Returns the names of the nodes that have died recently, by id."""
         now = time.monotonic()
-        dead = {
+        return {
             member.id: member.record.name for member in self._swim.members.values() if not member.present
         } | {
             gone: stone.name
             for gone, stone in self._swim.tombstones.items()
             if stone.evidence is not Evidence.LEFT and now - stone.at < DEAD_NODE_TTL_S
         }
+
+    def failures_of_dead(self) -> list[Row]:
+        """Returns the recent failures of dead nodes, as far as their chains are held here."""
         rows: list[Row] = []
-        for gone, name in dead.items():
+        for gone, name in self.dead_nodes().items():
             box = self.replicas.local_postmortem(gone)
             for failure in box.failures if box is not None else ():
                 row = {

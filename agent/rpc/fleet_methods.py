@@ -21,7 +21,9 @@ from agent.core.rights import role_of
 from agent.host.changes.hint import likely_cause
 from agent.mesh.federation.fanout import Fanout, checked_rows, node_fields, rows_of
 from agent.mesh.network.call_params import chunked
+from agent.programs.copies.last_copies import LastCopies
 from agent.programs.host_failures import HostFailures
+from agent.programs.host_report import PART, decode_report
 from agent.programs.node_chains import NodeChains
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import PastLoads
@@ -49,6 +51,7 @@ class FleetMethods:
         past_loads: PastLoads,
         chains: NodeChains,
         host_failures: HostFailures,
+        last_copies: LastCopies,
         changes: Callable[[], Awaitable[list[Row]]],
     ) -> None:
         self._context = context
@@ -59,6 +62,7 @@ class FleetMethods:
         self._past_loads = past_loads
         self._chains = chains
         self._host_failures = host_failures
+        self._last_copies = last_copies
         self._changes = changes
 
     async def own_daemons(self, query: Query) -> Report[Mapping[str, object]]:
@@ -72,7 +76,9 @@ class FleetMethods:
     async def own_failures(self, query: Query) -> Report[Row]:
         """Returns this node's last failures. With `all`, `dead` lists those of dead nodes whose chains it holds."""
         rows = await self._failures(query)
-        more = OwnExtras(dead=self._dead_failures()) if query.all else OwnExtras()
+        more = (
+            OwnExtras(dead=self._dead_failures(with_reported=query.recovered)) if query.all else OwnExtras()
+        )
         return Report(rows, more=more, unread=self._host_failures.unread())
 
     async def _failures(self, query: Query) -> list[Row]:
@@ -88,8 +94,21 @@ class FleetMethods:
         """Returns the failures of dead nodes. Only agents of 0.1.0 call this."""
         return {"rows": FAILURES.for_role(self._dead_failures(), role_of(link.login))}
 
-    def _dead_failures(self) -> list[Row]:
-        return self._chains.failures_of_dead()[-ROWS_PER_NODE:]
+    def _dead_failures(self, *, with_reported: bool = False) -> list[Row]:
+        """Returns the failures in the chains of dead nodes. `with_reported` adds those in their hosts' last reports."""
+        rows = self._chains.failures_of_dead()
+        if with_reported:
+            for node, name in self._chains.dead_nodes().items():
+                rows += self._reported_failures(node, name)
+        return rows[-ROWS_PER_NODE:]
+
+    def _reported_failures(self, node: int, name: str) -> list[Row]:
+        copy = self._last_copies.find_here(node, PART)
+        report = None if copy is None else decode_report(copy)
+        if copy is None or report is None:
+            return []
+        who = {"node": name, "node_id": id_text(node), "mesh": self._context.mesh}
+        return report.failure_rows(who, copy.age_ms) or []
 
     async def daemons(self, query: Query) -> Listing:
         """Returns every live node's daemons. With `all` also wanted daemons that run nowhere, and those of dead nodes, as

@@ -17,6 +17,7 @@ from agent.context.node_context import NodeContext
 from agent.core.api.engine_snapshot import RecentFailure, ReplicaStatus
 from agent.core.api.node_page import LastSeen, NodePage
 from agent.core.api.nodes import NodeInfo
+from agent.core.lists.failures import FAILURES
 from agent.core.rights import OBSERVE
 from agent.core.self_test_result import last_self_test
 from agent.process.event import Event, blank_event
@@ -25,7 +26,7 @@ from agent.process.installation import running_code
 from agent.process.system.interpreter import running_python
 from agent.programs.copies.last_copies import LastCopies
 from agent.programs.copies.member_fitness import is_draining
-from agent.programs.host_report import PART, HostReport
+from agent.programs.host_report import PART, decode_report
 from agent.programs.node_chains import NodeChains
 from agent.rpc.local_node import LocalNode
 from agent.rpc.node_table import NodeTable
@@ -159,7 +160,9 @@ class NodePages:
             page["age_ms"] = latest["age_ms"]
         seen = await last_seen(self._last_copies, member.id, node_fields, post_mortem)
         if member.record.max_role == OBSERVE:  # its last report may be older than the setting
-            seen |= {"processes": None, "lines": None}
+            seen |= {"processes": None, "lines": None, "services": None}
+            if seen["failures"]:
+                seen["failures"] = FAILURES.for_role(seen["failures"], OBSERVE)
         if post_mortem or seen["age_ms"] is not None:
             page["last_seen"] = seen
         return page
@@ -222,12 +225,11 @@ async def last_seen(
         "disks": [],
         "processes": [],
         "lines": [],
+        "services": None,
+        "failures": None,
     }
     if (copy := await copies.find(node, PART)) is not None:
-        try:
-            report = msgspec.json.decode(copy.data, type=HostReport)
-        except msgspec.DecodeError:  # a copy that was cut off by a crash
-            report = None
+        report = decode_report(copy)
         if report is not None:
             found = {
                 "age_ms": copy.age_ms,
@@ -238,6 +240,8 @@ async def last_seen(
                 "disks": report.disks,
                 "processes": [{**row, **node_fields} for row in report.processes],
                 "lines": report.lines,
+                "services": report.service_rows(node_fields),
+                "failures": report.failure_rows(node_fields, copy.age_ms),
             }
     found["commands"] = post_mortem["commands"] if post_mortem else []
     return found

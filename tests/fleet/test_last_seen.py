@@ -28,6 +28,7 @@ def test_page_of_a_dead_node_shows_its_last_report_after_a_restart_and_without_i
         assert seen["mem"] > 0 and seen["load"] >= 0 and seen["age_ms"] >= 0 and seen["lines"] is not None
         assert {"pid", "command", "mem_bytes", "node"} <= seen["processes"][0].keys()
         assert seen["commands"] == []
+        assert seen["failures"] is not None
 
     check_page()
     b.stop()

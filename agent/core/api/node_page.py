@@ -74,6 +74,10 @@ class LastSeen(TypedDict, total=False):
     """Rows of the list `processes`."""
     lines: list[ReportedLine] | None
     commands: list[LastCommand] | None
+    services: ListRows | None
+    """Units and containers, as rows of the list `services`. None if the host didn't report them, as before 0.7.0."""
+    failures: ListRows | None
+    """The host's rows of the list `failures`, without those in the page's `recent_failures`. None before 0.7.0."""
 
 
 class NodePage(TypedDict):

@@ -181,6 +181,10 @@ class Containers:
         self.exit_causes.retain(self.names.keys())
         return Report([each.row for each in rows.values()], unread=self.unread())
 
+    def last_rows(self) -> list[Service]:
+        """Returns the containers as they were last listed, without a request to an engine."""
+        return [each.row for reading in self._engines.values() for each in reading.value]
+
     async def _poll_engines(self, wait_s: float) -> None:
         """Discovers the running engines, then refreshes the container list of every engine seen so far."""
         with self._search.attempt():

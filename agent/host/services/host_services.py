@@ -194,6 +194,19 @@ class HostServices:
         rows = self._rows([*units.rows, *containers.rows])
         return Report(rows, unread=[*units.unread, *containers.unread])
 
+    async def active(self) -> list[Service] | None:
+        """Returns the units and containers that aren't stopped; None if systemd doesn't respond.
+
+        Containers are those of the last poll, because a request would start Podman's service."""
+        units = await self._users.states(self._units.states())
+        if not units.rows and not all(each.is_absent for each in units.unread):
+            return None
+        return [
+            row
+            for row in (*units.rows, *self._containers.last_rows())
+            if row.state != "stopped" and self.daemon_of(FoundService(row.kind, row.name)) is None
+        ]
+
     def _rows(self, services: Iterable[Service]) -> list[Row]:
         rows = [
             {**self._node_fields, **msgspec.to_builtins(row), "ports": [*row.ports, *self.ports.of(row.name)]}

@@ -24,7 +24,7 @@ KEPT_S = 7 * 24 * 3600.0
 FREE_MIN_BYTES = 256 << 20
 """Free space below which nothing is kept for others."""
 CHECK_AFTER_S = 600.0
-BLOCK_BYTES = 4096
+IN_PLACE_MAX_BYTES = 16 * 1024
 _PART = re.compile(r"[a-z_]{1,32}(/[A-Za-z0-9][A-Za-z0-9._@-]{0,127})?")
 
 
@@ -36,7 +36,7 @@ def _newest(path: Path) -> bytes:
 
 def _replace(path: Path, data: bytes) -> None:
     """Overwrites a small file that keeps its size. A new file would cost the disk six blocks more, each minute."""
-    if len(data) <= BLOCK_BYTES and path.exists() and path.stat().st_size == len(data):
+    if len(data) <= IN_PLACE_MAX_BYTES and path.exists() and path.stat().st_size == len(data):
         with path.open("r+b") as file:
             file.write(data)
     else:

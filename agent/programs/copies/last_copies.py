@@ -96,15 +96,22 @@ class LastCopies:
         """Deletes the copies that are too old, also when no node sends any more. OSError."""
         await write_in_order(self._files.delete_old)
 
+    def find_here(self, node: int, part: str) -> Copy | None:
+        """Returns the copy of a part that this node keeps, if any."""
+        kept = self._files.read(node, part)
+        if kept is None:
+            return None
+        data, age_ms = kept
+        return Copy(data, self._swim.local.record.name, age_ms)
+
     async def find(self, node: int, part: str) -> Copy | None:
         """Returns the newest copy of a part, or None if nobody has one. The nodes that most likely have one are asked first,
         and in a large mesh only those."""
         live = copy_keepers(self._swim.members)
         likely = rendezvous.holders(node_chain(node), live, ASKED_MAX)
         members = [live[other] for other in likely]
-        found = []
-        if (own := self._files.read(node, part)) is not None:
-            found.append(Copy(own[0], self._swim.local.record.name, own[1]))
+        own = self.find_here(node, part)
+        found = [] if own is None else [own]
         for at in range(0, len(members), ASKED_AT_ONCE):
             answers = await asyncio.gather(
                 *(self._ask(member, node, part) for member in members[at : at + ASKED_AT_ONCE])
