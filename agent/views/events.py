@@ -75,6 +75,11 @@ class EventRow:
         return self.text("op_id") if applied or self.kind.startswith("spec.") else ""
 
     @property
+    def is_spec_change(self) -> bool:
+        """True if a spec was applied, or a node began to use one. Every node of the mesh reports the latter."""
+        return self.kind == "spec.applied" or (self.text("op") == "apply" and bool(self.spec_id))
+
+    @property
     def state_change(self) -> tuple[str, str]:
         """Old and new state of the node; both empty if the event is no state change."""
         return (self.text("from"), self.to_state) if self.to_state else ("", "")

@@ -73,7 +73,7 @@ def _name(row: NodeRow, context: CellContext, cells: int) -> Line:
 
 
 def _state(row: NodeRow, context: CellContext, cells: int) -> Line:
-    age = formatting.age(row.since_ms(context.now))
+    age = formatting.age(row.since_ms(context.now)) if context.for_scripts else row.label_age(context.now)
     word = (row.word or "unknown") if context.for_scripts else row.label
     if cells < 14:
         return [(elide(word, cells), row.role)]

@@ -222,7 +222,14 @@ class NodeRow:
 
     @property
     def label(self) -> str:
+        """The word beside its sign on a screen. Scripts and notifications use `word`."""
+        if self.state == "alive" and self.role == PROBLEM:
+            return PROBLEM
         return self.word or "unknown"
+
+    def label_age(self, now: float) -> str:
+        """Returns how long `label` has applied. Empty for a problem, which didn't begin when the state did."""
+        return "" if self.label == PROBLEM else age(self.since_ms(now))
 
     @property
     def role(self) -> str:

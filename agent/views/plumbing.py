@@ -90,9 +90,10 @@ WELL = ("starting", "running", "stopping", "stopped")
 
 def is_plumbing(service: DaemonRow) -> bool:
     """Returns True for a unit without trouble that belongs to the system, or that neither runs nor starts with its host."""
-    if service.kind != "unit" or service.state not in WELL or service.is_unhealthy:
+    state = service.state or service.last_state  # an offline host's units have only a last state
+    if service.kind != "unit" or state not in WELL or service.is_unhealthy:
         return False
-    return _is_system_unit(service.name) or (service.state == "stopped" and not service.fields.enabled)
+    return _is_system_unit(service.name) or (state == "stopped" and not service.fields.enabled)
 
 
 @lru_cache(4096)

@@ -129,6 +129,7 @@ def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
             | up
         )
     found["STATE"] = [state_words(row.role, row.label) for row in rows]
+    found["FOR>"] = [row.label_age(row.received) for row in rows]
     if len({row.mesh for row in rows}) > 1:
         found = {"NODE": found["NODE"], "MESH": [row.mesh for row in rows], **found}
     hosts = [row for row in rows if row.is_host]
@@ -322,8 +323,11 @@ def node_page(page: PageData, with_agent: bool = True) -> str:
     row = next(iter(fleet.rows.values()), None)
     if row is None:
         return "no node"
+    for_scripts = not is_terminal(sys.stdout)
+    if not for_scripts and model.has_problem(row, page):
+        fleet.mark_problems([(row.mesh, row.name)])
     parts = (model.HOST, model.ENGINE) if with_agent else (model.HOST,)
-    lines = model.node_page(row, page, 0.0, "", fleet, 0.0, PAGE_CELLS, parts=parts)
+    lines = model.node_page(row, page, 0.0, "", fleet, 0.0, PAGE_CELLS, parts=parts, for_scripts=for_scripts)
     return "\n".join([row.name, *(line_text(line).removeprefix(" ").rstrip() for line in lines)])
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Reversible, Sequence
+from collections.abc import Iterable, Iterator, Reversible, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
@@ -15,6 +15,8 @@ from agent.views.spans import Line, line_width
 SCANNED_MAX = 300
 """Number of the latest notable events in which repetitions are counted."""
 ENTRIES_MAX = 40
+MESH_WIDE_KINDS = ("spec.applied", "spec.superseded", "spec.void")
+"""Kinds of events that every node of a mesh reports alike."""
 
 
 @dataclass
@@ -22,6 +24,7 @@ class FeedEntry:
     """An event and its earlier repetitions."""
 
     newest: EventRow
+    place: str
     headline: str
     detail: str
     count: int = 0
@@ -29,15 +32,35 @@ class FeedEntry:
 
 def feed_entries(events: Reversible[EventRow], mesh: str | None = None) -> list[FeedEntry]:
     """Returns the latest events that aren't routine, newest first. `events` has the oldest first."""
-    notable = (event for event in reversed(events) if mesh in (None, event.mesh) and not event.is_routine)
+    notable = _once_per_spec(
+        event for event in reversed(events) if mesh in (None, event.mesh) and not event.is_routine
+    )
     entries: dict[tuple[str, str, str], FeedEntry] = {}
     for event in islice(notable, SCANNED_MAX):
         headline, detail = _summary(event)
+        place = event.place
         key = (event.node_id or event.node, headline, detail)
-        entries.setdefault(key, FeedEntry(event, headline, detail)).count += 1
+        if event.kind in MESH_WIDE_KINDS:
+            # Each `qd checks add` applies a spec. They share the line of the newest; `qd specs` lists them all.
+            place = f"@{event.mesh}"
+            key = (place, event.kind, "")
+        entries.setdefault(key, FeedEntry(event, place, headline, detail)).count += 1
         if len(entries) == ENTRIES_MAX:
             break
     return list(entries.values())
+
+
+def _once_per_spec(events: Iterable[EventRow]) -> Iterator[EventRow]:
+    """Yields the events, but only one node's report about each spec, and not the command that applied the spec."""
+    seen = set()
+    for event in events:
+        if event.kind in MESH_WIDE_KINDS:
+            key = (event.mesh, event.kind, event.spec_id)
+            if key not in seen:
+                seen.add(key)
+                yield event
+        elif not event.is_spec_change:
+            yield event
 
 
 def _summary(event: EventRow) -> tuple[str, str]:
@@ -61,10 +84,10 @@ def feed_lines(
     """Returns a line for each entry: time, host and what happened."""
     times = [formatting.moment(entry.newest.at_ms, wall_ms) for entry in entries]
     time_cells = max(map(width, times), default=0)
-    host_cells = min(max((width(entry.newest.place) for entry in entries), default=0), cells // 3)
+    host_cells = min(max((width(entry.place) for entry in entries), default=0), cells // 3)
     lines = []
     for time, entry in zip(times, entries, strict=True):
-        host = pad(elide(entry.newest.place, host_cells, glyphs.ellipsis), host_cells)
+        host = pad(elide(entry.place, host_cells, glyphs.ellipsis), host_cells)
         line: Line = [(f"{time:>{time_cells}}  ", "soft"), (f"{host}  ", "text")]
         repeats = f"  ×{entry.count}" if entry.count > 1 else ""
         text = ": ".join(filter(None, (entry.headline, entry.detail)))

@@ -179,7 +179,7 @@ def _state(row: NodeRow, context: CellContext, cells: int) -> Line:
     label = elide(row.label, STATE_CELLS, context.glyphs.ellipsis)
     if cells < STATE_WITH_AGE_CELLS:
         return [(label, row.role)]
-    return [(pad(label, STATE_CELLS), row.role), (f"{formatting.age(row.since_ms(context.now)):>4}", "soft")]
+    return [(pad(label, STATE_CELLS), row.role), (f"{row.label_age(context.now):>4}", "soft")]
 
 
 def _cpu(row: NodeRow, context: CellContext, cells: int) -> Line:

@@ -40,9 +40,14 @@ _ELSEWHERE = ("lease.", "mesh.")
 """Kinds of events that don't explain a node's state."""
 
 
-def node_head(row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
+def node_head(
+    row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs, *, for_scripts: bool = False
+) -> list[Line]:
     """Returns the state with its age, the line that explains it, and the node's marks."""
-    state = f"{row.label} {formatting.age(row.since_ms(now))}"
+    if for_scripts:
+        state = f"{row.word} {formatting.age(row.since_ms(now))}"
+    else:
+        state = f"{row.label} {row.label_age(now)}".rstrip()
     where = f"in mesh {row.mesh}" if row.kind == "compute" else f"{row.kind} of {row.mesh}"
     lines: list[Line] = [[(f" {glyphs.state(row.role)} {state}", row.role), (f"   {where}", "soft")]]
     why = node_detail(row, now, fleet.mesh_of(row))
@@ -147,6 +152,7 @@ def _where(row: NodeRow, now: float, cells: int) -> list[Line]:
 def node_page(
     row: NodeRow | None, doc: PageData | None, doc_age_ms: float | None, error: str, fleet: Fleet, now: float,
     cells: int, glyphs: Glyphs = UNICODE, wall_ms: float | None = None, parts: Collection[str] = (HOST, ENGINE),
+    for_scripts: bool = False,
 ) -> list[Line]:  # fmt: skip
     """Returns the page of a node: its live row, and the document that was fetched, with its age.
 
@@ -192,7 +198,7 @@ def node_page(
         facts += engine_sections.agent_facts(row, document, fleet, passed_ms, left_cells)
         found = engine_sections.sections(document, passed_ms, right_cells, glyphs)
         engine = _titled(found, document, passed_ms, right_cells, glyphs)
-    top = node_head(row, fleet, now, cells, glyphs) + notices
+    top = node_head(row, fleet, now, cells, glyphs, for_scripts=for_scripts) + notices
     if beside:
         return top + side_by_side(vitals + facts, first + rest + engine, left_cells)
     return top + first + vitals + rest + facts + engine
@@ -204,10 +210,11 @@ def _action_events(document: PageData, cells: int, glyphs: Glyphs) -> list[Line]
 
 
 def state_events(row: NodeRow, document: NodePage, fleet: Fleet, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns the events that led to the node's state, newest first."""
+    """Returns the events that led to the node's state, newest first. Only the last spec change is among them."""
     why = [EventRow(event, at) for at, event in enumerate(mappings(document.get("why")))]
     about = [event for event in why or fleet.events.of_node(row.id, 12) if _explains(event)]
-    return event_lines(reversed(about), cells, glyphs)
+    older_specs = [event for event in about if event.is_spec_change][:-1]
+    return event_lines((event for event in reversed(about) if event not in older_specs), cells, glyphs)
 
 
 TWO_COLUMN_CELLS = 130
@@ -292,6 +299,12 @@ def _host_sections(
     title = f"{'events' if is_healthy else 'why it is in this state'}, newest first"
     led = [[], section(title, cells, glyphs), *about] if about else []
     return (trouble, rest + led) if is_healthy else (trouble + led, rest)
+
+
+def has_problem(row: NodeRow, document: PageData) -> bool:
+    """Returns True if a list of the page has a problem that `qd status` counts for this host."""
+    problems = (problem for found in _problems_by_list(document).values() for problem in found)
+    return any(problem.rank > Rank.NOTE and problem.node_id == row.id for problem in problems)
 
 
 def _problems_by_list(document: PageData) -> dict[str, list[Problem]]:

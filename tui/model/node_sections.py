@@ -195,6 +195,9 @@ def failure_rows(
 ) -> list[FailureRow]:
     """Returns the node's failure ring, newest first. A live node sends only ages, which `received_wall_ms` dates."""
     rows = []
+    last = doc.get("last_seen")
+    if isinstance(last, Mapping):
+        rows += [FailureRow(data, received) for data in _maps(last.get("failures"))]
     for failure in _maps(doc.get("recent_failures"), -ITEMS_MAX):
         data = {**failure, "until_ms": _rests_ms(failure)}
         age_ms = number(failure.get("age_ms"))

@@ -12,6 +12,7 @@ from agent.views.node_causes import plain_reason
 from agent.views.overview import BUSY, NAMES_MAX, TroubleLine, name_list
 from agent.views.spans import Line, fit, line_width
 from agent.views.trouble_text import trouble_words
+from discovery.wording import counted
 from tui.model.failure_ring import shorten_cause, without_exit_status
 
 SEPARATE_HOSTS_MAX = 3
@@ -59,6 +60,11 @@ def problem_items(troubles: Iterable[TroubleLine], looked_ms: float | None = Non
     ]
 
 
+def state_title(word: str) -> str:
+    """Returns the title for a host's state. A dead node's host may still run, with its agent frozen, killed or cut off."""
+    return "Not responding" if word == "dead" else word.capitalize()
+
+
 def _split(trouble: TroubleLine) -> list[TroubleLine]:
     is_about_few_hosts = trouble.view == "fleet" and 1 < len(trouble.cases) <= SEPARATE_HOSTS_MAX
     if not is_about_few_hosts or trouble.reason or trouble.is_note:
@@ -89,8 +95,7 @@ def _item(trouble: TroubleLine, looked_ms: float | None) -> ProblemItem:
 
     item = replace(item, age_ms=min((ms for ms in trouble.since_ms if ms is not None), default=None))
     if trouble.view == "fleet":
-        title = "Host down" if trouble.what == "dead" else trouble.what.capitalize()
-        return replace(item, host=trouble.names[0], title=title)
+        return replace(item, host=trouble.names[0], title=state_title(trouble.what))
     hosts = sorted({case.node for case in trouble.cases} - {""})
     if not hosts and trouble.view == "checks":
         return replace(item, host=trouble.names[0], title=f"Check {trouble.what}")
@@ -107,6 +112,19 @@ def _badge(trouble: TroubleLine, looked_ms: float | None) -> str:
     if not count:
         return ""
     return "new" if count == len(trouble.cases) else f"{count} new"
+
+
+def count_label(items: Sequence[ProblemItem]) -> Line:
+    """Returns `2 and 1 note` for the title of a Problems panel; nothing if there are only notes."""
+    count = sum(item.count for item in items)
+    if not count:
+        return []
+    role = "error+bold" if any(item.role == "dead" for item in items) else "warn+bold"
+    label: Line = [(str(count), role)]
+    notes = sum(not item.count for item in items)
+    if notes:
+        label.append((f" and {counted(notes, 'note')}", "soft"))
+    return label
 
 
 def shown_items(items: Sequence[ProblemItem], height: int) -> Sequence[ProblemItem]:

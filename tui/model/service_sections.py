@@ -19,6 +19,7 @@ from agent.views.spans import Line
 from agent.views.typed_row import typed_row
 from tui.model import page_rows
 from tui.model.page_data import PageData, PageLists, rows_of
+from tui.model.service_ref import as_last_known
 
 ROWS_MAX = 20
 PROCESS_KEY = "process "
@@ -28,7 +29,11 @@ PROCESS_KEY = "process "
 def host_services(doc: PageLists) -> list[DaemonRow]:
     """Returns the units and containers on a node's host, trouble first, without those that are daemons of the
     spec."""
-    found = with_services(Listing(), [dict(row) for row in rows_of(doc, SERVICES)])
+    rows = rows_of(doc, SERVICES)
+    last = doc.get("last_seen")
+    if isinstance(last, Mapping):
+        rows = [as_last_known(row) for row in rows or rows_of(last, SERVICES)]
+    found = with_services(Listing(), [dict(row) for row in rows])
     return sorted(Daemons.read(found.rows), key=daemon_key)
 
 
@@ -41,7 +46,10 @@ def services(doc: PageData, cells: int, glyphs: Glyphs) -> list[Line]:
     for one in every[:most]:
         line: Line = [(" ", "text"), *daemon_columns.daemon_lead(one, glyphs), (" ", "text")]
         line += [(pad(elide(one.name, name_cells, glyphs.ellipsis), name_cells), "name")]
-        line += [(f"  {pad(one.word, 10)}", one.role), (f"{formatting.age(one.age_ms(0.0)):>4}", "text")]
+        line += [
+            (f"  {pad(one.word, 14 if one.is_lost else 10)}", one.role),
+            (f"{formatting.age(one.age_ms(0.0)):>4}", "text"),
+        ]
         cpu = one.fields.cpu
         memory = one.fields.mem_bytes
         if memory and cells - sum(width(text) for text, _ in line) > 14:

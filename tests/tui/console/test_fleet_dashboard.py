@@ -73,7 +73,7 @@ def test_holding_an_arrow_key_requests_only_the_host_where_it_stops(monkeypatch:
 @pytest.mark.parametrize(
     ("text", "view", "selected"),
     [
-        ("Host down", "fleet", node_id("web-3")),
+        ("Not responding", "fleet", node_id("web-3")),
         ("nginx failed", "daemons", "nginx"),
         ("/srv full", "disks", "/srv"),
     ],
@@ -185,7 +185,7 @@ def test_host_with_a_problem_is_marked_and_first_whatever_its_load(view_key: str
     async def main() -> None:
         async with sample_console(WIDE, client) as here:
             await here.press(view_key)
-            await here.shows("● 1  ◐ 1  ! 2", "! c " if view_key == "1" else "! alive")
+            await here.shows("● 1  ◐ 1  ! 2", "! c " if view_key == "1" else "! problem")
             await here.until(lambda: host_names(here) == ["c", "d", "b", "a"], "problems first")
             await here.press("/", *"busy", "enter")
             await here.until(lambda: host_names(here) == ["d", "b"], "the hosts under load")
@@ -205,7 +205,7 @@ def test_problem_that_only_a_list_reports_marks_its_host(view_key: str) -> None:
         async with sample_console(WIDE, client) as here:
             await here.shows("! web-2", "1 failing")
             await here.press(view_key)
-            await here.shows("● 1  ! 1", "! web-2" if view_key == "1" else "! alive")
+            await here.shows("● 1  ! 1", "! web-2" if view_key == "1" else "! problem")
             await here.until(lambda: host_names(here) == ["web-2", "web-1"], "problems first")
 
     asyncio.run(main())

@@ -182,7 +182,7 @@ def test_dead_host_blames_no_change_that_cannot_be_the_cause():
 def test_dead_host_shows_its_last_report_and_its_services_take_no_commands():
     async def main():
         async with host_page(NORMAL, "web-3") as here:
-            await here.shows("Host down", "last seen 2m ago", "link is down", "as of 2m ago")
+            await here.shows("Not responding", "last seen 2m ago", "link is down", "as of 2m ago")
             await here.press("right", "right")
             await here.shows("was running")
             assert here.app.navigator.current.daemon_targets() == []
@@ -237,6 +237,64 @@ def test_services_of_a_host_that_dies_stay_as_last_known():
         await here.until(lambda: "was running" in here.line("shop-db-1"))
 
     on_page(scenario)
+
+
+class ReportingHost(SampleClient):
+    """Adds lists to the last report of the dead host."""
+
+    def __init__(self, **lists):
+        super().__init__()
+        self._reported = lists
+
+    async def node(self, node_id):
+        page = await super().node(node_id)
+        return page | {"daemons": [], "last_seen": page.get("last_seen", {}) | self._reported}
+
+
+def test_dead_host_lists_the_services_and_failures_of_its_last_report_without_system_units():
+    states = {"apt-daily.service": "starting", "nginx.service": "running", "redis.service": "failed"}
+    services = [on_host("web-3", kind="unit", name=name, state=state) for name, state in states.items()]
+    failure = on_host("web-3", at_ms=WALL_MS, source="unit", target="redis.service", reason="exit status 7")
+
+    async def main():
+        async with host_page(
+            host="web-3", client=ReportingHost(services=services, failures=[failure])
+        ) as here:
+            await here.shows("Services 2 ", "was failed", "Failures 1 ", "exit status 7")
+            assert "was running" in here.line("nginx")
+            await here.press("a")
+            await here.shows("Services 3 ", "apt-daily")
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("reported", "notice"), [([], "No recent failures"), (None, "Unknown while offline")]
+)
+def test_dead_host_has_no_failures_only_if_its_report_says_so(reported, notice):
+    async def main():
+        async with host_page(host="web-3", client=ReportingHost(failures=reported)) as here:
+            await here.shows("link is down")
+            assert here.app.navigator.current.grid.panels["failures"].content.notice == notice
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"state": "running", "health": "degraded", "note": "paused on its host"}, ("box paused", "● alive")),
+        ({"state": "failed", "failing": True}, ("box failed", "› db-1  ! problem  ")),
+    ],
+)
+def test_paused_container_is_a_note_and_a_failed_one_changes_the_word_of_its_host(fields, expected):
+    async def main():
+        client = SampleClient()
+        client.lists["services"].append(on_host("db-1", kind="container", name="box", **fields))
+        async with host_page(host="db-1", client=client) as here:
+            await here.shows(*expected)
+
+    asyncio.run(main())
 
 
 def test_stopped_container_engine_is_named():

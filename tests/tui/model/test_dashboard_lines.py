@@ -119,3 +119,16 @@ def test_long_title_does_not_shorten_other_causes() -> None:
     items = [ProblemItem("dead", "down", detail="refused"), ProblemItem("dead", "long " * 8)]
     line, _ = problem_lines(items, 76, 2)[0]
     assert "down  refused" in line_text(line)
+
+
+def test_specs_share_one_line_however_many_hosts_report_them():
+    events = [{"kind": "spec.unreadable", "node": "old", "op_id": "0"}]
+    for spec in "123":
+        events.append(
+            {"kind": "control.received", "node": "a", "op": "apply", "result": "done", "op_id": spec}
+        )
+        events += [{"kind": "spec.applied", "node": node, "op_id": spec, "reason": spec} for node in "abcd"]
+    events.append({"kind": "control.received", "node": "b", "op": "apply", "result": "refused", "op_id": "4"})
+    entries = feed_entries([EventRow({**event, "mesh": "lab"}, key) for key, event in enumerate(events)])
+    assert [(entry.place, entry.count) for entry in entries] == [("b", 1), ("@lab", 3), ("old", 1)]
+    assert entries[1].detail == "3"

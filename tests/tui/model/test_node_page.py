@@ -18,6 +18,7 @@ from discovery.errors import Refused
 from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import daemon, first_frame, row
 from tests.tui.model.test_service_ref import unit
+from tui.cli import text_table
 from tui.cli.program import COMMANDS, SECTIONS
 from tui.console import fleet_poll
 from tui.model import node_sections
@@ -133,6 +134,29 @@ def test_page_of_a_dead_node_names_the_replica_and_its_age_in_every_section() ->
     assert "the copy of its record on alpha.gateway.4f1a77, 28s old" in text
     assert "last loads  cpu 97%" in text and "maintenance active" not in text
     places(lines, "daemons, as of 28s ago", "recent failures, as of 28s ago")
+
+
+def test_page_of_a_dead_node_has_the_services_and_failures_of_its_last_report() -> None:
+    services = [unit("nginx.service", "running"), unit("apt-daily.service", "starting")]
+    failures = [{"source": "unit", "target": "redis.service", "reason": "exit status 7", "age_ms": 5_000}]
+    text = "\n".join(page({"last_seen": {"services": services, "failures": failures}}))
+    assert "nginx.service  was running" in text and "redis.service: exit status 7" in text
+    assert "apt-daily" not in text
+
+
+def test_page_has_only_the_last_spec_change_among_its_events() -> None:
+    why = [{"kind": "spec.applied", "by": "ops", "reason": f"added {name}"} for name in "abc"]
+    assert [line[-1] for line in page({"why": why}) if "the spec" in line] == ["c"]
+
+
+@pytest.mark.parametrize(("is_terminal", "word"), [(True, "problem"), (False, "alive")])
+def test_host_with_a_failed_unit_is_alive_only_for_scripts(
+    monkeypatch: pytest.MonkeyPatch, is_terminal: bool, word: str
+) -> None:
+    monkeypatch.setattr(text_table, "is_terminal", lambda stream: is_terminal)
+    failed = {**unit("nginx.service", "failed"), "failing": True, "node_id": f"{NUMBER:016x}"}
+    printed = text_table.node_page({"node": row(NAME, NUMBER), "services": [failed]})
+    assert printed.splitlines()[1].split()[1] == word
 
 
 def test_repeated_failure_is_one_line_with_its_newest_age() -> None:

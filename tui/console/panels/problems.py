@@ -8,9 +8,8 @@ from textual import events
 from textual.message import Message
 
 from agent.views.spans import Line
-from discovery.wording import counted
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.problem_items import ProblemItem, problem_lines
+from tui.model.problem_items import ProblemItem, count_label, problem_lines
 
 FRAME_CELLS = 4
 """Width of the borders and margins."""
@@ -45,13 +44,7 @@ class ProblemsPanel(LinesPanel):
         """Shows these problems, dimmed if the data is stale. `gaps` says why further ones may be missing."""
         self.items = items
         self._is_stale = is_stale
-        count = sum(item.count for item in items)
-        role = "error+bold" if any(item.role == "dead" for item in items) else "warn+bold"
-        label: Line = [(str(count), role)]
-        notes = sum(not item.count for item in items)
-        if notes:
-            label.append((f" and {counted(notes, 'note')}", "soft"))
-        self.set_title("Problems", label if count else "")
+        self.set_title("Problems", count_label(items))
         self.set_footer([(gaps, "warn")] if items and gaps else "")
         self.set_note("loading…" if items and is_loading and not gaps else "")
         if items:

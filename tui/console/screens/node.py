@@ -102,6 +102,7 @@ class NodeView(ConsoleView):
             self._document == node_page.ENGINE
         ):  # the details stay, for the way back from a log that they opened
             self._document = None
+        self.ctx.fleet.mark_problems(())
         self._poll.stop()
         self._history.stop()
         self._usage.select(None)
@@ -160,6 +161,10 @@ class NodeView(ConsoleView):
             return
         host = self._host()
         self._charts = self._history.follow(self.row())
+        if host is not None and self.display:  # the visible view owns the marks
+            self.ctx.fleet.mark_problems(
+                [(host.row.mesh, host.row.name)] if problems.has_problem(host) else []
+            )
         shows_grid = host is not None and self._document is None
         self.grid.display = shows_grid
         self._sheet_panel.display = not shows_grid

@@ -101,9 +101,13 @@ def with_load_state(content: PanelContent, host: HostState, *names: str) -> Pane
     return replace(content, warning=warning)
 
 
-def with_report_age(content: PanelContent, host: HostState, age_ms: float | None) -> PanelContent:
-    """Marks the content of an offline host with its age. `age_ms` is the age at which the page arrived."""
-    if not content.rows:
+def with_report_age(
+    content: PanelContent, host: HostState, age_ms: float | None, *, is_reported: bool = False
+) -> PanelContent:
+    """Marks the content of an offline host with its age. `age_ms` is the age at which the page arrived.
+
+    `is_reported`: the host's last report covers this content, so that no rows mean none."""
+    if not content.rows and not is_reported:
         content = replace(content, detail="", note="", notice="Unknown while offline")
     elif age_ms is not None:
         age = formatting.age(age_ms + host.report.elapsed_ms(PAGE, host.now))

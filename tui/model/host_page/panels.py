@@ -65,13 +65,14 @@ def _cell(text: str, cells: int) -> str:
     return pad(elide(text, cells), cells)
 
 
-def _from_page(content: PanelContent, host: HostState, *lists: str) -> PanelContent:
+def _from_page(content: PanelContent, host: HostState, name: str) -> PanelContent:
     if host.row.present:
-        return with_load_state(content, host, PAGE, *lists)
-    if any(
-        host.report.sources[name].rows for name in lists
-    ):  # the console's own rows don't have the page's age
-        return with_report_age(content, host, None)
+        return with_load_state(content, host, PAGE, name)
+    if host.report.is_from_last_report(name):
+        return with_report_age(content, host, number(host.report.last_seen.get("age_ms")), is_reported=True)
+    source = host.report.sources[name]
+    if source.rows or source.received is not None:  # the console's own rows don't have the page's age
+        return with_report_age(content, host, None, is_reported=True)
     page = host.report.page
     return with_report_age(content, host, number(page.get("age_ms")) if page else None)
 
@@ -301,7 +302,7 @@ def _failure_rows(host: HostState) -> list[FailureRow]:
     rows = [
         FailureRow(row, listed.received or 0.0) for row in listed.rows if row.get("node_id") == host.row.id
     ]
-    if rows:
+    if rows and not report.is_from_last_report("failures"):
         rows.sort(key=lambda failure: failure.key)
         drop_old_rests(reversed(rows))
         return rows

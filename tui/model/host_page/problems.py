@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 
 import msgspec
@@ -14,6 +14,7 @@ from agent.core.lists import LISTS
 from agent.core.lists.changes import RelatedChange
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.problem import Problem, Rank, worst
+from agent.core.lists.unwatched import UNWATCHED
 from agent.core.safe_text import clean, wrap
 from agent.host.changes.hint import likely_cause
 from agent.views.daemons import resources_text
@@ -27,7 +28,7 @@ from tui.model.host_page.content import HostState, PanelContent, PanelRow, with_
 from tui.model.host_page.report import HOST_LISTS, PAGE, PROBLEM_SOURCES
 from tui.model.line_layout import clip
 from tui.model.page_parts import without_margin
-from tui.model.problem_items import ProblemItem, problem_lines
+from tui.model.problem_items import ProblemItem, count_label, problem_lines, state_title
 
 ERROR_LINES_MAX = 3
 _LISTED_CAUSES = DAEMON_CODES | {CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE}
@@ -37,7 +38,7 @@ _LISTED_CAUSES = DAEMON_CODES | {CauseCode.SERVICE, CauseCode.FILE_SYSTEM, Cause
 def heading(host: HostState, cells: int) -> Line:
     """Returns the host's name and state, as many facts as fit, and the age of the data."""
     row = host.row
-    state = f"{host.glyphs.state(row.role)} {row.label} {formatting.age(row.since_ms(host.now))}"
+    state = f"{host.glyphs.state(row.role)} {row.label} {row.label_age(host.now)}".rstrip()
     name: Line = [(f" {row.mesh} › ", "soft"), (row.name, "accent"), (f"  {state}  ", row.role)]
     age = _data_age(host)
     room = cells - line_width(age) - 1
@@ -71,11 +72,12 @@ def problems(host: HostState, cells: int, max_lines: int | None) -> PanelContent
     """Returns the problems, the worst first, each with its error and the change that may have caused it.
 
     Long errors and changes get further lines, up to a total of `max_lines`."""
-    listed = [each for each in _listed_problems(host) if each[0].rank > Rank.NOTE or each[0].is_blind_spot]
+    listed = [each for each in _listed_problems(host) if _is_shown(each[0], each[1])]
     listed.sort(key=lambda each: -each[0].rank)
-    newest_ms = min((problem.since_ms or 0.0 for problem, _, _ in listed if problem.daemons), default=0.0)
+    serious = [problem for problem, _, _ in listed if problem.rank > Rank.NOTE]
+    newest_ms = min((problem.since_ms or 0.0 for problem in serious if problem.daemons), default=0.0)
     entries = [(_item(host, problem, source, newest_ms), row) for problem, source, row in listed]
-    state = [(item, PanelRow("state", ())) for item in _state_items(host, has_listed_problems=bool(listed))]
+    state = [(item, PanelRow("state", ())) for item in _state_items(host, has_listed_problems=bool(serious))]
     entries = entries + state if host.row.present else state + entries
     for word, role, advice in node_marks(host.row):
         if role == "hot":
@@ -94,14 +96,23 @@ def problems(host: HostState, cells: int, max_lines: int | None) -> PanelContent
             own[1:2] = [[(f"  {part}", "text")] for part in error]
             spare -= len(error) - 1
         rows.append(replace(row, lines=own))
-    content = PanelContent("Problems", rows + _notices(host, cells), _count(items), notice="No problems")
+    content = PanelContent("Problems", rows + _notices(host, cells), count_label(items), notice="No problems")
     return with_load_state(content, host, *(PROBLEM_SOURCES if host.row.present else (PAGE,)))
 
 
-def _count(items: Sequence[ProblemItem]) -> Line:
-    count = sum(item.count for item in items)
-    role = "error+bold" if any(item.role == "dead" for item in items) else "warn+bold"
-    return [(str(count), role)] if count else []
+def has_problem(host: HostState) -> bool:
+    """Returns True if a list has a problem for which Fleet marks the host."""
+    return any(
+        problem.rank > Rank.NOTE and problem.node_id == host.row.id
+        for problem, _, _ in _listed_problems(host)
+    )
+
+
+def _is_shown(problem: Problem, source: str) -> bool:
+    """Returns True for the problems and notes that Fleet shows: all but what the host never could watch."""
+    if source == UNWATCHED.name and problem.rank == Rank.NOTE:
+        return problem.is_blind_spot
+    return problem.rank > Rank.HEALTHY
 
 
 def _listed_problems(host: HostState) -> Iterator[tuple[Problem, str, PanelRow]]:
@@ -133,12 +144,13 @@ def _item(host: HostState, problem: Problem, source: str, newest_ms: float) -> P
         detail=problem.reason or "",
         retry=f"retry in {formatting.countdown(retry_ms)}" if retry_ms > 0 else "",
         hint=_likely_change(host, problem, newest_ms),
+        count=1 if problem.rank > Rank.NOTE else 0,
     )
 
 
 def _likely_change(host: HostState, problem: Problem, newest_ms: float) -> str:
     """Returns the change that may have broken a service. Changes are dated from the newest problem, `newest_ms` ago."""
-    if not problem.daemons:
+    if not problem.daemons or problem.rank == Rank.NOTE:
         return ""
     began_ms = round(newest_ms - (problem.since_ms or newest_ms))
     return _change_hint(host, began_ms, problem.subject, problem.reason or "")
@@ -169,7 +181,7 @@ def _state_items(host: HostState, *, has_listed_problems: bool) -> list[ProblemI
     if row.state == "alive":
         return [ProblemItem("", "", detail=reason, count=0)]
     hint = _change_hint(host) if row.state == "dead" else ""
-    title = "Host down" if row.state == "dead" else row.label.capitalize()
+    title = state_title(row.word)
     count = 1 if row.state in ("dead", "degraded") and not row.is_degraded_by_load else 0
     return [
         ProblemItem(row.state, title, age_ms=row.since_ms(host.now), detail=reason, hint=hint, count=count)

@@ -71,16 +71,30 @@ class HostReport:
         last = self.page.get("last_seen") if self.page else None
         return last if isinstance(last, Mapping) else {}
 
+    def is_from_last_report(self, name: str) -> bool:
+        """Returns True if a dead host's last report has a list, and this page has polled no newer rows."""
+        if self.last_seen.get(name) is None:
+            return False
+        age_s = (number(self.last_seen.get("age_ms")) or 0.0) / 1000
+        reported_at = (self.sources[PAGE].received or 0.0) - age_s
+        polled_at = self.sources[name].received
+        return polled_at is None or polled_at < reported_at
+
     def services(self, *, is_online: bool) -> list[DaemonRow]:
         """Returns daemons, units and containers, failed ones first. Those of an offline host have only a last state."""
         if is_online not in self._services:
             daemons: Listing = Listing([dict(row) for row in self.sources[PAGE].rows])
-            joined = with_services(daemons, [dict(row) for row in self.sources["services"].rows])
+            listed = self.sources["services"].rows
+            if not is_online and self.is_from_last_report("services"):
+                listed = mappings(self.last_seen.get("services"))
+            joined = with_services(daemons, [dict(row) for row in listed])
             services: list[DaemonRow] = []
             for row in joined.rows:
                 source = self.sources["services" if row.get("kind") in ("unit", "container") else PAGE]
                 services += Daemons.read([row if is_online else as_last_known(row)], source.received or 0.0)
-            self._services[is_online] = sorted(services, key=daemon_key)
+            self._services[is_online] = sorted(
+                services, key=lambda service: (service.last_state != "failed", daemon_key(service))
+            )
         return self._services[is_online]
 
     def checks(self) -> list[CheckRow]:
