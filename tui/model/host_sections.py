@@ -22,7 +22,6 @@ from agent.views.patches import PatchRow
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext
 from discovery.wording import counted
-from tui.model import page_rows
 from tui.model.node_sections import wrapped
 from tui.model.page_data import PageLists, rows_of
 
@@ -66,7 +65,7 @@ def disks(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
             line += [(f"  {free:>9} free", "text"), (f" of {size}", "soft")]
         why = disk.reason if disk.state == OK else f"{disk.state.replace('_', '-')}: {disk.reason}"
         more: list[Line] = [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7) if part]
-        lines += page_rows.row_lines([line, *more], disk.id)
+        lines += [line, *more]
     return lines + ([[(f"   and {len(every) - ROWS_MAX} more", "soft")]] if len(every) > ROWS_MAX else [])
 
 

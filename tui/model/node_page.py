@@ -1,4 +1,4 @@
-"""Formats everything about one node as a document, for `qd node` and the details of the host page."""
+"""Formats everything about one node as text, for `qd node` and the clipboard. The console shares its sections."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from agent.core.api.node_page import LastVitals, NodePage
 from agent.core.formatting import mappings, number
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.problem import Problem, Rank, worst
-from agent.core.safe_text import clean, pad, shorten, shorten_reason, width, wrap
+from agent.core.safe_text import clean, pad, shorten, shorten_reason, wrap
 from agent.views.daemons import resources_text
 from agent.views.event_columns import event_sign
 from agent.views.events import EventRow
@@ -27,7 +27,6 @@ from tui.model.host_sections import changes_before, patch_lines
 from tui.model.last_seen import last_seen, load_phrases, section_title
 from tui.model.page_data import PageData, blank_page, rows_of
 from tui.model.page_parts import LABEL_CELLS, fact, section
-from tui.model.page_rows import RowLine
 
 HOST = "host"
 ENGINE = "engine"
@@ -48,10 +47,21 @@ def node_head(
         state = f"{row.word} {formatting.age(row.since_ms(now))}"
     else:
         state = f"{row.label} {row.label_age(now)}".rstrip()
-    where = f"in mesh {row.mesh}" if row.kind == "compute" else f"{row.kind} of {row.mesh}"
-    lines: list[Line] = [[(f" {glyphs.state(row.role)} {state}", row.role), (f"   {where}", "soft")]]
+    lines: list[Line] = [
+        [(f" {glyphs.state(row.role)} {state}", row.role), (f"   {place_text(row)}", "soft")]
+    ]
     why = node_detail(row, now, fleet.mesh_of(row))
     lines += [[(f"   {part}", "text")] for part in wrap(why, cells - 4)] if why else []
+    return lines + mark_lines(row, fleet, cells, glyphs)
+
+
+def place_text(row: NodeRow) -> str:
+    return f"in mesh {row.mesh}" if row.kind == "compute" else f"{row.kind} of {row.mesh}"
+
+
+def mark_lines(row: NodeRow, fleet: Fleet, cells: int, glyphs: Glyphs) -> list[Line]:
+    """Returns the node's marks, such as STALE, each with its advice."""
+    lines: list[Line] = []
     for word, role, advice in node_marks(row, fleet.my_id, fleet.publishers, glyphs.lease):
         rest = wrap(advice, cells - len(word) - 4)
         lines.append([(f" {word}", role), (f"  {rest[0]}", "text")])
@@ -150,20 +160,14 @@ def _where(row: NodeRow, now: float, cells: int) -> list[Line]:
 
 
 def node_page(
-    row: NodeRow | None, doc: PageData | None, doc_age_ms: float | None, error: str, fleet: Fleet, now: float,
+    row: NodeRow, doc: PageData | None, doc_age_ms: float | None, error: str, fleet: Fleet, now: float,
     cells: int, glyphs: Glyphs = UNICODE, wall_ms: float | None = None, parts: Collection[str] = (HOST, ENGINE),
     for_scripts: bool = False,
 ) -> list[Line]:  # fmt: skip
     """Returns the page of a node: its live row, and the document that was fetched, with its age.
 
-    Problem and its causes come first. On a wide screen plots and facts stand beside them. `wall_ms`: the time now.
+    Problem and its causes come first. `wall_ms`: the time now.
     """
-    if row is None:
-        return [
-            [],
-            [(" This node is no longer in the view: it left, or its mesh expired.", "text")],
-            [(" Esc", "key"), (" goes back; Events shows what happened", "soft")],
-        ]
     document = doc or blank_page(row.data)
     notices = node_sections.backpressure(document, cells)
     if error:
@@ -180,31 +184,26 @@ def node_page(
         )
     if denied := document.get("denied"):
         notices += node_sections.wrapped(f"your role can't view {', '.join(denied)}", cells, "degraded")
-    beside = cells >= TWO_COLUMN_CELLS
-    left_cells = LEFT_COLUMN_CELLS if beside else cells
-    right_cells = cells - left_cells - 2 if beside else cells
     passed_ms = doc_age_ms or 0.0
     first, vitals, rest, facts, engine = (list[Line]() for _ in range(5))
     if HOST in parts:
-        first, rest = _host_sections(row, document, passed_ms, fleet, right_cells, glyphs)
+        first, rest = _host_sections(row, document, passed_ms, fleet, cells, glyphs)
         over = f", the last {span}" if (span := clean(document.get("span"))) else ""
-        loads, plots = load_lines(row, document, now, left_cells, glyphs, wall_ms)
-        vitals = [[], section(f"vitals{over}", left_cells, glyphs), *loads] if loads else []
-        facts += [[], section("facts", left_cells, glyphs), *host_facts(row, now, left_cells)]
-        facts += _source(row, document, passed_ms, left_cells) if doc is not None else []
-        facts += [[], section(f"more plots{over}", left_cells, glyphs), *plots] if plots else []
+        loads, plots = load_lines(row, document, now, cells, glyphs, wall_ms)
+        vitals = [[], section(f"vitals{over}", cells, glyphs), *loads] if loads else []
+        facts += [[], section("facts", cells, glyphs), *host_facts(row, now, cells)]
+        facts += source_facts(row, document, passed_ms, cells) if doc is not None else []
+        facts += [[], section(f"more plots{over}", cells, glyphs), *plots] if plots else []
     if ENGINE in parts:
-        facts += [[], section("agent", left_cells, glyphs)]
-        facts += engine_sections.agent_facts(row, document, fleet, passed_ms, left_cells)
-        found = engine_sections.sections(document, passed_ms, right_cells, glyphs)
-        engine = _titled(found, document, passed_ms, right_cells, glyphs)
+        facts += [[], section("agent", cells, glyphs)]
+        facts += engine_sections.agent_facts(row, document, fleet, passed_ms, cells)
+        found = engine_sections.sections(document, passed_ms, cells, glyphs)
+        engine = _titled(found, document, passed_ms, cells, glyphs)
     top = node_head(row, fleet, now, cells, glyphs, for_scripts=for_scripts) + notices
-    if beside:
-        return top + side_by_side(vitals + facts, first + rest + engine, left_cells)
     return top + first + vitals + rest + facts + engine
 
 
-def _action_events(document: PageData, cells: int, glyphs: Glyphs) -> list[Line]:
+def action_events(document: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
     actions = [EventRow(event, at) for at, event in enumerate(mappings(document.get("did")))]
     return event_lines(reversed(actions), cells, glyphs)
 
@@ -217,24 +216,7 @@ def state_events(row: NodeRow, document: NodePage, fleet: Fleet, cells: int, gly
     return event_lines((event for event in reversed(about) if event not in older_specs), cells, glyphs)
 
 
-TWO_COLUMN_CELLS = 130
-"""Minimum width of a page with two columns."""
-LEFT_COLUMN_CELLS = 58
-
-
-def side_by_side(left: list[Line], right: list[Line], left_cells: int) -> list[Line]:
-    """Returns two columns of lines as one."""
-    lines: list[Line] = []
-    for at in range(max(len(left), len(right))):
-        line = list(left[at]) if at < len(left) else []
-        blank = left_cells + 2 - sum(width(text) for text, _ in line)
-        beside = right[at] if at < len(right) else []
-        both: Line = [*line, (" " * blank, "text"), *beside] if beside else line
-        lines.append(RowLine(both, beside.key, left_cells + 2) if isinstance(beside, RowLine) else both)
-    return lines
-
-
-def _source(row: NodeRow, document: PageData, passed_ms: float, cells: int) -> list[Line]:
+def source_facts(row: NodeRow, document: NodePage, passed_ms: float, cells: int) -> list[Line]:
     """Returns the source and age of the document."""
     by = clean(document.get("told_by")) or clean(document.get("answered_by")) or formatting.UNKNOWN
     age = formatting.age((number(document.get("age_ms")) or 0.0) + passed_ms)
@@ -290,7 +272,7 @@ def _host_sections(
         ("patches", patch_lines(document, cells)),
         ("busiest processes", busiest if is_healthy else []),
         ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
-        ("recent actions, newest first", _action_events(document, cells, glyphs)),
+        ("recent actions, newest first", action_events(document, cells, glyphs)),
     )
     trouble, rest = (_titled(found, document, passed_ms, cells, glyphs) for found in (first, then))
     if last := last_seen(document, cells, glyphs):

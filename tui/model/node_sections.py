@@ -14,12 +14,11 @@ from agent.core.api.node_page import NodePage
 from agent.core.formatting import number
 from agent.core.safe_text import clean, elide, pad, width, wrap
 from agent.views import daemon_columns
-from agent.views.daemons import Daemons, daemon_key, saturation
+from agent.views.daemons import DaemonRow, Daemons, daemon_key, saturation
 from agent.views.failures import FailureRow, drop_old_rests
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
 from discovery.wording import counted
-from tui.model import page_rows
 
 Item = TypeVar("Item", bound=Mapping[str, object])
 ITEMS_MAX = 200
@@ -60,14 +59,6 @@ def daemons(doc: NodePage, passed_ms: float, cells: int, glyphs: Glyphs) -> list
     name_cells = min(max((width(d.name) for d in found), default=0), max(10, cells // 3))
     lines: list[Line] = []
     for daemon in found:
-        restarts = daemon.fields.restarts
-        full = saturation(daemon)
-        facts = [
-            counted(round(restarts), "restart") if restarts else "",
-            f"load {formatting.share(full)}" if full is not None else "",
-            f"needs {daemon.resources}" if daemon.resources else "",
-            daemon.status,
-        ]
         line: Line = [(" ", "text"), *daemon_columns.daemon_lead(daemon, glyphs), (" ", "text")]
         line += [(pad(elide(daemon.name, name_cells, glyphs.ellipsis), name_cells), "name")]
         line += [
@@ -81,15 +72,28 @@ def daemons(doc: NodePage, passed_ms: float, cells: int, glyphs: Glyphs) -> list
             )
         ]
         room = cells - sum(width(text) for text, _ in line) - 3
-        summary = ", ".join(fact for fact in facts if fact)
+        summary = daemon_summary(daemon)
         if summary and room > 8:
             line.append((f"  {elide(summary, room, glyphs.ellipsis)}", "soft"))
         why = daemon.detail(now)
         more: list[Line] = (
             [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7)] if why else []
         )
-        lines += page_rows.row_lines([line, *more], daemon.id)
+        lines += [line, *more]
     return lines + _rest(given)
+
+
+def daemon_summary(daemon: DaemonRow) -> str:
+    """Returns a daemon's restarts, load, reserved resources and status line."""
+    restarts = daemon.fields.restarts
+    full = saturation(daemon)
+    facts = [
+        counted(round(restarts), "restart") if restarts else "",
+        f"load {formatting.share(full)}" if full is not None else "",
+        f"needs {daemon.resources}" if daemon.resources else "",
+        daemon.status,
+    ]
+    return ", ".join(filter(None, facts))
 
 
 def maintenance(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:

@@ -8,6 +8,8 @@ from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
 
 LABEL_CELLS = 12
+MARGIN_CELLS = 2
+"""Cells that a section of the text form leaves blank, one on each side."""
 
 
 def fact(label: str, value: str, cells: int, role: str = "text") -> list[Line]:

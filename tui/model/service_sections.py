@@ -17,13 +17,10 @@ from agent.views.glyphs import Glyphs
 from agent.views.plumbing import is_plumbing
 from agent.views.spans import Line
 from agent.views.typed_row import typed_row
-from tui.model import page_rows
 from tui.model.page_data import PageData, PageLists, rows_of
 from tui.model.service_ref import as_last_known
 
 ROWS_MAX = 20
-PROCESS_KEY = "process "
-"""Prefix of the key of a process row."""
 
 
 def host_services(doc: PageLists) -> list[DaemonRow]:
@@ -61,12 +58,12 @@ def services(doc: PageData, cells: int, glyphs: Glyphs) -> list[Line]:
         more: list[Line] = (
             [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7)] if why else []
         )
-        lines += page_rows.row_lines([line, *more], one.id)
+        lines += [line, *more]
     return lines + ([[(f"   and {len(every) - most} more", "soft")]] if len(every) > most else [])
 
 
 def processes(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns a row for each process, the busiest first: its usage, its service or user, and its command."""
+    """Returns a header and a line for each process, the busiest first: its usage, its service or user, and its command."""
     rows = [typed_row(ListedProcess, data) for data in rows_of(doc, PROCESSES)[:ROWS_MAX]]
     facts = [(row, row.service or row.user or "") for row in rows]
     owner_cells = min(max((width(of) for _, of in facts), default=0), 24, max(8, cells // 4))
@@ -83,7 +80,7 @@ def processes(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
         line.append((f"  {pad(elide(of, owner_cells, glyphs.ellipsis), owner_cells)}  ", "name"))
         room = cells - sum(width(text) for text, _ in line) - 1
         line.append((shorten(row.command or "", max(8, room), glyphs.ellipsis), "text"))
-        lines.append(page_rows.RowLine(line, f"{PROCESS_KEY}{pid}"))
+        lines.append(line)
     if not lines:
         return []
     return [
@@ -92,19 +89,11 @@ def processes(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
     ]
 
 
-def service_at(doc: PageLists, key: str, every: list[DaemonRow]) -> DaemonRow | None:
-    """Returns the service of the row `key`, out of `every` service. For a process, that is its owner."""
-    if not key.startswith(PROCESS_KEY):
-        return next((service for service in every if service.id == key), None)
-    for row in rows_of(doc, PROCESSES):
-        process = typed_row(ListedProcess, row)
-        if key == f"{PROCESS_KEY}{process.pid}":
-            return _service_of_process(row, process.service, every) if process.service else None
-    return None
-
-
-def _service_of_process(row: Mapping[str, object], name: str, every: list[DaemonRow]) -> DaemonRow:
-    """Returns the service `name`. If the page doesn't list that service, builds it from the row of its process."""
+def service_of_process(row: Mapping[str, object], every: list[DaemonRow]) -> DaemonRow | None:
+    """Returns the service that owns a process. If `every` lacks that service, builds it from the process's row."""
+    name = typed_row(ListedProcess, row).service
+    if not name:
+        return None
     if (known := next((one for one in every if one.name == name), None)) is not None:
         return known
     kind = "unit" if name.endswith(".service") else "container"

@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
 import pytest
 
-from agent.programs.host_report import is_due, may_have_grown
+from agent.core import redaction
+from agent.host.kernel_log import KernelLog
+from agent.host.services import failed_services
+from agent.host.services.host_services import HostServices
+from agent.programs.copies.last_copies import Copy
+from agent.programs.host_report import HostReporter, decode_report, is_due, may_have_grown
 from discovery.member import Vitals
+from tests.agent.host.services.fake_engine import container_engine
 
 
 @pytest.mark.parametrize(
@@ -41,3 +52,58 @@ def test_largest_processes_are_read_again_when_the_load_has_changed(
     now: Vitals, before: Vitals, grown: bool
 ) -> None:
     assert may_have_grown(now, before) is grown
+
+
+@pytest.mark.parametrize(
+    ("has_crashed", "figures_only", "states", "reasons"),
+    [
+        (False, False, ["running"], []),
+        (True, False, ["failed"], ["exit status 3"]),
+        (True, True, [], ["exit status 3"]),
+    ],
+)
+def test_report_has_the_services_and_failures_of_the_host(
+    socket_folder, monkeypatch, has_crashed, figures_only, states, reasons
+):
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/none")
+    monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: None)
+    services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+    failed = failed_services.FailedServices(services, is_reporter=lambda: True, on_change=lambda names: None)
+
+    async def send_report():
+        sent = asyncio.Queue()
+        reporter = HostReporter(
+            services,
+            KernelLog(Path(os.devnull)),
+            SimpleNamespace(disks=[]),
+            failed,
+            SimpleNamespace(rows=lambda **options: failed.rows()),
+            SimpleNamespace(put=lambda part, data: sent.put(data)),
+            has_neighbours=lambda: True,
+            on_kernel_error=print,
+            figures_only=figures_only,
+        )
+        async with container_engine(socket_folder, monkeypatch) as engine:
+            if has_crashed:
+                engine.ends(3)
+            reporter.take_vitals(Vitals())
+            data = await asyncio.wait_for(sent.get(), 60)
+            await reporter.close()
+        return data
+
+    report = decode_report(Copy(asyncio.run(send_report()), "n2", 0))
+    assert [row["state"] for row in report.service_rows({}) or ()] == states
+    assert [row["reason"] for row in report.failure_rows({}, 0)] == reasons
+
+
+def test_report_of_an_older_agent_leaves_services_and_failures_unknown():
+    report = decode_report(Copy(b'{"at_ms": 1}  ', "n2", 0))
+    assert report.service_rows({}) is None
+    assert report.failure_rows({}, 0) is None
+
+
+def test_observer_gets_no_services_and_no_killed_process_from_a_report():
+    killed = {"source": "oom", "target": "java", "reason": "killed java"}
+    page = redaction.node_page({"last_seen": {"services": [{"name": "java"}], "failures": [killed]}})
+    assert page["last_seen"]["failures"][0]["source"] == "oom"
+    assert "java" not in str(page)

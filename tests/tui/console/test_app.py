@@ -145,16 +145,16 @@ def test_events_of_a_new_stream_are_not_shown_twice() -> None:
 @pytest.mark.slow
 def test_node_page_tells_why_and_comes_back_to_the_same_place() -> None:
     async def main() -> None:
-        async with console(size=(100, 60)) as here:
+        async with console(size=(200, 40)) as here:
             await here.press("/", "=kind:broker", "enter", "down", "enter", "enter")
             await here.shows(
-                "why it is in this state",
+                "Facts",
                 "reported by alpha.console.31aa90",
                 "old: the node itself didn't respond",
             )
             assert f"{0x0AD412:016x}" in here.client.asked and "ticks" not in here.text
             await here.press("e")
-            await here.shows("other nodes", "alpha.gateway.4f1a77", "ticks   4210")
+            await here.shows("Other nodes", "alpha.gateway.4f1a77", "ticks   4210")
             await here.press("escape", "escape")
             await here.shows("Hosts 6 of 12 ")
             assert here.app.navigator.current.cursor_id() == f"{0x0AD412:016x}"

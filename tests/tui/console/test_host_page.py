@@ -109,7 +109,7 @@ def test_every_panel_is_reachable_on_a_small_terminal():
 def test_details_and_agent_state_are_one_key_away():
     async def scenario(here):
         await here.press("enter")
-        await here.shows("Details", "gunicorn shop.wsgi", "recent changes, possibly", "more plots")
+        await here.shows("Facts", "gunicorn shop.wsgi", "possibly the cause", "Charts")
         await here.press("escape", "[")
         await here.shows("-6h")
         await here.press("e")

@@ -1,5 +1,4 @@
-"""Tests of a node's page as text: problems come first, every value names its source, and a wide terminal gets two
-columns."""
+"""Tests of a node's page as text: problems come first, and every value names its source."""
 
 from __future__ import annotations
 
@@ -22,8 +21,7 @@ from tui.cli import text_table
 from tui.cli.program import COMMANDS, SECTIONS
 from tui.console import fleet_poll
 from tui.model import node_sections
-from tui.model.node_page import TWO_COLUMN_CELLS, event_lines, node_page
-from tui.model.page_rows import move_cursor, row_lines
+from tui.model.node_page import event_lines, node_page
 
 NAME, NUMBER = "alpha.broker.77b1e9", 0x77B1E9
 FAILED = {"source": "daemon", "action": None, "target": "crasher", "reason": "exit status 3"}
@@ -100,12 +98,6 @@ def test_page_begins_with_what_changed_before_the_trouble() -> None:
     assert printed[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2, which is healthy"
     assert any("and 3 more; `qd changes` lists them" in line for line in printed)
     assert not any("recent changes" in line or "\x1b" in line for line in page({**DOC, "changes": []}))
-
-
-def test_page_on_a_wide_terminal_has_two_columns() -> None:
-    lines = page(DOC, TWO_COLUMN_CELLS)
-    held, vitals = places(lines, "held back", "vitals")
-    assert held == vitals and len(lines) < len(page(DOC))
 
 
 def test_page_says_why_and_until_when_a_node_is_avoided() -> None:
@@ -270,22 +262,6 @@ def test_sections_of_the_help_name_only_commands_there_are() -> None:
 # -- rows on the page
 
 
-def test_cursor_goes_from_row_to_row_and_what_stands_between_is_scrolled_through() -> None:
-    text: Any = [[("text", "text")]]
-    lines = [*text * 3, *row_lines([*text * 2], "a"), *text * 30, *row_lines([*text], "b")]
-    cursor, top = move_cursor(lines, None, 0, 10, "down")
-    assert (cursor, top) == ("a", 0)
-    seen = []
-    while cursor == "a":
-        seen.append(top)
-        cursor, top = move_cursor(lines, cursor, top, 10, "down")
-    assert cursor == "b" and seen == sorted(seen) and len(seen) > 10, "nothing is jumped over"
-    assert move_cursor(lines, "b", top, 10, "last") == ("b", len(lines) - 10)
-    assert move_cursor(lines, "b", top, 10, "first") == (None, 0)
-    assert move_cursor(lines, "a", 0, 10, "up") == (None, 0), "the node itself is meant again"
-    assert move_cursor([], None, 0, 10, "down") == (None, 0)
-
-
 PROCESS = {"pid": 4711, "user": "www", "cpu": 0.97, "mem_bytes": 5_000_000, "since_ms": 60_000}
 
 
@@ -302,12 +278,14 @@ def test_keys_act_on_the_row_under_the_cursor_and_above_all_rows_on_the_node() -
             await here.press("down", "enter")
             await here.shows("Failures 3", "nginx")
             await here.press("enter")
-            await here.shows("Details", "crasher", "4711")
+            await here.shows("Facts", "crasher")
             await here.press("c")
             await here.shows("Cordon 1 node")
             await here.press("escape", "down", "t")
             await here.shows("Start 1 daemon", f"{NAME}/crasher", "its crash count is reset")
-            await here.press("escape", "down", "r")
+            await here.press("escape", "right", "right", "right")
+            await here.shows("4711")
+            await here.press("r")
             await here.shows("Restart 1 service", f"{NAME}/unit:nginx.service")
             await here.press("escape", "c")
             assert here.app.overlays.current is None, "an op on nodes is none on a service"

@@ -1,4 +1,4 @@
-"""The page of one host: a grid of panels, and two documents with the details of the host and of its agent."""
+"""The page of one host: a grid of panels, and a second grid with the details of the host and of its agent."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ from tui.console.history_poll import HistoryPoll
 from tui.console.host_poll import HostPoll, LogTail, UsagePoll
 from tui.console.keymap import Action
 from tui.console.messages import OpenView
+from tui.console.panels.details_grid import DetailsGrid
 from tui.console.panels.host_grid import HostGrid
+from tui.console.panels.panel_grid import PanelGrid
 from tui.console.screens.base_view import ConsoleView
-from tui.console.widgets.scroll_page import RowsView
 from tui.console.widgets.titled_panel import TitledPanel
-from tui.model import host_sections, node_page, plot_point, service_sections
+from tui.model import node_page, plot_point
 from tui.model.compose_projects import expand_projects
 from tui.model.host_charts import DEFAULT_SPAN_MS, HostCharts
 from tui.model.host_page import panels, problems
@@ -41,7 +42,7 @@ SPANS = {
     30 * 24 * HOUR_MS: "30 days",
     366 * 24 * HOUR_MS: "year",
 }
-DOCUMENT_MAX_CELLS = 180
+GONE = "This node is no longer in the view: it left, or its mesh expired. Events shows what happened."
 COPY_CELLS = 120
 _BUILDERS: dict[str, Callable[[HostState, int], PanelContent]] = {
     "services": panels.services,
@@ -62,12 +63,13 @@ class NodeView(ConsoleView):
     def __init__(self, ctx: ConsoleContext) -> None:
         super().__init__(ctx)
         self.grid = HostGrid()
-        self.sheet = RowsView(self._document_lines)
-        self._sheet_panel = TitledPanel(self.sheet)
-        self._sheet_panel.set_active(True)
-        self._sheet_panel.display = False
+        self.details = DetailsGrid()
+        self.details.display = False
+        self._gone_panel = TitledPanel(title="Host")
+        self._gone_panel.show_empty(GONE)
+        self._gone_panel.display = False
         self._document: str | None = None
-        """The part of `node_page` that is shown instead of the grid."""
+        """The part of `node_page` that `details` shows instead of `grid`."""
         self._host_name = ""
         """Kept for the heading, in case the host leaves the fleet."""
         self._shows_system_units = False
@@ -81,7 +83,8 @@ class NodeView(ConsoleView):
 
     def compose(self) -> ComposeResult:
         yield self.grid
-        yield self._sheet_panel
+        yield self.details
+        yield self._gone_panel
 
     # -- life cycle
 
@@ -167,13 +170,15 @@ class NodeView(ConsoleView):
             )
         shows_grid = host is not None and self._document is None
         self.grid.display = shows_grid
-        self._sheet_panel.display = not shows_grid
+        self.details.display = host is not None and not shows_grid
+        self._gone_panel.display = host is None
         if host is not None and shows_grid:
             self._show_grid(host)
             return
         self._log_tail.stop()
-        self._sheet_panel.set_title("Agent" if self._document == node_page.ENGINE else "Details")
-        self.sheet.remake()
+        if host is not None and self._document is not None:
+            history = self._history.history(host.row.id)
+            self.details.show(host, self._document, self.size or self.app.size, self._charts, history)
 
     def _show_grid(self, host: HostState) -> None:
         grid = self.grid
@@ -226,7 +231,7 @@ class NodeView(ConsoleView):
         default = shown[0] if shown and host.row.present else None
         return next((each for each in (*shown, *host.services) if each.id == self._log_service_id), default)
 
-    def _document_lines(self, cells: int) -> list[Line]:
+    def _document_lines(self, row: NodeRow) -> list[Line]:
         ctx = self.ctx
         report = self._poll.report
         document = report.document()
@@ -237,13 +242,13 @@ class NodeView(ConsoleView):
             document["course"] = history
             document["span"] = SPANS[self._history.span_ms]
         return node_page.node_page(
-            self.row(),
+            row,
             document,
             report.elapsed_ms(PAGE, ctx.now()),
             report.sources[PAGE].error,
             ctx.fleet,
             ctx.now(),
-            min(cells, DOCUMENT_MAX_CELLS),
+            COPY_CELLS,
             ctx.glyphs,
             ctx.wall_ms(),
             (self._document or node_page.HOST,),
@@ -254,18 +259,12 @@ class NodeView(ConsoleView):
     def row(self) -> NodeRow | None:
         return self.ctx.fleet.find(self.ctx.node_id)
 
+    @property
+    def _shown_grid(self) -> PanelGrid:
+        return self.grid if self._document is None else self.details
+
     def _selection(self) -> PanelRow | None:
-        host = self._host()
-        if host is None:
-            return None
-        if self._document is None:
-            return self.grid.current
-        key = self.sheet.cursor
-        if key is None:
-            return None
-        lists = host.report.lists()
-        opens = next((disk.opens() for disk in host_sections.disks_of(lists) if disk.id == key), None)
-        return PanelRow(key, (), service=service_sections.service_at(lists, key, host.services), opens=opens)
+        return None if self._host() is None else self._shown_grid.current
 
     def service(self) -> DaemonRow | None:
         """Returns the daemon, unit, container or Compose project of the selected row."""
@@ -310,34 +309,32 @@ class NodeView(ConsoleView):
             return "details" if is_grid else ""
         if action.id == "point_earlier":
             return action.label if is_grid and self.grid.focused_name == OVERVIEW else ""
-        if action.id == "point_later" and not is_grid:
+        if action.id == "point_later" and self.row() is None:
             return ""
-        if action.id == "point_later" and self._usage.point is not None:
+        if action.id == "point_later" and is_grid and self._usage.point is not None:
             return "later"
         service = self.service()
         return super().label(action) if service is None else action_labels.of_service(action, service)
 
     def copy_text(self) -> str:
-        lines = self._document_lines(COPY_CELLS)
+        row = self.row()
+        lines = [] if row is None else self._document_lines(row)
         return "\n".join([self.name_text(), *(line_text(line).rstrip() for line in lines)])
 
     # -- actions
 
     def move(self, key: str) -> None:
-        if self._document is not None:
-            self.sheet.step(key)
-            return
-        self.grid.move(key)
+        self._shown_grid.move(key)
         self._selection_changed()
 
-    def on_host_grid_selected(self, message: HostGrid.Selected) -> None:
+    def on_panel_grid_selected(self, message: PanelGrid.Selected) -> None:
         self._selection_changed()
         self.ctx.request_repaint()
         if message.opens_row:
             self.do_open()
 
     def _selection_changed(self) -> None:
-        if self.grid.focused_name == self.grid.page_layout.focus:
+        if self._document is None and self.grid.focused_name == self.grid.page_layout.focus:
             self._show_log()
             return
         self._usage.select(None)
@@ -366,9 +363,7 @@ class NodeView(ConsoleView):
 
     def _show_document(self, part: str | None) -> None:
         self._document = part
-        self.sheet.cursor = None
-        if self.sheet.is_mounted:
-            self.sheet.scroll_to(y=0, animate=False, immediate=True)
+        self.details.reset()
         self._show_all()
 
     def do_everything(self) -> None:
@@ -401,10 +396,12 @@ class NodeView(ConsoleView):
     def _move_sideways(self, direction: int) -> None:
         """Moves the charts' cursor while the host is selected. Right of the present, and elsewhere, moves the focus."""
         host = self._host()
-        if host is None or self._document is not None:
+        if host is None:
             return
         point = self._usage.point
-        if self.grid.focused_name != OVERVIEW or (point is None and direction > 0):
+        if self._document is not None:
+            self.details.focus_neighbour(direction)
+        elif self.grid.focused_name != OVERVIEW or (point is None and direction > 0):
             self.grid.focus_neighbour(direction)
         else:
             end_ms = host.wall_ms if host.row.present else self._charts.to_ms or host.wall_ms

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from agent.core import formatting
+from agent.core.api.node_page import NodePage
 from agent.views.checks import CheckRow
 from agent.views.daemons import DaemonRow
 from agent.views.fleet import Fleet
@@ -15,6 +16,7 @@ from agent.views.locator import Locator, Term
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
 from tui.model.host_page.report import PAGE, HostReport
+from tui.model.page_data import blank_page
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,15 @@ class HostState:
     @property
     def services(self) -> list[DaemonRow]:
         return self.report.services(is_online=self.row.present)
+
+    @property
+    def page(self) -> NodePage:
+        """The node's page; a blank one until that has arrived."""
+        return self.report.page or blank_page(self.row.data)
+
+    @property
+    def page_elapsed_ms(self) -> float:
+        return self.report.elapsed_ms(PAGE, self.now)
 
     def locator(self, view: str) -> Locator:
         """Returns the locator of a view that is filtered to this host."""

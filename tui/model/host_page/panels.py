@@ -8,6 +8,7 @@ from dataclasses import replace
 from agent.core import formatting
 from agent.core.formatting import mappings, number
 from agent.core.lists.problem import worst
+from agent.core.lists.processes import PROCESSES
 from agent.core.quantities import size_text
 from agent.core.safe_text import elide, pad, width, wrap
 from agent.views.checks import STATES, CheckRow, took_text, uptime_text
@@ -39,9 +40,8 @@ from tui.model.host_page.report import PAGE
 from tui.model.host_sections import disks_of
 from tui.model.last_seen import last_seen
 from tui.model.meters import labelled_meter
-from tui.model.page_data import blank_page
-from tui.model.page_parts import without_margin
-from tui.model.page_rows import RowLine
+from tui.model.page_data import rows_of
+from tui.model.page_parts import MARGIN_CELLS, without_margin
 from tui.model.plot_point import PlotPoint, usage_lines
 from tui.model.uptime_bar import uptime_bar
 
@@ -77,7 +77,8 @@ def _from_page(content: PanelContent, host: HostState, name: str) -> PanelConten
     return with_report_age(content, host, number(page.get("age_ms")) if page else None)
 
 
-def _from_lists(content: PanelContent, host: HostState, *lists: str) -> PanelContent:
+def from_lists(content: PanelContent, host: HostState, *lists: str) -> PanelContent:
+    """Adds the load state of these lists, or the age of an offline host's last report."""
     if host.row.present:
         return with_load_state(content, host, *lists)
     return with_report_age(content, host, number(host.report.last_seen.get("age_ms")))
@@ -159,15 +160,12 @@ def processes(host: HostState, cells: int) -> PanelContent:
     lists = host.report.lists() if host.row.present else host.report.last_seen
     lines = service_sections.processes(lists, cells, host.glyphs)
     rows = []
-    for line in lines:
-        if isinstance(line, RowLine):
-            service = (
-                service_sections.service_at(lists, line.key, host.services) if host.row.present else None
-            )
-            rows.append(PanelRow(line.key, [list(line)], service=service))
+    for process, line in zip(rows_of(lists, PROCESSES), lines[1:], strict=False):
+        service = service_sections.service_of_process(process, host.services) if host.row.present else None
+        rows.append(PanelRow(f"process {process.get('pid')}", [line], service=service))
     header = lines[0] if lines else []
     content = PanelContent("Processes", rows, note="busiest first", header=header, notice="No processes")
-    return _from_lists(content, host, "processes")
+    return from_lists(content, host, "processes")
 
 
 def disks(host: HostState, cells: int) -> PanelContent:
@@ -193,7 +191,7 @@ def disks(host: HostState, cells: int) -> PanelContent:
     drives = _drives(host) if host.row.present else []
     if drives:
         rows.append(PanelRow("drives", [drives], opens=host.locator("hardware")))
-    return _from_lists(PanelContent("Disks", rows, notice="No file systems"), host, "disks", "hardware")
+    return from_lists(PanelContent("Disks", rows, notice="No file systems"), host, "disks", "hardware")
 
 
 def _drives(host: HostState) -> Line:
@@ -247,7 +245,7 @@ def patches(host: HostState, cells: int) -> PanelContent:
     """Returns the pending upgrades, and whether the host needs a reboot."""
     listed = host.report.sources["patches"].rows
     if not listed or not host.row.present:
-        return _from_lists(PanelContent("Patches", notice="Not read yet"), host, "patches")
+        return from_lists(PanelContent("Patches", notice="Not read yet"), host, "patches")
     row = PatchRow(listed[0], 0.0)
     lines = [_pending_patches(row)]
     if row.fields.reboot_needed:
@@ -257,7 +255,7 @@ def patches(host: HostState, cells: int) -> PanelContent:
     lines += [[(part, "text")] for remark in row.remarks for part in wrap(remark, cells)]
     age_ms = row.fields.lists_age_ms
     note = "" if age_ms is None else f"checked {formatting.age(age_ms)} ago"
-    return _from_lists(
+    return from_lists(
         PanelContent("Patches", text_rows(lines, host.locator("patches")), note=note), host, "patches"
     )
 
@@ -306,9 +304,8 @@ def _failure_rows(host: HostState) -> list[FailureRow]:
         rows.sort(key=lambda failure: failure.key)
         drop_old_rests(reversed(rows))
         return rows
-    page = report.page or blank_page(host.row.data)
     received_wall_ms = host.wall_ms - report.elapsed_ms(PAGE, host.now)
-    return node_sections.failure_rows(page, report.sources[PAGE].received or 0.0, received_wall_ms)
+    return node_sections.failure_rows(host.page, report.sources[PAGE].received or 0.0, received_wall_ms)
 
 
 def _failed_service(failure: FailureRow, services: Sequence[DaemonRow]) -> DaemonRow | None:
@@ -331,17 +328,17 @@ def _with_whole_reason(line: Line, reason: str, cells: int) -> list[Line]:
 
 def events(host: HostState, cells: int) -> PanelContent:
     """Returns the events that led to the host's state."""
-    page = host.report.page or blank_page(host.row.data)
-    lines = without_margin(node_page.state_events(host.row, page, host.fleet, cells + 2, host.glyphs))
+    lines = without_margin(
+        node_page.state_events(host.row, host.page, host.fleet, cells + MARGIN_CELLS, host.glyphs)
+    )
     content = PanelContent("Events", text_rows(lines, host.locator("events")), notice="No recent events")
     return with_load_state(content, host, PAGE)
 
 
 def last_report(host: HostState, cells: int) -> PanelContent:
     """Returns the last metrics, log lines, processes and commands of an offline host."""
-    page = host.report.page or blank_page(host.row.data)
-    lines = without_margin(last_seen(page, cells + 2, host.glyphs))
-    return _from_lists(PanelContent("Last report", text_rows(lines)), host)
+    lines = without_margin(last_seen(host.page, cells + MARGIN_CELLS, host.glyphs))
+    return from_lists(PanelContent("Last report", text_rows(lines)), host)
 
 
 def usage(host: HostState, point: PlotPoint, cells: int) -> PanelContent:

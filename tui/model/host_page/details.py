@@ -1,0 +1,199 @@
+"""Builds the panels of a host's details and of its agent's state, from the host page's panels and `qd node`'s sections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from agent.core import formatting
+from agent.core.safe_text import pad, wrap
+from agent.views.daemons import DaemonRow
+from agent.views.spans import Line
+from discovery.wording import counted
+from tui.model import engine_sections, host_sections, node_page, node_sections
+from tui.model.host_page import panels, problems
+from tui.model.host_page.content import HostState, PanelContent, text_rows, with_load_state, with_report_age
+from tui.model.host_page.details_layout import DetailsLayout
+from tui.model.host_page.report import PAGE
+from tui.model.meters import labelled_meter
+from tui.model.page_parts import LABEL_CELLS, MARGIN_CELLS, fact, without_margin
+
+PROBE_CELLS = 80
+"""Any width will do to find out whether a panel has rows."""
+
+
+def _text_panel(title: str, lines: list[Line], notice: str = "", note: str = "") -> PanelContent:
+    return PanelContent(title, text_rows(without_margin(lines)), note=note, notice=notice)
+
+
+def _with_remarks(content: PanelContent, remarks: Mapping[str, str], cells: int) -> PanelContent:
+    """Adds a remark below each row that has one under its key."""
+    rows = []
+    for row in content.rows:
+        parts = wrap(remarks.get(row.key, ""), cells - 4)
+        below: list[Line] = [[(f"    {part}", "soft")] for part in parts if part]
+        rows.append(replace(row, lines=[*row.lines, *below]))
+    return replace(content, rows=rows)
+
+
+def facts(host: HostState, cells: int) -> PanelContent:
+    """Returns what and where the host is, its marks, and the source of the page."""
+    row = host.row
+    cells += MARGIN_CELLS
+    lines = node_page.host_facts(row, host.now, cells)
+    if host.report.page is not None:
+        lines += node_page.source_facts(row, host.page, host.page_elapsed_ms, cells)
+    lines += node_page.mark_lines(row, host.fleet, cells, host.glyphs)
+    return with_load_state(_text_panel("Facts", lines, note=node_page.place_text(row)), host, PAGE)
+
+
+def vitals(host: HostState, cells: int) -> PanelContent:
+    """Returns meters for CPU, memory and disk, and the other current metrics."""
+    row = host.row
+    meters = (
+        ("cpu", "cpu", row.figure("cpu")),
+        ("memory", "mem", row.figure("mem")),
+        ("disk", "disk", row.figure("disk")),
+    )
+    lines: list[Line] = [
+        [(pad(label, LABEL_CELLS), "soft"), *labelled_meter(share, cells - LABEL_CELLS, role, host.glyphs)]
+        for label, role, share in meters
+    ]
+    for label, text in host_sections.figure_facts(row):
+        lines += fact(label, text, cells + MARGIN_CELLS)
+    return with_load_state(
+        _text_panel("Vitals", lines), replace(host, is_stale=host.is_stale or row.is_stale(host.now))
+    )
+
+
+def changes(host: HostState, cells: int) -> PanelContent:
+    lines = without_margin(host_sections.changes_before(host.page, cells + MARGIN_CELLS))
+    content = PanelContent(
+        "Recent changes", text_rows(lines, host.locator("changes")), note="possibly the cause"
+    )
+    return with_load_state(content, host, PAGE)
+
+
+def pending(host: HostState, cells: int) -> PanelContent:
+    """Returns the actions that the agent wants next, and those that it holds back."""
+    cells += MARGIN_CELLS
+    lines = node_sections.wants(host.page, host.page_elapsed_ms, cells)
+    held_back = node_sections.held_back(host.page, host.page_elapsed_ms, cells)
+    if held_back:
+        lines += [[("HELD BACK", "head")], *held_back]
+    return with_load_state(_text_panel("Pending actions", lines), host, PAGE)
+
+
+def actions(host: HostState, cells: int) -> PanelContent:
+    lines = node_page.action_events(host.page, cells + MARGIN_CELLS, host.glyphs)
+    return with_load_state(_text_panel("Recent actions", lines, note="newest first"), host, PAGE)
+
+
+def services(host: HostState, cells: int) -> PanelContent:
+    remarks = {service.id: _service_remark(service, host.now) for service in host.services}
+    return _with_remarks(panels.services(host, cells), remarks, cells)
+
+
+def _service_remark(service: DaemonRow, now: float) -> str:
+    parts = [service.detail(now)]
+    if service.kind == "daemon":
+        parts += [service.health, node_sections.daemon_summary(service)]
+    return "; ".join(filter(None, parts))
+
+
+def disks(host: HostState, cells: int) -> PanelContent:
+    remarks = {
+        disk.id: "; ".join(filter(None, (f"size {formatting.size(disk.fields.size_bytes)}", disk.reason)))
+        for disk in host_sections.disks_of(host.report.lists())
+    }
+    return _with_remarks(panels.disks(host, cells), remarks, cells)
+
+
+def checks(host: HostState, cells: int) -> PanelContent:
+    """Returns the host's checks with their targets, and counts the other checks that it probes."""
+    content = panels.checks(host, cells)
+    remarks = {}
+    for check in (row.check for row in content.rows if row.check):
+        detail = check.detail(host.now) or check.fields.target
+        remarks[check.id] = f"{check.state} {formatting.age(check.age_ms(host.now))}: {detail}"
+    others = len(host.report.checks()) - len(content.rows)
+    if others:
+        content = replace(content, detail=f"probes {counted(others, 'other check')}")
+    return _with_remarks(content, remarks, cells)
+
+
+def hardware(host: HostState, cells: int) -> PanelContent:
+    lines = without_margin(host_sections.hardware(host.report.lists(), cells + MARGIN_CELLS, host.glyphs))
+    content = PanelContent(
+        "Hardware", text_rows(lines, host.locator("hardware")), notice="No drives or sensors"
+    )
+    return panels.from_lists(content, host, "hardware")
+
+
+def patches(host: HostState, cells: int) -> PanelContent:
+    lines = without_margin(host_sections.patch_lines(host.report.lists(), cells + MARGIN_CELLS))
+    content = PanelContent("Patches", text_rows(lines, host.locator("patches")), notice="Not read yet")
+    return panels.from_lists(content, host, "patches")
+
+
+def agent(host: HostState, cells: int) -> PanelContent:
+    cells += MARGIN_CELLS
+    lines = engine_sections.agent_facts(host.row, host.page, host.fleet, host.page_elapsed_ms, cells)
+    lines += node_page.mark_lines(host.row, host.fleet, cells, host.glyphs)
+    lines += node_sections.backpressure(host.page, cells)
+    return with_load_state(_text_panel("Agent", lines), host, PAGE)
+
+
+def _agent_section(title: str) -> Callable[[HostState, int], PanelContent]:
+    def build(host: HostState, cells: int) -> PanelContent:
+        lines = engine_sections.sections(host.page, host.page_elapsed_ms, cells + MARGIN_CELLS, host.glyphs)
+        content = _text_panel(title.capitalize(), dict(lines)[title], "None")
+        return (
+            with_load_state(content, host, PAGE) if host.row.present else with_report_age(content, host, None)
+        )
+
+    return build
+
+
+_BUILDERS: dict[str, Callable[[HostState, int], PanelContent]] = {
+    "facts": facts,
+    "vitals": vitals,
+    "changes": changes,
+    "processes": panels.processes,
+    "report": panels.last_report,
+    "events": panels.events,
+    "pending": pending,
+    "services": services,
+    "checks": checks,
+    "failures": panels.failures,
+    "actions": actions,
+    "disks": disks,
+    "hardware": hardware,
+    "patches": patches,
+    "agent": agent,
+    "peers": _agent_section("other nodes"),
+    "copies": _agent_section("copies"),
+    "avoided": _agent_section("avoided nodes"),
+    "decisions": _agent_section("recent decisions"),
+    "counters": _agent_section("counters since startup"),
+    "refused": _agent_section("refused or dropped"),
+}
+PANELS = ("problems", *_BUILDERS)
+_OPTIONAL = ("changes", "pending", "actions", "copies", "avoided", "decisions")
+"""Panels that are empty on most hosts."""
+
+
+def omitted_panels(host: HostState) -> set[str]:
+    """Returns the panels that don't apply to the host. An offline host's last report has its vitals and processes."""
+    empty = {name for name in _OPTIONAL if not _BUILDERS[name](host, PROBE_CELLS).rows}
+    return empty | ({"report"} if host.row.present else {"vitals", "processes"})
+
+
+def contents(host: HostState, layout: DetailsLayout) -> dict[str, PanelContent]:
+    """Returns the content of the panels on all tabs, so that the cursor can skip the empty ones."""
+    built = {
+        name: _BUILDERS[name](host, layout.cells(name)) for name in layout.focus_order if name in _BUILDERS
+    }
+    if "problems" in layout.focus_order:
+        built["problems"] = problems.problems(host, layout.cells("problems"), layout.problem_lines)
+    return built
