@@ -148,7 +148,7 @@ class Aggregator:
             if old is not None and old.check == check:
                 self.statuses[check.name] = old
                 continue
-            if old is not None and not check.enabled:
+            if old is not None:
                 self.count_time(old, now)
             if old is not None and not old.check.enabled:
                 self._results.pop(check.name, None)

@@ -2,40 +2,65 @@
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import shutil
 import zlib
 from collections.abc import Callable, Iterator
 from math import inf
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.checks.check_node import Stored
+from agent.checks.history import History
 from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.small_files import write_file
 
+logger = logging.getLogger(__name__)
+Content = TypeVar("Content")
+
+ARCHIVE = "days"
 WHOLE = "history"
 RECENT = "recent"
 
 
 class CheckFiles:
-    """The two files in which a node saves check data. Writes are kept small, because hosts may run from SD cards.
+    """The files in which a node saves check data. Writes are kept small, because hosts may run from SD cards.
 
-    `history` has everything, and is written rarely. `recent` has the heartbeat runs, and the checks whose state has
-    changed since. After a crash, the other aggregators supply the rest."""
+    `history` has all checks, and is written rarely. `recent` has the heartbeat runs, and the checks whose state has
+    changed since. After a crash, the other aggregators supply the rest.
+
+    `days` has each `History.archive`. That data is large and changes about once a day. In a file of its own, it also
+    survives a rollback to 0.6.0, which rewrites the other two files."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._serial = 0
         self._written: dict[str, float] = {WHOLE: 0, RECENT: 0}
         """Sequence number of the snapshot that was last written to each file."""
+        self._written_archives: dict[str, bytes] = {}
 
     def read(self) -> Iterator[Stored]:
-        """Yields the content of each file that can be read, the older one first."""
-        for name in (WHOLE, RECENT):
-            with contextlib.suppress(OSError, zlib.error, ValueError, msgspec.MsgspecError):
-                yield msgspec.msgpack.decode(zlib.decompress((self._folder / name).read_bytes()), type=Stored)
+        """Yields the saved data that can be read, the older snapshot first."""
+        archives = self._decode(ARCHIVE, dict[str, bytes]) or {}
+        whole = self._decode(WHOLE, Stored)
+        if whole is None and archives:
+            # One damaged file must not take the archives with it.
+            whole = Stored({name: History(stamp=0, known_ms=0) for name in archives})
+        for stored in filter(None, (whole, self._decode(RECENT, Stored))):
+            for name, history in stored.histories.items():
+                history.archive = archives.get(name, b"")
+            yield stored
+
+    def _decode(self, name: str, content_type: type[Content]) -> Content | None:
+        try:
+            content = zlib.decompress((self._folder / name).read_bytes())
+            return msgspec.msgpack.decode(content, type=content_type)
+        except (OSError, zlib.error, ValueError, msgspec.MsgspecError) as error:
+            logger.debug("can't read the check file %s: %r", name, error)
+            return None
 
     def write_soon(
         self, name: str, stored: Stored, on_error: Callable[[OSError], object] | None = None
@@ -55,15 +80,28 @@ class CheckFiles:
         """Snapshots `stored`, and returns a function that writes the snapshot unless a newer one was written."""
         self._serial += 1
         serial = self._serial
-        content = msgspec.msgpack.encode(stored)
+        archives = {check: each.archive for check, each in stored.histories.items() if each.archive}
+        histories = {check: replace(each, archive=b"") for check, each in stored.histories.items()}
+        content = msgspec.msgpack.encode(replace(stored, histories=histories))
 
         def write() -> None:
-            if serial > self._written[name]:
-                self._folder.mkdir(exist_ok=True, mode=0o700)
-                write_file(self._folder / name, zlib.compress(content, 1), durable=True)
-                self._written[name] = serial
+            if serial <= self._written[name]:
+                return
+            self._write_compressed(name, content)
+            self._written[name] = serial
+            if name == WHOLE:
+                self._write_archives(archives)
 
         return write
+
+    def _write_archives(self, archives: dict[str, bytes]) -> None:
+        if archives != self._written_archives:
+            self._write_compressed(ARCHIVE, msgspec.msgpack.encode(archives))
+        self._written_archives = archives
+
+    def _write_compressed(self, name: str, content: bytes) -> None:
+        self._folder.mkdir(exist_ok=True, mode=0o700)
+        write_file(self._folder / name, zlib.compress(content, 1), durable=True)
 
     def remove(self) -> None:
         """Deletes the files in the background, and writes no more."""

@@ -34,7 +34,7 @@ from agent.process.tasks import Tasks
 from agent.spec.check_rules import NEWER_KEYS, REDIRECTS, given_keys, http_statuses, needs_0_6, timeout_ms
 from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
-from discovery.levels import CHECKS, NEWER_CONDITIONS, SPEC_0_6, supports
+from discovery.levels import CHECK_HISTORY, CHECKS, NEWER_CONDITIONS, SPEC_0_6, supports
 from discovery.lifecycle import State
 from discovery.member import Member, Record
 from discovery.nat import is_public, public_hosts
@@ -388,6 +388,7 @@ def _host(record: Record, spec_level: int, *, present: bool) -> Host:
         present=present,
         limited=record.runs_no_programs,
         is_old=not supports(record, CHECKS),
+        lacks_history=not supports(record, CHECK_HISTORY),
         lacks_spec=not supports(record, spec_level),
         planned=is_planned(record, record.state if present else State.DEAD),
         may_stay_off=record.back_within_s == 0,

@@ -77,7 +77,7 @@ def check_rows(
             aggregator.count_time(status, now)
             row = replace(row, uptime=status.history.uptime(now.ms), recent=status.history.recent(now.ms))
         if query.name:
-            row = replace(row, history=status.history.listed(now.ms))
+            row = replace(row, history=status.history.listed(now.ms, query.since_ms))
         elif outages:
             row = replace(row, history=CheckHistory([], [], outages, now.ms))
         rows.append(row)

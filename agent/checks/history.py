@@ -10,8 +10,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from agent.checks import day_archive
 from agent.checks.reports import Certificate, UnixMs
-from agent.core.lists.checks import DISABLED, DOWN, PARTIAL, UP, WARNING, CheckHistory, Period, StateChange
+from agent.core.lists.checks import DISABLED, DOWN, PARTIAL, RETENTION_DAYS, UP, WARNING, CheckHistory, Period, StateChange, uptime_of
 
 HALF_HOUR_MS = 1_800_000
 DAY_MS = 86_400_000
@@ -39,6 +40,13 @@ class Summary(NamedTuple):
     """Mean duration of the successful probes or runs; 0 if there were none."""
     weight: float = 0.0
     """Observed time multiplied by the number of reporting hosts. In a merge, the summary with more weight wins."""
+
+    @property
+    def monitored_ms(self) -> int:
+        return self.up_ms + self.partial_ms + self.down_ms
+
+    def as_period(self, at_ms: int) -> Period:
+        return Period(at_ms, self.up_ms, self.partial_ms, self.down_ms, round(self.took_ms, 1) or None)
 
 
 def _worst_state_letter(summary: Summary) -> str:
@@ -69,9 +77,9 @@ class Summaries(msgspec.Struct, array_like=True):
 
     def put(self, number: int, summary: Summary, count: int, newest: int) -> None:
         """Stores a summary, and keeps only the `count` periods up to `newest`."""
-        first = newest - count + 1
+        first = max(0, newest - count + 1)  # a host without a hardware clock may boot in 1970
         if first != self.first or len(self.packed) != count * _PACKED.size:
-            kept = b"".join(_PACKED.pack(*each) for _, each in self.last(count, newest))
+            kept = b"".join(_PACKED.pack(*each) for _, each in self.last(count, first + count - 1))
             self.first = first
             self.packed = bytearray(kept)
         _PACKED.pack_into(self.packed, (number - first) * _PACKED.size, *summary)
@@ -97,6 +105,8 @@ class History(msgspec.Struct, omit_defaults=True):
     """Ids of the hosts whose probes failed during the check's current outage. Cleared once recovery is confirmed."""
     removed_ms: UnixMs = 0
     """Unix time at which the check was removed from the spec; 0 while it is in the spec."""
+    archive: bytes = b""
+    """The summaries of completed days, packed by `day_archive`. Versions up to 0.6.0 know only `days`."""
 
     @property
     def state(self) -> str:
@@ -106,6 +116,18 @@ class History(msgspec.Struct, omit_defaults=True):
     @property
     def changed_ms(self) -> int:
         return self.changes[-1].at_ms if self.changes else 0
+
+    @property
+    def _newest_day(self) -> int:
+        return self.days.first + DAYS - 1
+
+    def _completed_days(self, now_ms: int) -> bytes:
+        """Returns the entries of `days` before today, as an archive."""
+        return day_archive.pack(
+            day_archive.ArchivedDay(number, day.weight, day.up_ms, day.partial_ms, day.down_ms)
+            for number, day in self.days.last(DAYS, self._newest_day)
+            if day.weight > 0 and number < now_ms // DAY_MS
+        )
 
     def _tiers(self) -> tuple[tuple[Summaries, int, int], ...]:
         return (self.half_hours, HALF_HOUR_MS, HALF_HOURS), (self.days, DAY_MS, DAYS)
@@ -136,6 +158,8 @@ class History(msgspec.Struct, omit_defaults=True):
         results."""
         if state not in CONCLUSIVE_STATES or ms <= 0:
             return
+        if now_ms // DAY_MS != self._newest_day:
+            self.archive = day_archive.merge(self.archive, self._completed_days(now_ms))
         for summaries, period_ms, count in self._tiers():
             number = now_ms // period_ms
             old = summaries.get(number)
@@ -150,7 +174,7 @@ class History(msgspec.Struct, omit_defaults=True):
 
     def merge(self, other: History, now_ms: int) -> None:
         """Merges another aggregator's history of the same check into this history. Entries dated in the future are
-        ignored."""
+        ignored, except in the archive: this host's clock may be behind after a boot."""
         if other.stamp == self.stamp:
             self.known_ms = min(self.known_ms, other.known_ms)
             self.certificate = self.certificate or other.certificate
@@ -176,6 +200,9 @@ class History(msgspec.Struct, omit_defaults=True):
 
     def _merge_summaries(self, other: History, now_ms: int) -> None:
         """Keeps, for each period, the uptime summary that is based on more observations."""
+        self.archive = day_archive.merge(
+            self.archive, other.archive, self._completed_days(now_ms), other._completed_days(now_ms)
+        )
         for (mine, period_ms, count), (given, _, _) in zip(self._tiers(), other._tiers(), strict=True):
             for number, summary in given.last(count, now_ms // period_ms):
                 if summary.weight > mine.get(number).weight:
@@ -184,11 +211,7 @@ class History(msgspec.Struct, omit_defaults=True):
     def uptime(self, now_ms: int) -> float | None:
         """Returns the fraction of the monitored time in the last 30 days in which the check wasn't down; None without
         data."""
-        good_ms = down_ms = 0
-        for _, day in self.days.last(DAYS, now_ms // DAY_MS):
-            good_ms += day.up_ms + day.partial_ms
-            down_ms += day.down_ms
-        return good_ms / (good_ms + down_ms) if good_ms or down_ms else None
+        return uptime_of(day for _, day in self.days.last(DAYS, now_ms // DAY_MS))
 
     def recent(self, now_ms: int) -> str:
         """Returns a letter for the worst state in each of the last half hours."""
@@ -201,18 +224,21 @@ class History(msgspec.Struct, omit_defaults=True):
         recent = [each for each in self.changes if now_ms - each.at_ms < OUTAGES_MS]
         return [each for each in recent if each.state == DOWN][-OUTAGES_MAX:]
 
-    def listed(self, now_ms: int) -> CheckHistory:
+    def listed(self, now_ms: int, since_ms: int | None = None) -> CheckHistory:
+        """Returns the history for `qd check`. `since_ms` extends the 30 daily summaries back to that time."""
         half_hours, days = (
-            [
-                Period(
-                    number * period_ms,
-                    each.up_ms,
-                    each.partial_ms,
-                    each.down_ms,
-                    round(each.took_ms, 1) or None,
-                )
-                for number, each in summaries.last(count, now_ms // period_ms)
-            ]
+            [each.as_period(number * period_ms) for number, each in summaries.last(count, now_ms // period_ms)]
             for summaries, period_ms, count in self._tiers()
         )
-        return CheckHistory(half_hours, days, list(self.changes))
+        if since_ms is None:
+            return CheckHistory(half_hours, days, list(self.changes))
+        return CheckHistory(half_hours, self._days_since(since_ms, now_ms), list(self.changes), now_ms)
+
+    def _days_since(self, since_ms: int, now_ms: int) -> list[Period]:
+        today = now_ms // DAY_MS
+        completed_days = min(today - since_ms // DAY_MS, RETENTION_DAYS)
+        days = dict(self.days.last(max(DAYS, completed_days + 1), today))
+        for day in day_archive.unpack(self.archive):
+            if day.number in days and day.weight > days[day.number].weight:
+                days[day.number] = Summary(day.up_ms, day.partial_ms, day.down_ms)
+        return [summary.as_period(number * DAY_MS) for number, summary in days.items()]

@@ -15,7 +15,7 @@ from agent.checks.reports import CommandResult, HostView, NodeId, Probed, Runs, 
 Item = tuple[Literal["view", "result", "command", "runs", "history"], str, str]
 """Key of a queued value: its kind, the check name, and for runs the host id. The value is read when it is sent."""
 VIEW: Item = ("view", "", "")
-WEIGHTS = {"view": 400, "result": 1, "command": 2, "runs": 20, "history": 25}
+WEIGHTS = {"view": 400, "result": 1, "command": 2, "runs": 20, "history": 30}
 """Relative worst-case size of each kind of item in an update."""
 WEIGHT_MAX = 500
 """Maximum total of the items' relative sizes in one update, so that the update always fits into a network frame."""

@@ -41,6 +41,8 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     """True if the host's `max_role` setting or its restriction forbids probing."""
     is_old: bool = False
     """True if the host's agent is too old to support checks."""
+    lacks_history: bool = False
+    """True if the host's version lacks the feature CHECK_HISTORY."""
     lacks_spec: bool = False
     """True if the host's agent is too old to parse the current checks, which were applied while it was offline. It
     still runs earlier checks."""
@@ -181,6 +183,12 @@ class Roster:
             host.key
             for host in sorted(able[:AGGREGATORS], key=lambda host: (host.lacks_spec, host.has_wrong_clock))
         ]
+
+    @cached_property
+    def history_aggregators(self) -> list[str]:
+        """`aggregators`, preferring those whose version has the long-term history and reports outages."""
+        hosts = self.hosts
+        return sorted(self.aggregators, key=lambda key: (hosts[key].has_wrong_clock, hosts[key].lacks_history))
 
     @cached_property
     def _away(self) -> list[Host]:

@@ -147,19 +147,28 @@ def _change(scope: Scope, command: str, change: SpecEdit) -> int:
 
 @click.command(cls=QdCommand)
 @existing_check
+@click.option(
+    "--since",
+    metavar="DATE",
+    help="Show the uptime from this UTC day on: a date such as 2026-01-01, or how long ago, such as 90d.",
+)
+@click.option("--until", metavar="DATE", help="With --since: the last day to include. Default: today.")
 @scoped()
-def check(scope: Scope, name: str) -> int:
+def check(scope: Scope, name: str, since: str | None, until: str | None) -> int:
     """Show details of the check NAME: the result from each host, its 30-day history, and its outages.
 
     \b
     Example:
       qd check shop
+      qd check shop --since 2026-01-01 --until 2026-01-31
     """
     from agent.views.spans import line_text
+    from tui.cli.check_uptime import parse_range, uptime_output
     from tui.cli.text_table import PAGE_CELLS
     from tui.model.check_page import check_page
 
-    found = run(read_list(scope, CHECKS, name=name))
+    days = parse_range(since, until)
+    found = run(read_list(scope, CHECKS, name=name, since_ms=days.since_ms if days else None))
     if not found.rows:
         names = [row.name for row in run(read_list(scope, CHECKS)).typed_rows()]
         say_missing(found)
@@ -171,15 +180,20 @@ def check(scope: Scope, name: str) -> int:
     if len(found.rows) > 1:
         meshes = ", ".join(sorted(str(row.mesh) for row in found.typed_rows()))
         raise Fail(USAGE, f"{name}: this check exists in meshes {meshes}; select one with --mesh")
+    if days is None:
+        row = found.rows[0]
+        page = check_page(row, 0.0, PAGE_CELLS)
+    else:
+        row, page = uptime_output(found, days, PAGE_CELLS)
     if scope.json:
-        document(found.rows[0])
+        document(row)
     else:
         if mesh_choices(scope):
             say(f"check {name} of mesh {found.typed_rows()[0].mesh}:")
         out(
             "\n".join(
                 line_text(line).removeprefix(" ").rstrip()
-                for line in check_page(found.rows[0], 0.0, PAGE_CELLS)
+                for line in page
             )
         )
     return say_missing(found)

@@ -75,7 +75,7 @@ def uptime_with_span(check: ListedCheck) -> str:
     if check.uptime is None:
         return ""
     days = check.history.days if check.history else []
-    monitored_ms = sum(day.up_ms + day.partial_ms + day.down_ms for day in days)
+    monitored_ms = sum(day.monitored_ms for day in days)
     if not monitored_ms:
         return uptime_text(check.uptime)
     if monitored_ms > (len(days) - 1) * DAY_MS > 0:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import re
-from datetime import datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 
 from agent.core.quantities import duration_ms
 
 TIME_FORMS = "12:03, 12:03:11, 5m (ago) or 12-31 08:30"
+DATE_FORMS = "a day since 1970 such as 2026-01-31, yesterday, or 30d (ago)"
 _TIME = re.compile(r"(?:(?:(\d{4})-)?(\d{1,2})-(\d{1,2})[ T]+)?(\d{1,2}):(\d{2})(?::(\d{2}))?", re.ASCII)
 
 
@@ -49,4 +50,28 @@ def parse_time_ms(text: str, now_ms: float) -> float | None:
             at -= timedelta(days=1)
         return at.timestamp() * 1000
     except (ValueError, OverflowError, OSError):
+        return None
+
+
+def utc_date(at_ms: float) -> date:
+    return datetime.fromtimestamp(at_ms / 1000, UTC).date()
+
+
+def parse_utc_date(text: str, now_ms: float) -> date | None:
+    """Returns the UTC day that a date names, or in which a time falls; None if `text` is neither."""
+    text = text.strip()
+    today = utc_date(now_ms)
+    if text in _DAYS:
+        return today - timedelta(days=_DAYS[text])
+    with contextlib.suppress(ValueError):
+        day = date.fromisoformat(text)
+        if day == datetime.fromtimestamp(now_ms / 1000).date():
+            return min(day, today)  # east of Greenwich, today's date may not have begun in UTC
+        return day if day >= utc_date(0) else None
+    at_ms = parse_time_ms(text, now_ms)
+    if at_ms is None or at_ms < 0:
+        return None
+    try:
+        return utc_date(at_ms)
+    except (ValueError, OverflowError):  # after the year 9999
         return None

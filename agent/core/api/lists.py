@@ -40,7 +40,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     same: tuple[tuple[str, str, str | None], ...] | None = None
     """Only changes with one of these values of `kind`, `subject` and `to`."""
     name: str | None = None
-    """Only the check of this name, with its past."""
+    """Only the check of this name, with its history. With `since_ms`, the daily summaries reach back to that time."""
     units: Annotated[tuple[str, ...], msgspec.Meta(max_length=ROWS_PER_NODE)] | None = None
     """Of the units only these, also if `all` would leave them out, as the job of a timer."""
     usage: bool = True

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from math import inf
-from typing import Annotated, Final
+from typing import Annotated, Final, Protocol
 
 import msgspec
 
@@ -58,6 +58,8 @@ LAG_PERIODS = 3
 """Number of probe intervals that a check may need to show a change: an outage takes two failed probes, and a new
 certificate three probes."""
 DAY_MS = 86_400_000
+RETENTION_DAYS = 400
+"""Number of completed days for which a check's daily summaries are kept."""
 _RANKS = {DOWN: Rank.FAILING, PARTIAL: Rank.WARNING, WARNING: Rank.WARNING}
 NO_AGGREGATOR = "no host that keeps the checks answers"
 
@@ -127,6 +129,28 @@ class Period(msgspec.Struct, frozen=True):
     down_ms: int
     took_ms: float | None
 
+    @property
+    def monitored_ms(self) -> int:
+        return self.up_ms + self.partial_ms + self.down_ms
+
+
+class MonitoredTime(Protocol):
+    @property
+    def monitored_ms(self) -> int: ...
+
+    @property
+    def down_ms(self) -> int: ...
+
+
+def uptime_of(periods: Iterable[MonitoredTime]) -> float | None:
+    """Returns the fraction of the monitored time in which a check wasn't down; None without data."""
+    monitored_ms = 0
+    down_ms = 0
+    for period in periods:
+        monitored_ms += period.monitored_ms
+        down_ms += period.down_ms
+    return (monitored_ms - down_ms) / monitored_ms if monitored_ms else None
+
 
 class StateChange(msgspec.Struct, frozen=True):
     at_ms: int
@@ -141,7 +165,7 @@ class CheckHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     days: list[Period]
     changes: list[StateChange]
     now_ms: int | None = None
-    """With `Query.recovered`: the aggregator's time, so that the ages of the changes don't depend on the viewer's clock."""
+    """With `Query.recovered` or `since_ms`: the aggregator's time, so that ages and gaps don't depend on the viewer's clock."""
 
 
 class LineDown(msgspec.Struct, frozen=True):
