@@ -54,6 +54,8 @@ SPEC_0_7 = 7
 """A node reads the parts of a spec that are new in 0.7.0, such as a long URL in `[[route]]`."""
 SERVICE_USAGE = 7
 """A node records the CPU and memory use of each service by the hour."""
+CHECK_HISTORY = 7
+"""An aggregator keeps 400 days of uptime, and reports the outages of checks as failures and events."""
 LOCK_OUTS = 7
 """A node enforces lock-outs, lists the keys that it accepts, and has disabled the keys that earlier versions copied."""
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from agent.checks.heartbeat_verdict import HeartbeatHistory, evaluate_heartbeat
 from agent.checks.history import CONCLUSIVE_STATES, History
+from agent.checks.outage_events import OutageEvents
 from agent.checks.pauses import PauseSpan, pause_at
 from agent.checks.probers import Roster, Target
 from agent.checks.removed_checks import RemovedChecks
@@ -130,6 +131,8 @@ class Aggregator:
         self._results: dict[str, dict[str, TimedResult]] = {}
         self._commands: dict[str, dict[str, tuple[CommandResult, float]]] = {}
         self.removed = RemovedChecks()
+        self.events: OutageEvents | None = None
+        """None while this node is no aggregator."""
         self._early_histories: dict[str, History] = {}
         """Histories that arrived before the spec that defines their checks, by check name."""
         self.unsaved: set[str] = set()
@@ -160,6 +163,8 @@ class Aggregator:
         for name in before.keys() - self.statuses.keys():
             self._remove(before[name], now)
         self._adopt_histories(now)
+        if self.events is not None:
+            self.events.prune(self.statuses.keys())
 
     def _remove(self, status: CheckStatus, now: Now) -> None:
         """Drops the reports of a check that has left the spec, and sets its history aside."""
@@ -202,6 +207,7 @@ class Aggregator:
 
     def resign(self, now: Now) -> None:
         """Resets all checks to pending, because this node is no longer an aggregator and will get no more results."""
+        self.events = None
         for status in self.statuses.values():
             self.count_time(status, now)
             status.verdict = Verdict(PENDING)
@@ -312,6 +318,8 @@ class Aggregator:
         two_intervals_ms = 0 if target is None else 2000 * target.every_s
         if status.history.record(verdict.state, verdict.reason, now.ms, two_intervals_ms):
             self._note_change(status.check.name)
+        if self.events is not None:
+            self.events.observe(status, now)
 
     def _follow_pause(self, status: CheckStatus, now: Now) -> None:
         if not status.pause.from_ms <= now.ms < status.pause.until_ms:

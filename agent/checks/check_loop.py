@@ -218,6 +218,10 @@ class CheckLoop:
         for target in work.probes:
             self._tasks.spawn(self._probe_due(target))
         self._run_commands(work.commands)
+        for event in work.events:
+            self._context.events.emit(
+                event.kind, subject=event.subject, reason=event.reason, count=event.checks
+            )
         if work.names is not None:
             self._tasks.spawn(self._refresh_view(work.names))
         if work.witness:

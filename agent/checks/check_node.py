@@ -16,6 +16,7 @@ from agent.checks.aggregator import SETTLE_S, SWEEP_S, Aggregator, CheckStatus, 
 from agent.checks.check_rows import check_rows
 from agent.checks.heartbeat_verdict import next_ping_deadline_ms
 from agent.checks.history import History
+from agent.checks.outage_events import OutageEvent, OutageEvents
 from agent.checks.outbox import VIEW, Item, Outbox, Update
 from agent.checks.own_probes import OwnProbes
 from agent.checks.probers import Host, Owners, Roster, Target
@@ -71,6 +72,7 @@ class Work(NamedTuple):
     next_s: float
     commands: list[CheckSpec]
     """Command checks to run, each followed by `CheckNode.finish_command`."""
+    events: list[OutageEvent]
 
 
 class CheckNode:
@@ -136,6 +138,7 @@ class CheckNode:
         # uptime.
         if self.is_aggregator and not was_aggregator:
             logger.debug("this node is now an aggregator")
+            self.aggregator.events = OutageEvents(now)
             self.aggregator.start_settling(now, is_gap=True)
         elif returned:
             # The returning hosts may have reports that this node has missed.
@@ -345,7 +348,13 @@ class CheckNode:
         if self.commands is not None:
             commands = self.commands.start_due(now.s)
             due_times.append(self.commands.next_s(now.s))
-        return Work(probes, names, witness, messages, min(due_times), commands)
+        return Work(probes, names, witness, messages, min(due_times), commands, self._take_events(now.s))
+
+    def _take_events(self, now_s: float) -> list[OutageEvent]:
+        if self.aggregator.events is None:
+            return []
+        is_reporter = self.aggregator.roster.history_aggregators[0] == self._me
+        return self.aggregator.events.take(now_s, is_reporter=is_reporter)
 
     def _prune(self, now_s: float) -> None:
         """Drops the data of checks and hosts that no longer exist."""

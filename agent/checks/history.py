@@ -12,7 +12,18 @@ import msgspec
 
 from agent.checks import day_archive
 from agent.checks.reports import Certificate, UnixMs
-from agent.core.lists.checks import DISABLED, DOWN, PARTIAL, RETENTION_DAYS, UP, WARNING, CheckHistory, Period, StateChange, uptime_of
+from agent.core.lists.checks import (
+    DISABLED,
+    DOWN,
+    PARTIAL,
+    RETENTION_DAYS,
+    UP,
+    WARNING,
+    CheckHistory,
+    Period,
+    StateChange,
+    uptime_of,
+)
 
 HALF_HOUR_MS = 1_800_000
 DAY_MS = 86_400_000
@@ -227,7 +238,10 @@ class History(msgspec.Struct, omit_defaults=True):
     def listed(self, now_ms: int, since_ms: int | None = None) -> CheckHistory:
         """Returns the history for `qd check`. `since_ms` extends the 30 daily summaries back to that time."""
         half_hours, days = (
-            [each.as_period(number * period_ms) for number, each in summaries.last(count, now_ms // period_ms)]
+            [
+                each.as_period(number * period_ms)
+                for number, each in summaries.last(count, now_ms // period_ms)
+            ]
             for summaries, period_ms, count in self._tiers()
         )
         if since_ms is None:

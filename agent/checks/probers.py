@@ -188,7 +188,9 @@ class Roster:
     def history_aggregators(self) -> list[str]:
         """`aggregators`, preferring those whose version has the long-term history and reports outages."""
         hosts = self.hosts
-        return sorted(self.aggregators, key=lambda key: (hosts[key].has_wrong_clock, hosts[key].lacks_history))
+        return sorted(
+            self.aggregators, key=lambda key: (hosts[key].has_wrong_clock, hosts[key].lacks_history)
+        )
 
     @cached_property
     def _away(self) -> list[Host]:

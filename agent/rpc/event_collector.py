@@ -30,7 +30,7 @@ from discovery.links import Handler, Link
 from discovery.member import Member
 
 OWN_KINDS = (
-    *("daemon.", "daemons.", "placement.", "journal.", "artifact.", "host.", "address."),
+    *("daemon.", "daemons.", "placement.", "journal.", "artifact.", "host.", "address.", "check."),
     *("control.received", "login.refused", "node.maintenance", "node.defect"),
 )
 """Prefixes of the kinds of events that only their own node emits."""

@@ -37,7 +37,7 @@ class SeenEvents:
         if event.get("kind") == "node.state_changed":
             # A node's own report of a change and a peer's report are the same event.
             event = {**event, "kind": "node.changed", "op_id": None}
-        keys = ("kind", "id", "mesh", "from", "to", "op_id", "daemon", "target")
+        keys = ("kind", "id", "mesh", "from", "to", "op_id", "daemon", "target", "subject")
         key = tuple(str(event.get(name)) for name in keys)
         at_ms = number(event.get("at_ms")) or 0.0
         apart_ms = SAME_EVENT_MS if key[0].startswith(REPORTED_BY_ALL) else 0

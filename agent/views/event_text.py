@@ -13,8 +13,8 @@ from agent.core.safe_text import clean
 from discovery.lifecycle import THERE_BEFORE
 
 EventKey = Literal[
-    "addr", "by", "count", "daemon", "from", "id", "key", "op", "op_id", "ours", "reason", "result", "source", "target",
-    "theirs", "to",
+    "addr", "by", "count", "daemon", "from", "id", "key", "op", "op_id", "ours", "reason", "result", "source", "subject",
+    "target", "theirs", "to",
 ]  # fmt: skip
 """Keys of `Event` that are read as text."""
 
@@ -246,8 +246,20 @@ def _alert(event: EventFields) -> str:
     return with_reason(words.get(word, f"alert {clean(word)}"), event.text("reason"))
 
 
+def _check(event: EventFields) -> str:
+    """Returns `check shop went down: REASON`. The role `observe` gets neither names nor reasons."""
+    change = "went down" if event.kind == "check.down" else "recovered"
+    names = event.text("subject")
+    if event.text("count") not in ("", "1"):
+        return with_reason(f"{event.text('count')} checks {change}", names)
+    subject = f"check {names}" if names else "a check"
+    return with_reason(f"{subject} {change}", event.text("reason"))
+
+
 _MADE: dict[str, Callable[[EventFields], str]] = {
     "alert": _alert,
+    "check.down": _check,
+    "check.recovered": _check,
     "control.received": _received,
     "control.sent": _sent,
     "daemon": _daemon,

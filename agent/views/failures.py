@@ -10,6 +10,7 @@ from agent.core.lists.failures import EVENT_SOURCES, FAILURES, ListedFailure
 from agent.core.safe_text import shorten_reason
 from agent.views.fleet_answers import FleetAnswers, PollResponse, ReportedRow
 from agent.views.list_view import Fields, list_view
+from agent.views.locator import Locator, Term
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, text_column, time_column
 from agent.views.typed_row import typed_row
@@ -52,6 +53,17 @@ class FailureRow(ReportedRow):
         """True if it happened once, and has no end."""
         return self.source in EVENT_SOURCES
 
+    @property
+    def place(self) -> str:
+        """The host; or `@mesh` for the check of an outside address."""
+        return self.node or f"@{self.mesh}"
+
+    def opens(self) -> Locator | None:
+        """Returns a locator for a check that has no host whose page could open."""
+        if self.source != "check" or self.node_id:
+            return None
+        return Locator("checks", (Term("compare", self.target, "name"),))
+
     def left_ms(self, now: float) -> float | None:
         """Milliseconds until the next attempt; None if there is none, negative once it is past."""
         until = self.fields.until_ms
@@ -79,7 +91,7 @@ class FailureRow(ReportedRow):
         age = self.age_ms(now)
         parts = [
             f"{self.action} {self.target}".strip() or "failure",
-            f"on {self.node}",
+            f"on {self.node}" if self.node else "",
             f"reported by {self.source}" if self.source else "",
             self.reason_text or "no reason given",
             self.retry_text(now),

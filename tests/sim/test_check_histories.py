@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agent.checks.probers import POOL, Host, Roster
 from agent.checks.reports import Runs
-from agent.core.lists.checks import Fault, check_problems
+from agent.core.lists.checks import Fault, check_problems, uptime_of
 from agent.core.lists.listing import Query
 from agent.spec.spec_file import CheckSpec, Pause
 from tests.sim.checks.world import World
@@ -245,6 +245,8 @@ def test_pause_shows_the_state_and_does_not_count_for_uptime() -> None:
     world.statuses.clear()
     world.run(22)
     assert (world.rows()["shop"].paused, world.rows()["shop"].uptime) == (False, 1.0)
+    today = world.rows(query=Query(name="shop", since_ms=0))["shop"].history.days[-1]
+    assert today.down_ms == 0 and 60_000 < today.monitored_ms < 82_000
 
 
 @pytest.mark.parametrize("change", [{"heartbeat": "15 8 * * *"}, {"timezone": "Asia/Dubai"}])
@@ -362,6 +364,9 @@ def play(seed: int) -> None:
             row = world.rows(aggregator)[each.name]
             assert row.state == ("down" if each.name in world.statuses else "up"), (seed, log, row)
             assert len(row.results) == min(each.count or 0, len(world.running())), (seed, log, row)
+    for name in (name for name, at_s in changed_s.items() if not at_s):  # the targets that never failed
+        assert name not in {event.subject for event in world.check_events}, (seed, log)
+        assert uptime_of(world.rows(query=Query(name=name, since_ms=0))[name].history.days) == 1, (seed, log)
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -190,10 +190,5 @@ def check(scope: Scope, name: str, since: str | None, until: str | None) -> int:
     else:
         if mesh_choices(scope):
             say(f"check {name} of mesh {found.typed_rows()[0].mesh}:")
-        out(
-            "\n".join(
-                line_text(line).removeprefix(" ").rstrip()
-                for line in page
-            )
-        )
+        out("\n".join(line_text(line).removeprefix(" ").rstrip() for line in page))
     return say_missing(found)

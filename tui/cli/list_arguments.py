@@ -46,7 +46,9 @@ def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], An
         decorated = wrapped
         if declared.time_key:
             reads_variable = declared.view in READS_QD_SINCE
-            since = time_option("since", "Only rows since this time", declared.default_since, reads_variable=reads_variable)
+            since = time_option(
+                "since", "Only rows since this time", declared.default_since, reads_variable=reads_variable
+            )
             decorated = since(decorated)
         words = click.argument("words", nargs=-1, metavar="[NODE|FILTER]...", shell_complete=_complete_word)
         return words(decorated)

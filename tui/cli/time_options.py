@@ -14,7 +14,9 @@ from tui.model.time_input import TIME_FORMS, parse_time_ms
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def time_option(name: str, about: str, default: str | None = None, *, reads_variable: bool = True) -> Callable[[F], F]:
+def time_option(
+    name: str, about: str, default: str | None = None, *, reads_variable: bool = True
+) -> Callable[[F], F]:
     """Returns an option whose value is in Unix milliseconds by this host's clock; None if it is not given.
 
     An option that is added to a released command must not read its variable: a script may have set QD_SINCE for

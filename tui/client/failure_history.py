@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.core.lists.checks import CHECKS, DOWN, ListedCheck
+from agent.core.lists.checks import CHECKS, DISABLED, DOWN, NO_AGGREGATOR, ListedCheck
 from agent.core.lists.failures import FAILURES, ListedFailure
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Listing, Note, Query
+from agent.core.lists.listing import NO_OUTAGES, Listing, Note, Query
+from agent.core.unanswered import is_mesh_source, mesh_source
 from discovery.errors import QuarterdeckError, Refused
 
 if TYPE_CHECKING:
@@ -39,16 +40,38 @@ async def fetch_failure_history(
 
 async def _fetch_outages(client: Client, query: Query) -> Listing:
     """Returns the outages of checks, or a note: the other failures must not be lost with them."""
+    # Not `brief`: an older aggregator then lists all checks without a history, which reveals its version.
+    request = Query(mesh=query.mesh, nodes=query.nodes, recovered=True)
     try:
         async with asyncio.timeout(OUTAGES_TIMEOUT_S):
-            checks = await client.fetch(CHECKS, Query(mesh=query.mesh, brief=True, recovered=True))
+            checks = await client.fetch(CHECKS, request)
     except (QuarterdeckError, TimeoutError) as error:
         logger.debug("the outages of checks can't be listed: %r", error)
         if isinstance(error, Refused) and error.code in ("unknown_method", "old_build"):
             return Listing()  # that version has no checks
-        return Listing(notes=[Note(client.name, f"failed checks are omitted: {str(error) or 'no response'}")])
+        return Listing(notes=[_omitted(client.name, str(error) or "no response")])
     rows = [row for check in CHECKS.typed_rows(checks.rows) for row in outage_rows(check)]
-    return Listing([row for row in rows if query.nodes is None or row["node_id"] in query.nodes])
+    selected = [row for row in rows if query.nodes is None or row["node_id"] in query.nodes]
+    return Listing(selected, notes=list(dict.fromkeys(omission_notes(checks))))
+
+
+def omission_notes(checks: Listing[ListedCheck]) -> Iterator[Note]:
+    """Yields a note for each reason why a list of checks may lack outages."""
+    for name in checks.missing.names:
+        yield _omitted(name, "the request failed")
+    for note in checks.notes:
+        if is_mesh_source(note.node):  # that mesh denies access to its checks
+            yield Note(note.node, note.text, NO_OUTAGES)
+    for check in CHECKS.typed_rows(checks.rows):
+        mesh = mesh_source(check.mesh or "")
+        if check.reason == NO_AGGREGATOR:
+            yield _omitted(mesh, "no host that stores them responds")
+        elif check.history is None and check.state != DISABLED:
+            yield _omitted(mesh, "a host is older than 0.7.0; upgrade it with `qd deploy`")
+
+
+def _omitted(source: str, reason: str) -> Note:
+    return Note(source, f"failed checks are omitted: {reason}", NO_OUTAGES)
 
 
 def outage_rows(check: ListedCheck) -> Iterator[Row]:

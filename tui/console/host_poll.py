@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.formatting import mappings
 from agent.core.lists import LISTS
-from agent.core.lists.listing import AWAY, Query
+from agent.core.lists.listing import AWAY, NO_OUTAGES, Query
 from agent.core.lists.processes import USAGE
 from agent.core.safe_text import clean
 from agent.views.daemons import DaemonRow
@@ -136,7 +136,9 @@ class HostPoll:
             raise Refused("old_build", too_old(*missing.old))
         if not listing.rows and missing.silent:
             raise Unreachable(f"{', '.join(sorted(missing.silent))} didn't respond")
-        warning = "; ".join(each.text for each in listing.unread if not each.is_absent)
+        warnings = [each.text for each in listing.unread if not each.is_absent]
+        warnings += [each.text for each in listing.notes if each.code == NO_OUTAGES]
+        warning = "; ".join(warnings)
         absent_engines = [
             each for each in listing.unread if each.is_absent and each.source in ("docker", "podman")
         ]

@@ -7,8 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from agent.core import formatting
-from agent.core.safe_text import elide, pad, shorten_reason, width
-from agent.core.unanswered import mesh_source
+from agent.core.lists.listing import NO_OUTAGES, Note
+from agent.core.safe_text import clean, elide, pad, shorten_reason, width
+from agent.core.unanswered import is_mesh_source, mesh_source
 from agent.views.failures import FailureRow, Failures
 from agent.views.fleet_answers import PollResponse
 from agent.views.glyphs import UNICODE, Glyphs
@@ -28,6 +29,8 @@ class HostFailures:
     is_loading: bool = False
     is_offline: bool = False
     error: str = ""
+    warning: str = ""
+    """The reason why the outages of checks are missing from `rows`."""
 
     @property
     def is_complete(self) -> bool:
@@ -42,6 +45,7 @@ class FleetFailures(Failures):
         super().__init__()
         self._by_host: dict[str, list[FailureRow]] = {}
         self._indexed_version = self.version
+        self._outage_notes: list[Note] = []
         self._service_failures: dict[str, FailureRow] = {}
         """Failures of units and containers in the last hour. A host of 0.6.0 only lists those that still last."""
 
@@ -52,6 +56,7 @@ class FleetFailures(Failures):
             for key, failure in (self._service_failures | self.rows).items()
             if failure.source in ("unit", "container") and _is_in_timeline(failure, now)
         }
+        self._outage_notes = [note for note in self._gaps.notes if note.code == NO_OUTAGES]
         self.version += 1
 
     def of_host(self, host: NodeRow) -> HostFailures:
@@ -72,7 +77,14 @@ class FleetFailures(Failures):
             is_loading=self.answered_at is None or mesh in self.loading,
             is_offline=not host.present,
             error=error,
+            warning=self._outages_warning(mesh),
         )
+
+    def _outages_warning(self, mesh: str) -> str:
+        for note in self._outage_notes:
+            if note.node == mesh or not is_mesh_source(note.node):
+                return clean(note.text)
+        return ""
 
 
 def _is_in_timeline(failure: FailureRow, now: float) -> bool:

@@ -165,7 +165,7 @@ class CheckHistory(msgspec.Struct, frozen=True, omit_defaults=True):
     days: list[Period]
     changes: list[StateChange]
     now_ms: int | None = None
-    """With `Query.recovered` or `since_ms`: the aggregator's time, so that ages and gaps don't depend on the viewer's clock."""
+    """With `Query.recovered` or `since_ms`: the aggregator's time, because the viewer's clock may be wrong."""
 
 
 class LineDown(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.checks.check_files import RECENT, WHOLE, CheckFiles
+from agent.checks.check_files import ARCHIVE, RECENT, WHOLE, CheckFiles
 from agent.checks.check_node import Stored
 from agent.checks.history import CHANGES_MAX, DAY_MS, HALF_HOUR_MS, History
 
@@ -36,11 +36,11 @@ def test_uptime_counts_partial_as_up_and_leaves_out_time_without_a_verdict() -> 
     assert History(0, 0).uptime(now_ms) is None
 
 
-def test_past_ends_after_30_days_and_stays_small() -> None:
+def test_default_uptime_ends_after_30_days_and_stays_small() -> None:
     history, now_ms = lived("down", *["up"] * 29, step_ms=DAY_MS)
     assert history.uptime(now_ms) == pytest.approx(29 / 30) and history.uptime(now_ms + DAY_MS) == 1.0
     flapping, _ = lived(*["down", "up"] * 100, step_ms=60_000)
-    assert len(flapping.changes) == CHANGES_MAX and len(msgspec.msgpack.encode(history)) < 2_000
+    assert len(flapping.changes) == CHANGES_MAX and len(msgspec.msgpack.encode(history)) < 2_500
 
 
 def test_partial_on_the_way_between_up_and_down_is_not_kept() -> None:
@@ -74,3 +74,34 @@ def test_damaged_file_is_passed_over_and_a_refused_write_is_no_error(tmp_path: P
     (tmp_path / "checks" / WHOLE).write_bytes(b"x\x01 cut")
     assert list(files.read()) == [stored]
     assert not asyncio.run(CheckFiles(tmp_path / "checks" / WHOLE / "below a file").write(WHOLE, stored))
+
+
+def down_days(history: History, now_ms: int) -> int:
+    return sum(bool(day.down_ms) for day in history.listed(now_ms, since_ms=0).days)
+
+
+def test_400_completed_days_are_kept_and_survive_a_wrong_clock() -> None:
+    history, now_ms = lived(*["down"] * 420, "up", step_ms=DAY_MS)
+    assert (down_days(history, now_ms), len(history.archive)) == (400, 8_000)
+    assert len(history.listed(now_ms).days) == 30
+    for wrong_ms in (1000, now_ms + 9000 * DAY_MS):
+        rebooted = History(0, wrong_ms)
+        rebooted.merge(history, wrong_ms)
+        rebooted.spend("up", 1000, None, 1, wrong_ms)
+        assert down_days(copy_of(rebooted), now_ms + DAY_MS) == 399
+
+
+def test_archive_is_written_only_when_it_changes_and_outlives_a_damaged_history(tmp_path: Path) -> None:
+    history, now_ms = lived(*["down"] * 40, "up", step_ms=DAY_MS)
+    files = CheckFiles(tmp_path)
+    stored = Stored({"shop": history})
+    assert asyncio.run(files.write(WHOLE, stored))
+    inode = (tmp_path / ARCHIVE).stat().st_ino
+    history.spend("up", 1000, None, 1, now_ms)
+    assert asyncio.run(files.write(WHOLE, stored))
+    assert (tmp_path / ARCHIVE).stat().st_ino == inode
+    assert list(files.read()) == [stored]
+
+    (tmp_path / WHOLE).write_bytes(b"cut")
+    [rescued] = files.read()
+    assert down_days(rescued.histories["shop"], now_ms) == 40

@@ -15,6 +15,7 @@ import msgspec
 from agent.checks.aggregator import Now
 from agent.checks.check_node import CheckNode, Stored
 from agent.checks.check_rows import line_down
+from agent.checks.outage_events import OutageEvent
 from agent.checks.outbox import Outbox, Update
 from agent.checks.own_commands import Outcome
 from agent.checks.probers import Host, Target
@@ -82,12 +83,15 @@ class World:
         self.loss = 0.0
         self.probed: set[tuple[str, str]] = set()
         """Names of host and check of all probes."""
+        self.check_events: list[OutageEvent] = []
+        self.skipped_ms = 0
+        """Time by which the wall clock has jumped ahead."""
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
 
     @property
     def now(self) -> Now:
-        return Now(self.now_s, EPOCH_MS + round(self.now_s * 1000))
+        return Now(self.now_s, EPOCH_MS + self.skipped_ms + round(self.now_s * 1000))
 
     def start(self, *names: str) -> None:
         for machine in (self.machines[name] for name in names or self.machines):
@@ -193,6 +197,7 @@ class World:
             return
         work = node.turn(self.now)
         me.next_s = work.next_s
+        self.check_events += work.events
         for target in work.probes:
             self.probed.add((me.name, target.check.name))
             result = self._probe(me, target)

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from agent.checks.history import HALF_HOUR_MS, History
+from agent.core.lists.checks import NO_AGGREGATOR
 from agent.core.lists.listing import Query
 from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame
@@ -76,3 +77,18 @@ def test_snapshot_has_the_history_of_the_selected_check() -> None:
 
 def test_narrow_uptime_bar_keeps_every_outage_and_unknown_is_not_up() -> None:
     assert uptime_bar("--uuduup", 4) == [("─", "track"), ("▮", "ok"), ("■", "error"), ("◆", "warn")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("reason", "note"), [(NO_AGGREGATOR, "no host"), (None, "a host is")])
+def test_failure_rings_say_why_they_lack_the_outages_of_checks(reason: str | None, note: str) -> None:
+    async def main() -> None:
+        agent = MeshWithChecks()
+        agent.lists["checks"] = lambda query: [{**row, "reason": reason} for row in agent._checks(query)]
+        async with console(size=(160, 45), clients=[agent], lookout=True) as here:
+            await here.press(":", *f"fleet {agent.host['name']}", "enter")
+            await here.shows(f"failed checks are omitted: {note}")
+            await here.press("enter")
+            await here.shows("last 12h", f"failed checks are omitted: {note}")
+
+    asyncio.run(main())

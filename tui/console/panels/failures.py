@@ -40,7 +40,8 @@ class FailuresPanel(LinesPanel):
         """Shows the failures of a host under its name, or why they are unknown."""
         self.set_title("Failures", host.name)
         has_content = bool(host.rows or last_report)
-        self.set_footer([(host.error, "warn")] if host.error and has_content else "")
+        footer = host.error if host.error and has_content else host.warning
+        self.set_footer([(footer, "warn")] if footer else "")
         if has_content or host.is_complete:
             self.show(host.rows, now, wall_ms, last_report)
         elif host.error:

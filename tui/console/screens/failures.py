@@ -51,7 +51,7 @@ class FailuresView(ListView[FailureRow]):
             failure = self.table.items[key]
             age_ms = failure.age_ms(self.ctx.now())
             if age_ms is not None:
-                yield Occurrence(failure.node, age_ms, "dead", failure.mesh)
+                yield Occurrence(failure.place, age_ms, "dead", failure.mesh)
 
     def detail_lines(self, item: FailureRow, width: int) -> list[Line]:
         if not self.has_tall_details():

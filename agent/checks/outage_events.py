@@ -1,0 +1,115 @@
+"""Decides which outages and recoveries of checks become events. No I/O.
+
+All aggregators see each change, but only one, the reporter, records the event. Alerts don't read these events."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, NamedTuple
+
+from agent.core.lists.checks import DISABLED, DOWN, UP
+from discovery.token_bucket import TokenBucket
+from discovery.wording import some_names
+
+if TYPE_CHECKING:
+    from collections.abc import Set
+
+    from agent.checks.aggregator import CheckStatus, Now
+
+logger = logging.getLogger(__name__)
+
+CHECK_DOWN = "check.down"
+CHECK_RECOVERED = "check.recovered"
+FAILOVER_S = 60.0
+"""Time for which the other aggregators keep a change, because the reporter may have died unnoticed."""
+CHECK_BURST = 3
+CHECK_PER_S = 1 / 3600
+"""Rate limit for the outages of one check."""
+MESH_BURST = 10
+MESH_PER_S = 1 / 300
+"""Rate limit for each kind of event, over all checks."""
+
+
+class OutageEvent(NamedTuple):
+    kind: str
+    subject: str
+    """The name of the check, or the first few names."""
+    reason: str | None
+    checks: int = 1
+
+
+class OutageEvents:
+    """Turns state changes into rate-limited events. A change that exceeds a limit waits for as long as it lasts."""
+
+    def __init__(self, now: Now) -> None:
+        self._started_ms = now.ms
+        self._is_down: dict[str, bool] = {}
+        self._waiting: dict[str, tuple[OutageEvent, float]] = {}
+        """The latest unreported change of each check, with its monotonic time."""
+        self._reported_kinds: dict[str, str] = {}
+        self._check_limits: dict[str, TokenBucket] = {}
+        self._mesh_limits = {kind: TokenBucket(MESH_BURST, now.s) for kind in (CHECK_DOWN, CHECK_RECOVERED)}
+
+    def observe(self, status: CheckStatus, now: Now) -> None:
+        """Queues an event if a check has gone down or recovered since the last call."""
+        name = status.check.name
+        history = status.history
+        if history.state in ("", DISABLED):
+            self._forget(name)
+            return
+        previous_state = history.changes[-2].state if len(history.changes) > 1 else ""
+        was_down = self._is_down.setdefault(name, previous_state == DOWN)
+        is_down = history.state == DOWN
+        # A check isn't healthy just because the hosts on which it failed went offline.
+        is_in_doubt = bool(status.awaited) or (history.state == UP and bool(history.failed))
+        if is_down == was_down or is_in_doubt:
+            return
+        self._is_down[name] = is_down
+        kind = CHECK_DOWN if is_down else CHECK_RECOVERED
+        if history.changed_ms < self._started_ms or self._reported_kinds.get(name) == kind:
+            logger.debug("check %s: %s was reported earlier", name, kind)
+            self._waiting.pop(name, None)
+            return
+        reason = history.changes[-1].reason if is_down else None
+        self._waiting[name] = (OutageEvent(kind, name, reason), now.s)
+
+    def take(self, now_s: float, *, is_reporter: bool) -> list[OutageEvent]:
+        """Returns the events to record now."""
+        if is_reporter:
+            return [*self._take_kind(CHECK_DOWN, now_s), *self._take_kind(CHECK_RECOVERED, now_s)]
+        self._reported_kinds.clear()
+        self._waiting = {
+            name: (event, at_s) for name, (event, at_s) in self._waiting.items() if now_s < at_s + FAILOVER_S
+        }
+        return []
+
+    def _take_kind(self, kind: str, now_s: float) -> list[OutageEvent]:
+        limit = self._mesh_limits[kind]
+        limit.fill(MESH_PER_S, now_s)
+        if limit.tokens < 1:
+            return []
+        events = [event for event, _ in self._waiting.values() if event.kind == kind]
+        if kind == CHECK_DOWN:
+            events = [event for event in events if self._admit_outage(event.subject, now_s)]
+        for event in events:
+            del self._waiting[event.subject]
+            self._reported_kinds[event.subject] = kind
+        if len(events) > limit.tokens:
+            logger.debug("%s checks share one event %s", len(events), kind)
+            names = some_names(sorted(event.subject for event in events))
+            events = [OutageEvent(kind, names, None, len(events))]
+        limit.tokens -= len(events)
+        return events
+
+    def _admit_outage(self, name: str, now_s: float) -> bool:
+        limit = self._check_limits.setdefault(name, TokenBucket(CHECK_BURST, now_s))
+        return limit.take(CHECK_PER_S, now_s)
+
+    def prune(self, names: Set[str]) -> None:
+        """Drops the data of all checks except `names`."""
+        for name in self._is_down.keys() - names:
+            self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        for by_name in (self._is_down, self._waiting, self._reported_kinds, self._check_limits):
+            by_name.pop(name, None)
