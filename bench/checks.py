@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import random
 import ssl
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from agent.checks import day_archive
+from agent.checks.check_files import ARCHIVE, WHOLE, CheckFiles
+from agent.checks.check_node import Stored
+from agent.checks.history import History
+from agent.core.lists.checks import DAY_MS, RETENTION_DAYS
 from bench.figures import Figure
 from bench.fleet import BIN, Fleet, Hangar, environment
 from bench.idle import memory_mb
@@ -23,6 +31,7 @@ ALERTS = '[[alert]]\nname = "check failed"\nto = []\n[[alert]]\nname = "certific
 
 def measure(hangar: Hangar) -> Iterator[Figure]:
     """Each host probes each check. The server runs in this process."""
+    yield _archive_size()
     for scheme in ("http", "https")[: hangar.runs(2, 1)]:
         hangar.clear()
         with Fleet() as fleet:
@@ -32,6 +41,27 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
                 yield from _measure(
                     fleet, site, f"{CHECKS} {scheme} checks a minute, on each of {HOSTS} hosts"
                 )
+
+
+def _archive_size() -> Figure:
+    """Measures the file of daily summaries. Each check has a random outage every day, which compresses badly."""
+    rng = random.Random(0)
+
+    def random_day(number: int) -> day_archive.ArchivedDay:
+        down_ms = rng.randrange(3_600_000)
+        partial_ms = rng.randrange(120_000)
+        monitored_ms = DAY_MS - rng.randrange(60_000)
+        up_ms = monitored_ms - down_ms - partial_ms
+        return day_archive.ArchivedDay(20_000 + number, HOSTS * monitored_ms, up_ms, partial_ms, down_ms)
+
+    stored = Stored()
+    for number in range(CHECKS):
+        archive = day_archive.pack(map(random_day, range(RETENTION_DAYS)))
+        stored.histories[f"c{number}"] = History(0, 0, archive=archive)
+    with tempfile.TemporaryDirectory() as folder:
+        asyncio.run(CheckFiles(Path(folder)).write(WHOLE, stored))
+        size = Path(folder, ARCHIVE).stat().st_size
+    return Figure(f"{RETENTION_DAYS} daily summaries of {CHECKS} checks: disk space", "MB", [size / 1e6])
 
 
 def _trusted_server(fleet: Fleet) -> ssl.SSLContext:

@@ -5,6 +5,7 @@ An archive is limited by its number of days and not by their age, so that a wron
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -26,6 +27,7 @@ class ArchivedDay(NamedTuple):
 
 
 def pack(days: Iterable[ArchivedDay]) -> bytes:
+    """Returns an archive of these days, which must be in ascending order."""
     return b"".join(_RECORD.pack(*day) for day in days)
 
 
@@ -33,11 +35,21 @@ def unpack(archive: bytes) -> Iterator[ArchivedDay]:
     return (ArchivedDay(*_RECORD.unpack(record)) for record in _records(archive))
 
 
-def merge(*archives: bytes) -> bytes:
-    """Returns the newest days of the archives. Of two summaries of one day, the one with more weight wins."""
-    records = sorted(record for archive in archives for record in _records(archive))
-    by_day = {record[:_DAY_BYTES]: record for record in records}
-    return b"".join(list(by_day.values())[-RETENTION_DAYS:])
+def merge(archive: bytes, other: bytes) -> bytes:
+    """Returns the newest days of two archives. Of two summaries of one day, the one with more weight wins.
+
+    Only the days that overlap are compared, because all checks archive a day at the same moment."""
+    is_damaged = len(other) % _RECORD.size != 0
+    if is_damaged or archive.endswith(other):
+        return archive
+    offsets = range(0, len(archive), _RECORD.size)
+    earlier_days = bisect_left(offsets, other[:_DAY_BYTES], key=lambda at: archive[at : at + _DAY_BYTES])
+    earlier = archive[: earlier_days * _RECORD.size]
+    overlap = archive[len(earlier) :]
+    if overlap:
+        by_day = {record[:_DAY_BYTES]: record for record in sorted(_records(overlap + other))}
+        other = b"".join(by_day.values())
+    return (earlier + other)[-RETENTION_DAYS * _RECORD.size :]
 
 
 def _records(archive: bytes) -> list[bytes]:

@@ -132,11 +132,11 @@ class History(msgspec.Struct, omit_defaults=True):
     def _newest_day(self) -> int:
         return self.days.first + DAYS - 1
 
-    def _completed_days(self, now_ms: int) -> bytes:
-        """Returns the entries of `days` before today, as an archive."""
+    def _completed_days(self, count: int, now_ms: int) -> bytes:
+        """Returns the last `count` entries of `days` as an archive, except today's."""
         return day_archive.pack(
             day_archive.ArchivedDay(number, day.weight, day.up_ms, day.partial_ms, day.down_ms)
-            for number, day in self.days.last(DAYS, self._newest_day)
+            for number, day in self.days.last(count, self._newest_day)
             if day.weight > 0 and number < now_ms // DAY_MS
         )
 
@@ -170,7 +170,7 @@ class History(msgspec.Struct, omit_defaults=True):
         if state not in CONCLUSIVE_STATES or ms <= 0:
             return
         if now_ms // DAY_MS != self._newest_day:
-            self.archive = day_archive.merge(self.archive, self._completed_days(now_ms))
+            self.archive = day_archive.merge(self.archive, self._completed_days(1, now_ms))
         for summaries, period_ms, count in self._tiers():
             number = now_ms // period_ms
             old = summaries.get(number)
@@ -211,9 +211,9 @@ class History(msgspec.Struct, omit_defaults=True):
 
     def _merge_summaries(self, other: History, now_ms: int) -> None:
         """Keeps, for each period, the uptime summary that is based on more observations."""
-        self.archive = day_archive.merge(
-            self.archive, other.archive, self._completed_days(now_ms), other._completed_days(now_ms)
-        )
+        # A history from 0.6.0 has no archive, so all of its days are added.
+        for days in (other.archive, other._completed_days(DAYS, now_ms), self._completed_days(1, now_ms)):
+            self.archive = day_archive.merge(self.archive, days)
         for (mine, period_ms, count), (given, _, _) in zip(self._tiers(), other._tiers(), strict=True):
             for number, summary in given.last(count, now_ms // period_ms):
                 if summary.weight > mine.get(number).weight:

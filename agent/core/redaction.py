@@ -27,7 +27,7 @@ Redact = Callable[[Any], Mapping[str, object]]
 """Takes the response of the method for which it is registered."""
 Item = TypeVar("Item")
 
-KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "host.problem")
+KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "check.", "host.problem")
 """Prefixes of the kinds of events whose reason or subject can quote a command line or a log."""
 KINDS_WITH_EXCEPTION = ("node.defect", "node.close_failed")
 """Kinds of events whose reason has the message of an exception."""

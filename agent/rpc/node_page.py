@@ -42,6 +42,8 @@ CODE_TIMEOUT_S = 1.0
 """Time to look for other copies of the code; less than another node waits for the page."""
 EVENTS_MAX = 20
 PLACEMENT_KINDS = ("placement.",)
+UNRELATED_KINDS = (*PLACEMENT_KINDS, "check.")
+"""Prefixes of the kinds of events that don't explain the state of the node that recorded them."""
 ACTION_KINDS = (*PLACEMENT_KINDS, "daemon.", "daemons.")
 """Prefixes of the kinds of events that tell what a node did, in contrast to its state."""
 STATE_KINDS = ("node.state_changed", "node.changed", "node.joined", "build.stale")
@@ -108,7 +110,7 @@ class NodePages:
             "answered_by": me.name,
             "told_by": me.name,
             "age_ms": 0 if is_self else round((now - member.heard_at) * 1000),
-            "why": me.events.about(id_text(member.id), EVENTS_MAX, exclude=PLACEMENT_KINDS),
+            "why": me.events.about(id_text(member.id), EVENTS_MAX, exclude=UNRELATED_KINDS),
             "did": me.events.about(id_text(member.id), EVENTS_MAX, only=ACTION_KINDS) if is_self else None,
             "wants": snapshot["recently_emitted"] if snapshot else None,
             "held_back": snapshot["held_back"] if snapshot else None,

@@ -64,8 +64,8 @@ class EventRow:
 
     @property
     def place(self) -> str:
-        """Its host; or `@mesh` for an alert, whose node only evaluates it and may be healthy."""
-        is_about_mesh = self.kind.startswith("alert.") or not self.node
+        """Its host; or `@mesh` for an alert or a check, whose node only evaluates it and may be healthy."""
+        is_about_mesh = self.kind.startswith(("alert.", "check.")) or not self.node
         return f"@{self.mesh}" if is_about_mesh and self.mesh else self.node
 
     @property
@@ -187,7 +187,7 @@ _ROUTINE_KINDS = (
 )
 """Beginnings of the kinds of events that Events folds away while they tell of no trouble."""
 _GRAVE_WORDS = frozenset({"crashed", "damaged", "defect"})
-_GRAVE_KINDS = frozenset({"alert.firing", "host.fault", "journal.refused"})
+_GRAVE_KINDS = frozenset({"alert.firing", "check.down", "host.fault", "journal.refused"})
 """Kinds of events, and last words of kinds, that are as grave as a dead node."""
 _LOUD_WORDS = frozenset(
     {

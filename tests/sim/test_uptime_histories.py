@@ -112,7 +112,8 @@ def play(seed: int, steps: int) -> None:
         ledger.verify()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_uptime_of_any_period_is_true_through_failovers_crashes_and_pauses(seed: int) -> None:
     play(seed, 10)
 

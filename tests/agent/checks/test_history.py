@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from agent.checks import day_archive
 from agent.checks.check_files import ARCHIVE, RECENT, WHOLE, CheckFiles
 from agent.checks.check_node import Stored
 from agent.checks.history import CHANGES_MAX, DAY_MS, HALF_HOUR_MS, History
@@ -105,3 +107,16 @@ def test_archive_is_written_only_when_it_changes_and_outlives_a_damaged_history(
     (tmp_path / WHOLE).write_bytes(b"cut")
     [rescued] = files.read()
     assert down_days(rescued.histories["shop"], now_ms) == 40
+
+
+def test_merged_archive_has_the_heaviest_summary_of_the_newest_days(rng: random.Random) -> None:
+    archive = b""
+    expected: dict[int, day_archive.ArchivedDay] = {}
+    for step in range(40):
+        first = rng.randrange(1 + 30 * step)
+        numbers = sorted(rng.sample(range(first, first + 300), rng.choice((0, 1, 30, 200))))
+        days = [day_archive.ArchivedDay(number, rng.randrange(1, 999), step, 0, 0) for number in numbers]
+        expected |= {day.number: max(day, expected.get(day.number, day)) for day in days}
+        archive = day_archive.merge(archive, day_archive.pack(days))
+        assert list(day_archive.unpack(archive)) == sorted(expected.values())[-400:]
+    assert day_archive.merge(archive, b"cut") == archive
