@@ -302,6 +302,7 @@ def test_site_that_refuses_is_down_from_all_hosts(user: User, operator: Operator
         lambda: "down from 3 of 3 hosts: connection refused" in user.types("qd checks state:down"), "down", 60
     )
     assert all(name in user.types("qd check shop") for name in HOSTS)
+    assert "no data" in operator.output("qd check shop --since 60d")
     operator.write("fleet.toml", spec)
     user.types("qd apply fleet.toml")
 
