@@ -14,7 +14,9 @@ from agent.views.spans import Line
 from tui.model.area_chart import Chart, span_labels
 from tui.model.metric_series import METRICS, Sample, Series, merge, resample
 
-DEFAULT_SPAN_MS = 3_600_000
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+DEFAULT_SPAN_MS = HOUR_MS
 """Only this span shrinks to the data that exists. The longer ones are the user's choice."""
 STEPS = 240
 MIN_SPAN_MS = 6_000
@@ -42,6 +44,8 @@ class HostCharts:
     is_loading: bool = False
     error: str = ""
     """Why the stored history is missing or outdated."""
+    service: str = ""
+    """The name of the service that the charts show instead of the host. A service has no network chart."""
 
 
 def current_values(row: NodeRow, *, is_live: bool) -> HostCharts:
@@ -84,10 +88,10 @@ def host_charts(
     to_ms = newest.at_ms
     if span_ms == DEFAULT_SPAN_MS:
         first_ms = min(samples[0].at_ms for samples in known)
-        span_ms = _fitted_span_ms(to_ms - first_ms)
+        span_ms = min(DEFAULT_SPAN_MS, fitted_span_ms(to_ms - first_ms))
     from_ms = to_ms - span_ms
     ends_now = is_live and wall_ms - to_ms <= newest.max_gap_ms
-    labels = _relative_labels(span_ms) if ends_now else _clock_labels(from_ms, to_ms, wall_ms)
+    labels = relative_labels(span_ms) if ends_now else clock_labels(from_ms, to_ms, wall_ms)
 
     def share_chart(samples: Sequence[Sample], role: str) -> Chart | None:
         if not samples:
@@ -132,19 +136,23 @@ def _highest(values: Sequence[float | None]) -> float | None:
     return max((value for value in values if value is not None), default=None)
 
 
-def _fitted_span_ms(data_ms: float) -> int:
+def fitted_span_ms(data_ms: float) -> int:
     """Rounds the length of the data up, so that both the span and its half have a short, exact label."""
     if data_ms <= 120_000:
         unit_ms = 2_000
     elif data_ms <= 1_200_000:
         unit_ms = 10_000
-    else:
+    elif data_ms <= HOUR_MS:
         unit_ms = 120_000
+    elif data_ms <= DAY_MS:
+        unit_ms = HOUR_MS // 5
+    else:
+        unit_ms = DAY_MS // 5
     span_ms = math.ceil(data_ms / unit_ms) * unit_ms
-    return min(DEFAULT_SPAN_MS, max(MIN_SPAN_MS, span_ms))
+    return max(MIN_SPAN_MS, span_ms)
 
 
-def _relative_labels(span_ms: int) -> tuple[str, ...]:
+def relative_labels(span_ms: int) -> tuple[str, ...]:
     if span_ms >= DEFAULT_SPAN_MS:
         return span_labels(span_ms / 1000)
     return _short_offset(span_ms // 1000), _short_offset(span_ms // 2000), "now"
@@ -157,7 +165,7 @@ def _short_offset(total_s: int) -> str:
     return f"-{minutes}m{seconds:02}s" if seconds else f"-{minutes}m"
 
 
-def _clock_labels(from_ms: float, to_ms: float, wall_ms: float) -> tuple[str, ...]:
+def clock_labels(from_ms: float, to_ms: float, wall_ms: float) -> tuple[str, ...]:
     needs_date = wall_ms - from_ms > formatting.HALF_DAY_MS
     label = formatting.minute if needs_date else formatting.clock
     return label(from_ms), label((from_ms + to_ms) / 2), label(to_ms)

@@ -8,8 +8,10 @@ from __future__ import annotations
 import zlib
 from typing import Any, NamedTuple
 
+from agent.core.api.history import SERVICE_HISTORY, SERVICE_STEP_MS, ServiceHistory, ServiceHour
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
+from discovery.rpc import Method
 from tests.tui.console import fake_client as fake
 from tests.tui.console.fake_client import WALL_MS, FakeClient
 
@@ -377,6 +379,15 @@ class SampleClient(FakeClient):
 
     async def events(self, limit: int, node: str | None = None) -> list[Row]:
         return [event for event in self.own_events if node in (None, event["id"])]
+
+    async def ask(self, method: Method, params: Any = None) -> Any:
+        if method is not SERVICE_HISTORY:
+            return await super().ask(method, params)
+        self.polled.append(f"service_history {params.service}")
+        # Each service has grown by 1 MiB an hour for a week.
+        hours = [ServiceHour(0.004, 0.008, mib << 20, (mib + 2) << 20) for mib in range(12, 180)]
+        from_ms = params.to_ms - len(hours) * SERVICE_STEP_MS + 60_000
+        return ServiceHistory("unit", params.service, from_ms, hours, from_ms, params.to_ms)
 
     async def history(self, node: str, from_ms: int, to_ms: int, now_ms: int, steps: int) -> Row:
         self.polled.append(f"history {node}")

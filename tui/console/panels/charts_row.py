@@ -23,7 +23,8 @@ class MetricPanel(ChartPanel):
         if cursor != self._cursor:
             self._cursor = cursor
             self.chart = None  # forces a redraw
-        self.set_title(self._metric_name, metric.value)
+        subject = [(f" {charts.service}", "text")] if charts.service else []
+        self.set_title(self._metric_name, [*metric.value, *subject])
         self.set_note(metric.note)
         error = f"History unavailable: {charts.error}"
         self.set_footer([(error, "warn")] if charts.error and metric.chart else "")
@@ -53,7 +54,7 @@ def _with_cursor(line: Line, cursor: float) -> Line:
 
 
 class ChartsRow(Horizontal):
-    """Three charts side by side."""
+    """Three charts side by side, or two for a service."""
 
     def __init__(self, *, id: str | None = None) -> None:
         self.panels = (MetricPanel("CPU"), MetricPanel("Memory"), MetricPanel("Network"))
@@ -64,5 +65,6 @@ class ChartsRow(Horizontal):
         cursor = None
         if cursor_ms is not None and 0 < charts.from_ms <= cursor_ms:
             cursor = (cursor_ms - charts.from_ms) / (charts.to_ms - charts.from_ms)
+        self.panels[-1].display = not charts.service
         for panel, metric in zip(self.panels, (charts.cpu, charts.memory, charts.network), strict=True):
             panel.show(metric, charts, cursor)

@@ -24,14 +24,17 @@ from tui.console.panels.details_grid import DetailsGrid
 from tui.console.panels.host_grid import HostGrid
 from tui.console.panels.panel_grid import PanelGrid
 from tui.console.screens.base_view import ConsoleView
+from tui.console.service_history_poll import ServiceHistoryPoll
 from tui.console.widgets.titled_panel import TitledPanel
 from tui.model import node_page, plot_point
-from tui.model.compose_projects import expand_projects
+from tui.model.compose_projects import ProjectRow, expand_projects
 from tui.model.host_charts import DEFAULT_SPAN_MS, HostCharts
 from tui.model.host_page import panels, problems
 from tui.model.host_page.content import HostState, PanelContent, PanelRow
 from tui.model.host_page.layout import OVERVIEW, Layout
 from tui.model.host_page.report import PAGE
+from tui.model.service_charts import MAX_SPAN_MS
+from tui.model.service_ref import ServiceRef
 
 HOUR_MS = 3_600_000
 SPANS = {
@@ -78,6 +81,7 @@ class NodeView(ConsoleView):
         self._charts = HostCharts()
         self._poll = HostPoll(ctx, self._show_response)
         self._history = HistoryPoll(ctx, self._show_response)
+        self._service_history = ServiceHistoryPoll(ctx, self._show_response)
         self._usage = UsagePoll(ctx, self._show_log)
         self._log_tail = LogTail(ctx, self._show_log)
 
@@ -108,6 +112,7 @@ class NodeView(ConsoleView):
         self.ctx.fleet.mark_problems(())
         self._poll.stop()
         self._history.stop()
+        self._service_history.stop()
         self._usage.select(None)
         self._log_tail.stop()
 
@@ -194,11 +199,33 @@ class NodeView(ConsoleView):
         for name, build in _BUILDERS.items():
             if name in layout.focus_order:
                 grid.panels[name].show(build(host, layout.cells(name)))
-        grid.charts.show(self._charts, None if point is None else point.at_ms - point.step_ms / 2)
         for chart in grid.charts.panels:
             chart.set_active(point is not None)
         grid.apply_layout(layout)
+        self._show_charts()
         self._show_log()
+
+    def _show_charts(self) -> None:
+        """Shows the charts of the selected service, or else those of the host."""
+        host = self._host()
+        if host is None:
+            return
+        self._service_history.record(host)
+        service = self._charted_service()
+        if service is None:
+            self._service_history.stop()
+            point = self._usage.point
+            self.grid.charts.show(self._charts, None if point is None else point.at_ms - point.step_ms / 2)
+        else:
+            charts = self._service_history.follow(ServiceRef(host.row.id, service.op_name))
+            self.grid.charts.show(replace(charts, service=service.name))
+
+    def _charted_service(self) -> DaemonRow | None:
+        """Returns the selected row of the Services panel, except for a Compose project, which has no history."""
+        if self._document is not None or self.grid.focused_name != "services":
+            return None
+        service = self.service()
+        return None if isinstance(service, ProjectRow) else service
 
     def _show_log(self) -> None:
         """Fills the last panel: with usage at the charts' cursor, a dead host's last report, or a log."""
@@ -335,6 +362,7 @@ class NodeView(ConsoleView):
 
     def _selection_changed(self) -> None:
         if self._document is None and self.grid.focused_name == self.grid.page_layout.focus:
+            self._show_charts()
             self._show_log()
             return
         self._usage.select(None)
@@ -381,11 +409,15 @@ class NodeView(ConsoleView):
     def _change_span(self, direction: int) -> None:
         self._has_chosen_span = True
         spans = list(SPANS)
-        index = spans.index(self._history.span_ms) + direction
-        self._history.span_ms = spans[max(0, min(len(spans) - 1, index))]
+        poll: HistoryPoll | ServiceHistoryPoll = self._history
+        if self._charted_service() is not None:
+            spans = [span_ms for span_ms in spans if span_ms <= MAX_SPAN_MS]
+            poll = self._service_history
+        index = spans.index(poll.span_ms) + direction
+        poll.span_ms = spans[max(0, min(len(spans) - 1, index))]
         self._usage.select(None)
         self._show_all()
-        self.ctx.show_status(f"charts of the last {SPANS[self._history.span_ms]}")
+        self.ctx.show_status(f"charts of the last {SPANS[poll.span_ms]}")
 
     def do_point_earlier(self) -> None:
         self._move_sideways(-1)

@@ -55,6 +55,8 @@ class Layout:
             return ("problems", *SIDE_PANELS)
         if self.focus == "failures":
             return ("problems", "services", "failures")
+        if self.focus == "services" and (self.height >= COMPACT_CHARTS_FROM_LINES or self.needs_charts):
+            return (OVERVIEW, "services", "log")  # the charts show the selected service
         if self.focus != OVERVIEW:
             return ("problems", "services", "log")
         if self.needs_log:
@@ -89,12 +91,14 @@ class Layout:
         if len(visible) == 1:
             return {visible[0]: room}
         wanted = {name: max(1, count) + BORDER_LINES for name, count in line_counts.items()}
-        heights = {"problems": min(wanted["problems"], self.problem_lines + BORDER_LINES)}
-        room -= heights["problems"]
+        heights = {}
+        if "problems" in visible:
+            heights["problems"] = min(wanted["problems"], self.problem_lines + BORDER_LINES)
+            room -= heights["problems"]
         if len(visible) == 2:
             return heights | {visible[1]: room}
         if OVERVIEW in visible:
-            heights[OVERVIEW] = max(5, round(room * 0.35))
+            heights[OVERVIEW] = max(5, round(room * (0.35 if "problems" in visible else 0.3)))
             room -= heights[OVERVIEW]
 
         side = {name: wanted[name] for name in SIDE_PANELS if name in visible}
