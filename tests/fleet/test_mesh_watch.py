@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,6 +26,12 @@ from tui.ops.sender import OpSender
 pytestmark = pytest.mark.fleet
 
 AT_ONCE = '[[alert]]\nname = "mesh down"\nfor = 0\n'
+BRIEF_FOLLOWER = """
+from agent.cli import main
+from agent.mesh.federation import directory_client
+directory_client.LINGER_S = 1.0
+main()
+"""
 
 
 class Sites:
@@ -155,6 +162,20 @@ def test_planned_shutdown_and_console_only_mesh_never_expire(sites: Sites) -> No
     assert not row["expired"] and row["publisher"]["name"] == "shop-2"
     assert row["reason"] == "its hosts are off as planned"
     assert not gate.of("mesh.expired", mesh="desk")
+
+
+def test_host_that_stops_following_the_directory_logs_no_outage(sites: Sites) -> None:
+    gate = sites.start("lab", "gate", "gateway")
+    sites.start("shop", "shop-1", "gateway")
+    host = sites.homes["lab"].agent("web", "--log-level", "debug", mesh="lab", join=gate)
+    host.argv[:1] = [sys.executable, "-c", BRIEF_FOLLOWER]
+    host.start().wait("node.joined", node="gate")
+    sites.wait_up(host, "shop", hosts=1)
+    wait_until(lambda: any("wasn't listening" in line for line in host.lines), "the summary expires on web")
+    assert not sites.row(host, "shop")["expired"]
+    wait_until(lambda: sites.row(host, "shop")["expires_in_ms"], "web has a new summary")
+    assert not host.of("mesh.expired")
+    assert len(host.of("mesh.seen", mesh="shop")) == 1
 
 
 def test_suggested_command_of_a_notification_names_its_mesh(sites: Sites) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -49,6 +50,8 @@ from discovery.member import Addr, addr_text
 from discovery.sshkey import pub_fingerprint
 from discovery.summary import LEASE_TOPIC, STAND_IN_TOPIC, HostReport, SignedSummary, Summary, pack_summary
 from discovery.wire import Note
+
+logger = logging.getLogger(__name__)
 
 EPOCH_KEY = "lease_epoch"
 
@@ -96,6 +99,8 @@ class Federation:
         self.watch = MeshWatch(me, table, sync, is_host=swim.local.record.is_host)
         self._admin_state = AdminState()
         self._leaving = False
+        self._lapsed: set[str] = set()
+        """Meshes whose summary expired while this node wasn't listening, which says nothing about them."""
         self.backbone: NodeBackbone = NodeBackbone(me, pool, tasks, connections, self)
         self.rows: MeshRows = MeshRows(me, swim, name_of, self)
         self.departures = Departures(self.directory, me.events.emit)
@@ -116,6 +121,11 @@ class Federation:
     def candidate(self) -> bool:
         """True if this node may publish its mesh. It then follows the other meshes itself."""
         return self.candidates.active
+
+    @property
+    def _is_listening(self) -> bool:
+        """True if summaries reach this node. A node that is no candidate gets them only while it has readers."""
+        return self.candidate or self.directory_client.is_following
 
     # --- start and end
 
@@ -357,8 +367,7 @@ class Federation:
 
     def update_listening(self) -> None:
         """Tells the watch whether summaries reach this node."""
-        listening = self.candidate or self.directory_client.is_following
-        self.watch.table.set_listening(listening, time.monotonic())
+        self.watch.table.set_listening(self._is_listening, time.monotonic())
         self.flush_soon()
 
     def _drop_if_not_missed(self, listing: MeshEntry) -> bool:
@@ -426,18 +435,27 @@ class Federation:
     def _handle_directory_event(self, event: object) -> None:
         emit = self._context.events.emit
         match event:
+            case directory_events.Expired(mesh=mesh) if not self._is_listening:
+                logger.debug("mesh %s: its summary expired while this node wasn't listening", mesh)
+                self._lapsed.add(mesh)
+                listing = self.directory.meshes.get(mesh)
+                if listing is not None:
+                    self._drop_if_not_missed(listing)
+                self._mark_rows_changed(mesh)
             case directory_events.MeshSeen(mesh=mesh) | directory_events.Revived(mesh=mesh):
                 summary = self._summary(mesh)
                 if summary is None:
                     return
                 reason = "back after it had expired" if isinstance(event, directory_events.Revived) else None
-                emit(
-                    "mesh.seen",
-                    mesh=mesh,
-                    node=summary.publisher_name,
-                    id=id_text(summary.publisher_id),
-                    reason=reason,
-                )
+                if mesh not in self._lapsed:
+                    emit(
+                        "mesh.seen",
+                        mesh=mesh,
+                        node=summary.publisher_name,
+                        id=id_text(summary.publisher_id),
+                        reason=reason,
+                    )
+                self._lapsed.discard(mesh)
                 self._follow_publisher(summary)
                 self._mark_rows_changed(mesh)
             case directory_events.PublisherChanged(mesh=mesh):
@@ -468,7 +486,9 @@ class Federation:
                 self.missing_nodes.wake(time.monotonic())
                 self._mark_rows_changed(mesh)
             case directory_events.Dropped(mesh=mesh):
-                emit("mesh.dropped", mesh=mesh, node=None, id=None)
+                if mesh not in self._lapsed:
+                    emit("mesh.dropped", mesh=mesh, node=None, id=None)
+                self._lapsed.discard(mesh)
                 self.directory_client.unfollow(mesh)
                 self.missing_nodes.drop(mesh)
                 self.mark_changed()
@@ -566,7 +586,7 @@ class Federation:
         expired before they are missed."""
         state = self.watch.state(listing.mesh)
         if state is MeshState.UNKNOWN:
-            return listing.expired
+            return listing.expired and listing.mesh not in self._lapsed
         if state is not MeshState.UNWATCHED:
             return state is MeshState.DOWN
         ended = listing.has_rows and self.missing_nodes.ended(listing)
