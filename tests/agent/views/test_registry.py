@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from agent.core.safe_text import shorten_reason
+from agent.views.locator import sort_key
 from agent.views.registry import VIEWS
 from agent.views.table import CellContext, layout
 from tests.tui.console import fake_client as fake
@@ -39,6 +41,17 @@ def test_most_important_columns_stay_at_any_width(view: str) -> None:
         assert columns <= placed.keys(), cells
         for key in columns:
             assert placed[key].width >= placed[key].column.widths[0], (cells, key)
+
+
+@pytest.mark.parametrize(("view", "column"), [("chains", "holders"), ("alerts", "to")])
+def test_column_of_names_sorts_as_text(view: str, column: str) -> None:
+    spec = VIEWS[view]
+    example = MOST_IMPORTANT[view][0][0]
+    names = [["web"], [], ["db", "web"], ["mail"]]
+    rows = spec.items([{**example, column: each} for each in names], 0.0)
+    table = spec.new_table()
+    ((key, _),) = sort_key(replace(table.locator, sort=((column, False),)), spec.schema, 0.0)
+    assert [row.data[column] for row in sorted(rows, key=key)] == [["db", "web"], ["mail"], ["web"], []]
 
 
 def test_reason_of_an_alert_has_most_of_a_narrow_screen() -> None:
