@@ -5,9 +5,11 @@ from __future__ import annotations
 import time
 
 from agent.context.node_context import NodeContext
+from agent.core.api.nodes import HELLO
 from agent.core.ops.message import NAMESPACE, VERBS, role_suffices
 from agent.mesh.access.authority import Authority
 from agent.mesh.access.processor import OpProcessor
+from agent.mesh.network.routed_stream import RECOVERY_TIMEOUT_S
 from agent.mesh.network.router import Router
 from agent.process.event_log import wall_ms
 from agent.programs.copies.blobs import ArtifactEntry
@@ -27,6 +29,7 @@ from discovery.identity import id_text
 from discovery.lifecycle import Evidence
 from discovery.links import Link
 from discovery.member import Member
+from discovery.rpc import Empty
 from discovery.sshsig import SignerKey
 from discovery.swim import Swim
 
@@ -42,12 +45,18 @@ def make_data_service(
 ) -> DataService:
     """Returns the `DataService` of a node, not started yet: the engine has to run first."""
 
-    async def link_to(node: int) -> Link:
+    def live_member(node: int) -> Member:
         member = swim.members.get(node)
         if member is None or not member.present:
             raise Unreachable(f"{id_text(node)}: not a live member")
-        link, _ = await router.link_to(member)
+        return member
+
+    async def link_to(node: int) -> Link:
+        link, _ = await router.link_to(live_member(node))
         return link
+
+    async def probe(node: int) -> None:
+        await router.call(live_member(node), HELLO, Empty(), RECOVERY_TIMEOUT_S)
 
     def observe(member: Member) -> HolderCandidate:
         mine, state = member is swim.local, engine.loop.state
@@ -65,6 +74,7 @@ def make_data_service(
         holdings=Holdings(context.id),
         members=lambda: PlacementCandidates(swim.local, swim.members, observe),
         link_to=link_to,
+        probe=probe,
         send_event=engine.publish_nowait,
         is_draining=lambda: engine.loop.state.draining,
         stabilising_ms=lambda name: engine.runtime.executor.stabilising_ms(name),

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import AsyncGenerator
 
 from agent.context.node_context import NodeContext
 from agent.core.rights import CARRIERS
 from agent.mesh.federation.directory_client import DirectoryClient
+from agent.mesh.network.routed_stream import routed_stream
 from agent.mesh.network.router import Router
 from agent.rpc.resolve import NodeResolver
 from discovery.errors import Refused, Unreachable
@@ -111,11 +111,8 @@ class Forwarder:
             return None
         return await self.resolve_target(link, node_id)
 
-    async def stream(
+    def stream(
         self, target: Member, method: StreamMethod[Request, Response], request: Request
     ) -> AsyncGenerator[Response, None]:
-        """Yields the items of a stream from another node."""
-        link, _ = await self._router.link_to(target)
-        async with contextlib.aclosing(link.stream(method, request)) as items:
-            async for item in items:
-                yield item
+        """Yields the items of a stream from another node. Only for requests that may be repeated."""
+        return routed_stream(self._router, target, method, request)

@@ -89,6 +89,7 @@ class Link:
         self.last_answer_at = time.monotonic()
         """Times in monotonic seconds: of the opening, and of the last proof of life, which is the other side's key or
         its last answer to a call, even a late one."""
+        self.received_bytes = 0
         self.close_reason = ""
         self._wire = wire
         self._limits = limits
@@ -313,6 +314,7 @@ class Link:
     # --- events of the channel
 
     def data_received(self, data: bytes) -> None:
+        self.received_bytes += len(data)
         try:
             for frame in self._splitter.feed(data):
                 self._dispatch(decode(frame), LENGTH_BYTES + len(frame))

@@ -284,3 +284,15 @@ def test_console_outlives_its_first_mesh_and_shows_it_again(sites, laptop):
             for agent in sites.agents["lab"]:
                 agent.signal(signal.SIGCONT)
         console.shows_not("? lab-1")
+
+
+def test_logs_name_a_frozen_agent_that_is_not_yet_declared_dead(sites, laptop):
+    _, db = sites.agents["shop"]
+    logs = ("logs", "db/unit:web", "--via", "shop-1")
+    laptop.qd(*logs)  # opens the link between the agents
+    db.signal(signal.SIGSTOP)
+    try:
+        done = laptop.qd(*logs)
+    finally:
+        db.signal(signal.SIGCONT)
+    assert done.returncode == 3 and "db: stopped responding" in done.stderr

@@ -27,6 +27,7 @@ from agent.mesh.network.happy_eyeballs import (
     is_refusal,
     shared_task,
 )
+from agent.mesh.network.link_silence import is_silent
 from agent.mesh.network.open_links import OpenLinks
 from agent.mesh.network.relay_choice import further_relays
 from agent.process.tasks import PEER_ERRORS, Tasks
@@ -102,7 +103,7 @@ class Router:
         self._mesh = mesh
         self._identity = identity
         self._connections = connections
-        self._stretched = connections.stretched
+        self.stretched = connections.stretched
         self._mesh_identity = mesh_identity
         self._relays = relays
         self._members = members
@@ -159,8 +160,9 @@ class Router:
         link, via = await self.link_to(target)
         first = asyncio.create_task(self._call_over(target, link, via, method, request, timeout_s))
         again: asyncio.Task[tuple[Response, Via]] | None = None
+        sent_at = time.monotonic()
         try:
-            silent_since = await _silent_since(link, first, self._stretched)
+            silent_since = await _silent_since(link, first, self.stretched)
             if silent_since is None:
                 return await first
             self.mark_unresponsive(link, silent_since)
@@ -175,12 +177,32 @@ class Router:
             if first.done() and not isinstance(first.exception(), Unreachable):
                 return first.result()
             return await again
+        except asyncio.CancelledError:
+            was_probing = again is None and time.monotonic() - sent_at > self.stretched(PROBE_AFTER_S)
+            if was_probing and link.last_answer_at < sent_at:
+                # Some lists wait less than a probe takes, and would use the cut link again and again.
+                self._tasks.spawn(self._reroute_if_silent(target, link))
+            raise
         finally:
             for task in (first, again):
                 if task is not None and not task.done():
                     task.cancel()
                 elif task is not None and not task.cancelled():
                     task.exception()
+
+    async def reroute(self, target: Member, silent_link: Link) -> Link | None:
+        """Stops using a link that has just failed a probe. Returns another link to the node, if any route works."""
+        self.mark_unresponsive(silent_link, time.monotonic() - self.stretched(PROBE_TIMEOUT_S))
+        try:
+            link, _ = await self.link_to(target)
+        except QuarterdeckError as error:
+            logger.debug("no other route: %s", error)
+            return None
+        return None if link is silent_link else link
+
+    async def _reroute_if_silent(self, target: Member, link: Link) -> None:
+        if await is_silent(link, self.stretched(PROBE_TIMEOUT_S)):
+            await self.reroute(target, link)
 
     async def _call_another_way(
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
@@ -277,7 +299,7 @@ class Router:
         try:
             return await first_success(
                 [lambda: self._direct_link(target), lambda: links.wait_responsive(target.id, LATE_ANSWER_S)],
-                head_start_s=self._stretched(NEW_LINK_HEAD_START_S),
+                head_start_s=self.stretched(NEW_LINK_HEAD_START_S),
                 dispose=lambda made: None,  # the link stays open
                 final=is_refusal,
             )
@@ -291,7 +313,7 @@ class Router:
         """Returns a direct link within DIRECT_TIMEOUT_S. A slow failure is remembered for DIRECT_RETRY_S."""
         if link := self._open_direct_link(target):
             return link
-        started_at, timeout_s = time.monotonic(), self._stretched(DIRECT_TIMEOUT_S)
+        started_at, timeout_s = time.monotonic(), self.stretched(DIRECT_TIMEOUT_S)
         try:
             async with asyncio.timeout(timeout_s):
                 if target.record.mesh == self._mesh:
@@ -396,7 +418,7 @@ class Router:
                     [direct, relayed] if direct_first else [relayed, direct],
                     head_start_s=NAT_HEAD_START_S
                     if direct_first and is_behind_nat(target)
-                    else self._stretched(ROUTE_HEAD_START_S),
+                    else self.stretched(ROUTE_HEAD_START_S),
                     dispose=lambda made: None,  # the link stays open until it is idle
                     final=lambda why: isinstance(why, _TargetRefused),
                 )
@@ -460,7 +482,7 @@ class Router:
         try:
             link = await first_success(
                 attempts,
-                head_start_s=self._stretched(RELAY_HEAD_START_S),
+                head_start_s=self.stretched(RELAY_HEAD_START_S),
                 dispose=lambda made: made.abort(),
                 final=lambda why: isinstance(why, _TargetRefused),
             )

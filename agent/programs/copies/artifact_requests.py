@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from functools import partial
 
 from agent.core.api.artifacts import (
     ARTIFACT,
@@ -28,6 +29,7 @@ from agent.core.api.artifacts import (
 from agent.core.api.copies import PULLS, CopyStatus, PullProgress
 from agent.core.api.operations import SignedMessage
 from agent.core.lists.list_spec import Row
+from agent.mesh.network.happy_eyeballs import AllFailed, first_success
 from agent.programs.copies.artifact_copies import ArtifactCopies
 from agent.programs.copies.blob_fetch import LinkSource
 from agent.programs.copies.blob_server import BlobServer
@@ -41,10 +43,12 @@ from agent.programs.reconciler.inputs import LocalReplicaIntent
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.links import Handler, Link
 from discovery.rpc import Empty, Method, Request, Response
+from discovery.wording import some_names
 
 CONCURRENT_PUTS_MAX = 4
 PROGRESS_INTERVAL_S = 0.2
 ASK_TIMEOUT_S = 1.0
+HOLDER_HEAD_START_S = 0.3
 MEMBERS_ASKED_MAX = 64
 """Most members that are asked for the copies on their way to them."""
 
@@ -174,7 +178,7 @@ class ArtifactRequests:
         if entry is not None and is_stored and (current is None or current.hash == entry.hash):
             return self._entry_row(entry)
         if link.login.kind != "member":
-            for node in self._other_holders(key):
+            for node in await self._responsive_first(self._other_holders(key)):
                 with contextlib.suppress(QuarterdeckError):
                     holder_link = await self._context.link_to(node)
                     response = await holder_link.call(ARTIFACT, ArtifactRequest(name=name), ASK_TIMEOUT_S)
@@ -218,7 +222,7 @@ class ArtifactRequests:
 
     async def _forward_call(self, hash: str, method: Method[Request, Response], request: Request) -> Response:
         last_error: QuarterdeckError = Refused("unknown", "no node has this blob")
-        for node in self._holders_of_blob(hash):
+        for node in await self._responsive_first(self._holders_of_blob(hash)):
             try:
                 holder_link = await self._context.link_to(node)
                 return await holder_link.call(method, request, ASK_TIMEOUT_S * 5)
@@ -233,7 +237,7 @@ class ArtifactRequests:
                 yield piece
             return
         last_error: QuarterdeckError = Refused("unknown", "no node has this blob")
-        for node in self._holders_of_blob(request["hash"]):
+        for node in await self._responsive_first(self._holders_of_blob(request["hash"])):
             sent = False
             try:
                 holder_link = await self._context.link_to(node)
@@ -249,6 +253,24 @@ class ArtifactRequests:
                     raise
                 last_error = error
         raise last_error
+
+    async def _responsive_first(self, holders: list[int]) -> list[int]:
+        """Returns `holders`, beginning with one that has just responded, so that a frozen holder or a cut link doesn't
+        stall a download. Raises Unreachable if none responds."""
+
+        async def probe(node: int) -> int:
+            await self._context.probe(node)
+            return node
+
+        if not holders:
+            return []
+        probes = [partial(probe, node) for node in holders]
+        try:
+            first = await first_success(probes, head_start_s=HOLDER_HEAD_START_S, dispose=lambda node: None)
+        except AllFailed as error:
+            names = some_names([self._context.node_name(node) for node in holders])
+            raise Unreachable(f"no node with a copy responds: {names}") from error
+        return [first, *(node for node in holders if node != first)]
 
     def _holders_of_blob(self, hash: str) -> list[int]:
         """Live members that hold a blob, found by its hash."""

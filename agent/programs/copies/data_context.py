@@ -27,6 +27,8 @@ class DataContext(msgspec.Struct, frozen=True, kw_only=True):
     """All nodes of the mesh by id, as this node sees them, this one included."""
     link_to: Callable[[int], Awaitable[Link]]
     """Returns a link to a member and dials if necessary."""
+    probe: Callable[[int], Awaitable[object]]
+    """Waits until a member responds on any route, which `link_to` then uses. Raises Unreachable."""
     send_event: Callable[[Event], None]
     """Sends an event to the engine, which keeps the order."""
     is_draining: Callable[[], bool]

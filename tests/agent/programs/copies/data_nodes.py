@@ -153,6 +153,7 @@ class DataNode:
             holdings=Holdings(self.id),
             members=self.members,
             link_to=self.link_to,
+            probe=self.link_to,
             send_event=self.tell,
             is_draining=lambda: self.runtime.loop.state.draining,
             emit=lambda kind, **fields: self.emitted.append((kind, fields)),

@@ -59,6 +59,7 @@ class SimNode:
             holdings=self.holdings,
             members=self.members,
             link_to=self.link_to,
+            probe=self.link_to,
             send_event=self.runtime.loop.publish_nowait,
             is_draining=lambda: self.runtime.loop.state.draining,
             clock=loop.time,

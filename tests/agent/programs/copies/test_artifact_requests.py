@@ -243,6 +243,23 @@ def test_file_changed_during_put_is_not_stored(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+def test_get_does_not_wait_for_a_frozen_holder(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with running_nodes(tmp_path, 3) as nodes:
+            await nodes[-1].take("model", DATA, replicas=2)
+            await wait_for_holders(nodes, "model", 2)
+            holders = [node for node in nodes if node.holds("model")]
+            (reader,) = (node for node in nodes if node not in holders)
+            for frozen, healthy in (holders, holders[::-1]):
+                no_link = reader.dialling.setdefault(frozen.id, asyncio.Lock())
+                async with no_link, person(reader) as link:
+                    found = await link.call(raw("artifact"), {"name": "model"})
+                    assert healthy.name in found["holders"]
+                    assert await link.call(raw("fetch_list"), {"hash": found["hash"]})
+
+    asyncio.run(run())
+
+
 def test_get_from_other_node_is_forwarded_from_holder(tmp_path: Path) -> None:
     async def run() -> None:
         async with running_nodes(tmp_path, 2) as (low, high):

@@ -1,0 +1,37 @@
+"""Tells a quiet or slow link from one whose peer is frozen or cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from agent.core.api.nodes import HELLO
+from discovery.errors import Refused, RemoteError, Unreachable
+from discovery.links import Link
+from discovery.rpc import Empty
+
+PROBE_INTERVAL_MAX_S = 5.0
+
+
+async def is_silent(link: Link, timeout_s: float) -> bool:
+    """Probes the peer, and returns True if nothing arrives within `timeout_s`. Any data counts, because on a slow
+    network the probe's response queues behind the items of streams."""
+    received_bytes = link.received_bytes
+    try:
+        with contextlib.suppress(Refused, RemoteError):  # an error is a response too
+            await link.call(HELLO, Empty(), timeout_s)
+    except Unreachable:
+        return link.received_bytes == received_bytes
+    return False
+
+
+async def wait_until_silent(link: Link, first_probe_s: float, timeout_s: float) -> None:
+    """Returns when a probe fails. Probes at growing intervals, and only while no data arrives."""
+    interval_s = first_probe_s
+    while True:
+        received_bytes = link.received_bytes
+        await asyncio.sleep(interval_s)
+        is_quiet = link.received_bytes == received_bytes
+        if is_quiet and await is_silent(link, timeout_s):
+            return
+        interval_s = min(2 * interval_s, PROBE_INTERVAL_MAX_S)
