@@ -178,11 +178,13 @@ async def attach_any(
     *,
     has_partial_view: bool = False,
     relay: Relay | None = None,
+    on_greeting: Callable[[], None] = lambda: None,
 ) -> HostClient:
     """Returns a client of the first of `hosts` that responds and accepts the operator's key.
 
     If `meshes` isn't empty, the host must belong to one of them. The host's node list updates this machine's known
-    hosts, unless `has_partial_view` says that the list may be incomplete.
+    hosts, unless `has_partial_view` says that the list may be incomplete. `on_greeting` is called when an agent
+    has responded, before the login.
 
     If no route works, raises Refused if a host rejected the login, and otherwise NoHostAnswers, whose message ends
     with `advice` if given.
@@ -196,6 +198,7 @@ async def attach_any(
             opened = await _open_route_or_relay(remaining, relay, hosts, failures)
         except Unreachable:
             break
+        on_greeting()
         route = opened.route
         if route.relay is not None:
             relay = None  # like any other route, the relay gets only one login attempt

@@ -13,14 +13,12 @@ from tui.client.mesh_config import MeshConfig
 from tui.client.mesh_connections import MeshConnections
 from tui.client.mesh_dialer import MeshDialer
 from tui.client.multi_mesh import MultiMeshClient
+from tui.client.silent_mesh import NO_RESPONSE, unless_silent
 
 logger = logging.getLogger(__name__)
 
 GRACE_S = 0.5
 """Minimum time to wait for each remaining mesh after the first mesh has connected."""
-EXPIRED_TIMEOUT_S = 2.5
-"""Extra time to wait for a mesh whose entry in the mesh directory has expired. Short, because that mesh is probably
-down."""
 SLOW_TIMEOUT_S = 12.0
 """Extra time to wait for a mesh that is presumably up. Long, because a slow ssh login must not be reported as an
 outage."""
@@ -89,24 +87,20 @@ async def _wait_for_mesh(client: MultiMeshClient, mesh: str) -> None:
     if connections.get(mesh) is not None or mesh in connections.errors:
         return
     attempt = connections.start(mesh)
-    await asyncio.wait([attempt], timeout=GRACE_S)
-    if not attempt.done():
-        await asyncio.wait([attempt], timeout=await _extra_timeout_s(client, mesh))
+    with contextlib.suppress(Unreachable):
+        await unless_silent(connections, mesh, _wait_for_attempt(client, mesh, attempt))
     if not attempt.done():
         attempt.cancel()
-        connections.fail(mesh, Unreachable("no host responded in time"))
+        connections.fail(mesh, Unreachable(NO_RESPONSE))
 
 
-async def _extra_timeout_s(client: MultiMeshClient, mesh: str) -> float:
-    """Returns how much longer to wait for a mesh that hasn't connected within the grace period."""
-    row = (await client.read_directory()).get(mesh)
-    is_published = row is not None and not row.get("expired")
-    if mesh in client.config.forgotten and not is_published:
-        # The operator has run `qd meshes forget`, and nothing suggests that the mesh is back.
-        return 0.0
-    if row is not None and not is_published:
-        return EXPIRED_TIMEOUT_S
-    return SLOW_TIMEOUT_S
+async def _wait_for_attempt(client: MultiMeshClient, mesh: str, attempt: asyncio.Task[None]) -> None:
+    await asyncio.wait([attempt], timeout=GRACE_S)
+    if not attempt.done() and mesh in client.config.forgotten:
+        row = (await client.read_directory()).get(mesh)
+        if row is None or row.get("expired"):
+            return  # The operator has run `qd meshes forget`, and nothing suggests that the mesh is back.
+    await asyncio.wait([attempt], timeout=SLOW_TIMEOUT_S)
 
 
 async def _follow_unlisted(client: MultiMeshClient) -> None:

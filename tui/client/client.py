@@ -33,6 +33,7 @@ from agent.core.lists.list_spec import ListSpec, R, Row
 from agent.core.lists.listing import Listing, Note, Query
 from agent.core.lists.services import SERVICES
 from agent.core.unanswered import Unanswered
+from agent.mesh.network.link_silence import wait_until_silent
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity
@@ -59,6 +60,8 @@ PrintLine = Callable[[str], None]
 
 CALL_TIMEOUT_S = 10.0
 OP_TIMEOUT_S = 65.0
+STREAM_PROBE_S = 2.0
+"""Time without data after which the agent of an open stream is probed."""
 AUDIT_ROWS_MAX = 1_000_000
 
 
@@ -516,13 +519,23 @@ class Client:
     async def stream(
         self, method: StreamMethod[Request, Response], request: Request
     ) -> AsyncGenerator[Response, None]:
+        """Yields the items of a streaming method. Raises LinkClosed if the agent stops responding."""
         items = self.link.stream(method, request)
+        watchdog = asyncio.create_task(self._close_when_silent())
         try:
             async with contextlib.aclosing(items):
                 async for item in items:
                     yield item
         except Refused as error:
             raise if_old(error, self.name, error.code) from None
+        finally:
+            watchdog.cancel()
+
+    async def _close_when_silent(self) -> None:
+        """Closes the connection to a frozen agent, whose kernel would keep it open forever."""
+        await wait_until_silent(self.link, STREAM_PROBE_S, CALL_TIMEOUT_S)
+        self.link.close_reason = self.link.close_reason or f"{self.name} stopped responding"
+        self.link.abort()
 
     async def close(self) -> None:
         await self.link.close()

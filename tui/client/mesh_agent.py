@@ -37,18 +37,19 @@ async def attach_agent(
     operator_key: Path | None,
     print_line: PrintLine,
     relays: Callable[[], Sequence[Client]] = list,
+    on_greeting: Callable[[], None] = lambda: None,
 ) -> Client:
     """Connects to a node of `mesh`, preferring a local agent to a remote host.
 
     Falls back to a node of another mesh, which may have data about `mesh`. `relays` returns the open clients of other
-    meshes, through which the connection can be relayed.
+    meshes, through which the connection can be relayed. `on_greeting` is called when a known host first responds.
     """
     entries = local_agents(home, mesh)
     deployed = meshes_with_hosts(home)
     has_only_remote_agents = mesh in deployed and all(entry.mesh != mesh for entry in entries)
     if not entries or has_only_remote_agents:
         logger.debug("mesh %s: no local agent; looking for a host", mesh or "(any)")
-        client = await _attach_non_local(home, mesh, operator_key, print_line, relays)
+        client = await _attach_non_local(home, mesh, operator_key, print_line, relays, on_greeting)
         if client is not None:
             return client
         if mesh is not None:
@@ -75,6 +76,7 @@ async def _attach_non_local(
     operator_key: Path | None,
     print_line: PrintLine,
     relays: Callable[[], Sequence[Client]],
+    on_greeting: Callable[[], None],
 ) -> Client | None:
     """Connects to this host's system-wide agent or to a remote agent. Returns None if no such agent is found."""
     from tui.client.host_agent import attach_to_host
@@ -88,7 +90,7 @@ async def _attach_non_local(
         if client is not None:
             return client
     relay = None if mesh is None else MeshRelay(home, operator_key, mesh, relays)
-    client = await attach_nearby(home, mesh, operator_key, print_line, relay)
+    client = await attach_nearby(home, mesh, operator_key, print_line, relay, on_greeting)
     if client is None:
         return None
     return await _switch_to_newest(home, client, operator_key)
@@ -216,6 +218,10 @@ async def first_local_agent(
     first_refusal: Refused | None = None
     unresponsive: list[RunEntry] = []
     for entry in entries:
+        if unresponsive and is_stopped(entry):
+            logger.debug("local agent %s: skipped, because it is still suspended", entry.name)
+            unresponsive.append(entry)
+            continue
         try:
             client = await attach_entry(home, entry, operator_key)
         except Refused as error:
@@ -274,7 +280,10 @@ def no_agent_text(home: Home, start: str) -> str:
         )
     others = other_agents(home)
     if not others and not home.meshes():
-        return f"no agent runs on this machine; {start}. If you already have hosts, restore {home.config} from a backup"
+        return (
+            f"no mesh keys in {home.config}, and no agent runs on this machine; if you already have hosts, "
+            f"restore that folder from a backup. Otherwise {start}"
+        )
     if not others:
         return f"no agent runs on this machine; {start}"
     other = others[0]

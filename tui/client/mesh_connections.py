@@ -57,6 +57,15 @@ class MeshConnections:
     def open_clients(self) -> list[Client]:
         return [client for client in self._clients.values() if not client.closed]
 
+    def may_respond(self, mesh: str) -> bool:
+        """Returns True if a mesh is connected, or if the attempt to connect may only be slow."""
+        if self.get(mesh) is not None:
+            return True
+        if mesh in self.errors:
+            return False
+        # An ssh login shows no progress until it is complete, and has timeouts of its own.
+        return mesh in self.dialer.greeted or any(host.through_ssh for host in self.dialer.known_hosts(mesh))
+
     async def connect(self, mesh: str) -> Client:
         """Returns a client of a node of `mesh`, connecting if necessary. If the previous attempt failed, raises that
         error at once and retries in the background, so that requests to other meshes aren't delayed."""

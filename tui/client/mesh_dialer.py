@@ -35,6 +35,8 @@ class MeshDialer:
         self._home = home
         self._operator_key = operator_key
         self._print_line = print_line
+        self.greeted: set[str] = set()
+        """Meshes of which a remote agent has responded during the latest attempt to connect."""
 
     def read_config(self) -> MeshConfig:
         return read_mesh_config(self._home)
@@ -47,11 +49,19 @@ class MeshDialer:
     async def connect(self, mesh: str, open_clients: OpenClients) -> Client:
         """Connects to a node of `mesh`. The existing connections from `open_clients` are used to look up unknown
         meshes, and as relays."""
+        self.greeted.discard(mesh)
         has_local_agent = any(entry.mesh == mesh for entry in local_agents(self._home, mesh))
         if not has_local_agent and mesh not in meshes_with_hosts(self._home):
             logger.debug("mesh %s: no local agent or known host; looking it up in the directory", mesh)
             return await self._connect_by_directory(mesh, open_clients)
-        client = await attach_agent(self._home, mesh, self._operator_key, self._print_line, open_clients)
+        client = await attach_agent(
+            self._home,
+            mesh,
+            self._operator_key,
+            self._print_line,
+            open_clients,
+            lambda: self.greeted.add(mesh),
+        )
         if client.mesh != mesh:
             await client.close()
             raise Unreachable(f"mesh {mesh}: none of its agents on this machine responds")
@@ -103,7 +113,13 @@ class MeshDialer:
         relay = MeshRelay(self._home, self._operator_key, mesh, relays)
         # The hosts aren't stored: looking at a mesh must not change which meshes later commands cover.
         return await attach_any(
-            self._home, hosts, self._operator_key, {mesh}, has_partial_view=True, relay=relay
+            self._home,
+            hosts,
+            self._operator_key,
+            {mesh},
+            has_partial_view=True,
+            relay=relay,
+            on_greeting=lambda: self.greeted.add(mesh),
         )
 
 

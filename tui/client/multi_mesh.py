@@ -41,6 +41,7 @@ from tui.client.mesh_config import MeshConfig
 from tui.client.mesh_connections import MeshConnections, is_denied
 from tui.client.mesh_failure import describe_failure
 from tui.client.mesh_requests import MeshResponses, ask_meshes, merge_streams
+from tui.client.silent_mesh import unless_silent
 from tui.client.watch_streams import WatchStreams
 from tui.model.merged_frames import FrameMerger
 from tui.model.merged_rows import MeshFailure, is_own_event, merge_mesh_rows, merge_node_rows
@@ -434,6 +435,9 @@ class MultiMeshClient(Client):
         can_be_forwarded = spec.other_meshes is not None
 
         async def fetch_from(mesh: str) -> Listing[R]:
+            return await unless_silent(self.connections, mesh, connect_and_fetch(mesh))
+
+        async def connect_and_fetch(mesh: str) -> Listing[R]:
             client = await (self._client_for(mesh) if can_be_forwarded else self.in_mesh(mesh))
             return await client.fetch(spec, replace(query, mesh=mesh))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 
 from agent.core.settings.config import resolve
@@ -34,7 +34,12 @@ PINNED_TRIED = 32
 
 
 async def attach_nearby(
-    home: Home, mesh: str | None, operator_key: Path | None, print_line: PrintLine, relay: Relay | None = None
+    home: Home,
+    mesh: str | None,
+    operator_key: Path | None,
+    print_line: PrintLine,
+    relay: Relay | None = None,
+    on_greeting: Callable[[], None] = lambda: None,
 ) -> Client | None:
     """Connects to the first remote agent of `mesh` that accepts the operator. Without `mesh`, any joined mesh
     qualifies.
@@ -45,7 +50,7 @@ async def attach_nearby(
     hosts = [] if mesh is None else hosts_of(home, mesh)
     if mesh is not None and hosts:
         try:
-            return await attach_any(home, hosts, operator_key, {mesh}, relay=relay)
+            return await attach_any(home, hosts, operator_key, {mesh}, relay=relay, on_greeting=on_greeting)
         except NoHostAnswers as error:
             logger.debug("mesh %s: no known host responds; trying pinned agents and mDNS", mesh)
             failure = error
@@ -103,6 +108,8 @@ async def _attach_pinned_or_announced(
     try:
         await login_keys(home, operator_key)
     except QuarterdeckError:
+        if pinned_hosts(home):
+            raise  # this machine has used remote agents, so the missing key is the problem
         logger.debug("no usable operator key; not looking for remote agents")
         return None
     with contextlib.suppress(QuarterdeckError):

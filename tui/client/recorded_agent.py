@@ -62,6 +62,7 @@ class RecordedLink:
     def __init__(self, incident: Incident, name: str) -> None:
         self._incident = incident
         self.closed = False
+        self.received_bytes = 0
         self._name = name
         me = incident.frame.get("me")
         node_id = me.get("id") if isinstance(me, Mapping) else None

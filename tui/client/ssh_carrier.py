@@ -40,11 +40,14 @@ NESTED_LOGIN_VARIABLE = "QD_IN_SSH_CARRIER"
 connect`, which would start ssh again."""
 RELAY_SCRIPT = f"""\
 import os, socket, sys, threading
+timeout_s = 4
 for host, port in zip(sys.argv[1::2], sys.argv[2::2]):
     try:
-        agent = socket.create_connection((host, int(port)), 4)
+        agent = socket.create_connection((host, int(port)), timeout_s)
         if agent.recv(1, socket.MSG_PEEK):
             break
+    except TimeoutError:
+        timeout_s = 1  # a frozen agent is silent at all its addresses
     except OSError:
         pass
 else:

@@ -231,10 +231,7 @@ async def find_signer(home: Home, operator_key: Path | None) -> Signer:
     """Returns the signer for ops of this home. Refused `no_key` when no key is found."""
     found = [KeySigner(pair, label) for pair, label in await _pairs(home, operator_key)]
     if not found:
-        raise Refused(
-            "no_key",
-            "operator key: none found; create one with `ssh-keygen -t ed25519`, or specify one with --operator-key",
-        )
+        raise _no_key(home)
     found[0].others = tuple(found[1:])
     return found[0]
 
@@ -243,13 +240,18 @@ async def login_keys(home: Home, operator_key: Path | None) -> list[Any]:
     """Returns the keys for an operator's login, in the order to try them. Refused `no_key` when there is none."""
     found = await _pairs(home, operator_key, every=True)
     if not found:
-        raise Refused(
-            "no_key",
-            "operator key: none found; create one with `ssh-keygen -t ed25519`, or specify one with --operator-key",
-        )
+        raise _no_key(home)
     if len(found) == 1:
         _check_token(*found[0])
     return [pair for pair, _ in found]
+
+
+def _no_key(home: Home) -> Refused:
+    return Refused(
+        "no_key",
+        f"operator key: none found; if you lost {home.operator_key_file}, restore it from a backup. Otherwise "
+        "create one with `ssh-keygen -t ed25519`, or specify one with --operator-key",
+    )
 
 
 async def _pairs(home: Home, operator_key: Path | None, every: bool = False) -> list[tuple[Any, str]]:

@@ -1,0 +1,66 @@
+"""Decides when a command stops waiting for one of several meshes.
+
+Two independent observers must agree: no agent of the mesh responds to this machine, and another mesh no longer gets
+its summaries. The first alone may be a slow login, and the second alone a cut link between the sites.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, TypeVar
+
+from discovery.errors import QuarterdeckError, Unreachable
+from tui.client.mesh_requests import cancel_all
+
+if TYPE_CHECKING:
+    from tui.client.mesh_connections import MeshConnections
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+NO_RESPONSE = "no host responded in time"
+FIRST_RESPONSE_S = 3.0
+"""Time that every mesh gets to respond to a new connection."""
+OVERDUE_MS = 4_000
+"""Age at which a summary has missed two renewals."""
+POLL_S = 0.5
+
+
+async def unless_silent(connections: MeshConnections, mesh: str, request: Awaitable[T]) -> T:
+    """Returns the result of a request to `mesh`. Cancels the request and raises Unreachable if the mesh is silent."""
+    task = asyncio.ensure_future(request)
+    silence = asyncio.create_task(_wait_until_silent(connections, mesh))
+    try:
+        await asyncio.wait([task, silence], return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            return task.result()
+        logger.debug("mesh %s: no agent responds, and its summary is overdue; not waiting for it", mesh)
+        raise Unreachable(NO_RESPONSE)
+    finally:
+        task.cancel()
+        await cancel_all([silence])
+
+
+async def _wait_until_silent(connections: MeshConnections, mesh: str) -> None:
+    has_failed_before = mesh in connections.errors
+    await asyncio.sleep(POLL_S if has_failed_before else FIRST_RESPONSE_S)
+    while True:
+        if not connections.may_respond(mesh) and await _is_overdue(connections, mesh):
+            return
+        await asyncio.sleep(POLL_S)
+
+
+async def _is_overdue(connections: MeshConnections, mesh: str) -> bool:
+    """Returns True if the first connected agent that knows `mesh` misses its summaries."""
+    for client in connections.open_clients():
+        try:
+            rows = await client.meshes()
+        except QuarterdeckError as error:
+            logger.debug("no directory from %s: %s", client.name, error)
+            continue
+        for row in rows:
+            if row.get("mesh") == mesh:
+                return bool(row.get("expired")) or (row.get("age_ms") or 0) > OVERDUE_MS
+    return False
