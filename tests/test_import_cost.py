@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 CODE = """
 import sys
+from pathlib import Path
 import agent.node.command, agent.node.node, agent.process.home.spawn
 unused = {"importlib.metadata", "agent.views", "difflib", "psutil", "statistics"}
 unused |= {"agent.programs.supervisor.daemon_process", "agent.exec.remote_command", "agent.programs.adopted_service"}
@@ -34,8 +36,8 @@ def test_version_and_help_load_no_library_but_click() -> None:
 
 
 @pytest.mark.slow
-def test_connecting_to_an_agent_does_not_load_psutil() -> None:
-    code = "import sys, tui.client.attach; assert 'psutil' not in sys.modules"
+def test_connecting_to_an_agent_loads_neither_psutil_nor_x509() -> None:
+    code = "import sys, tui.client.attach; assert not {'psutil', 'cryptography.x509'} & set(sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 
@@ -47,4 +49,13 @@ def test_views_are_imported_at_their_first_use() -> None:
         "assert [view.name for view in VIEWS.values()] == list(VIEWS)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+
+
+def test_command_monitor_loads_neither_subprocess_nor_enum() -> None:
+    code = "import sys, command_monitor; sys.exit(' '.join({'subprocess', 'enum', 're'} & set(sys.modules)) or 0)"
+    folder = Path(__file__).parents[1] / "agent/exec"
+    done = subprocess.run(
+        [sys.executable, "-ESB", "-c", code], cwd=folder, capture_output=True, text=True, timeout=60
+    )
     assert done.returncode == 0, done.stderr

@@ -19,13 +19,19 @@ nothing after its start, as an upgrade may replace the code.
 from __future__ import annotations
 
 import _thread
+import errno
 import fcntl
 import os
 import select
-import signal
-import subprocess
 import sys
 import time
+import warnings  # noqa: F401  (os.execvpe would import it late)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import signal
+else:
+    import _signal as signal  # `signal` only adds enums, which take as long to load as Python takes to start
 
 OUTPUT, MONITOR, READER, END, ERRORS = "output", "monitor", "reader", "end", "errors"
 STDOUT, STDERR, LOST = "out", "err", "lost"
@@ -132,12 +138,7 @@ class Command:
             read, write = os.pipe()
             self.pipes[read] = kind
             ends.append(write)
-        env = {name: value for name, value in os.environ.items() if name != "INVOCATION_ID"}
-        # Not posix_spawn: a Python that is built for old C libraries, as uv's and conda-forge's are, lacks its `setsid`.
-        self._process = subprocess.Popen(
-            argv, stdin=subprocess.DEVNULL, stdout=ends[0], stderr=ends[1], env=env, start_new_session=True
-        )
-        self.pid = self._process.pid
+        self.pid = spawn(argv, stdout=ends[0], stderr=ends[1])
         for write in ends:
             os.close(write)
         self.exit = end_of_child(self.pid)
@@ -185,6 +186,39 @@ class Command:
         if self._kill_at is not None:
             time.sleep(max(0.0, self._kill_at - time.monotonic()))
             self.signal_group(signal.SIGKILL)
+
+
+def spawn(argv: list[str], stdout: int, stderr: int) -> int:
+    """Starts a program in a new session, and returns its pid. Raises OSError if it can't be executed.
+
+    Importing `subprocess` would double the monitor's start time. `os.posix_spawn` lacks `setsid` in a Python that is
+    built for old C libraries, as uv's and conda-forge's are.
+    """
+    env = {name: value for name, value in os.environ.items() if name != "INVOCATION_ID"}
+    error_read, error_write = os.pipe()  # closed by a successful exec, like all descriptors that Python opens
+    pid = os.fork()
+    if pid == 0:
+        try:
+            os.setsid()
+            os.dup2(os.open(os.devnull, os.O_RDWR), 0)
+            os.dup2(stdout, 1)
+            os.dup2(stderr, 2)
+            for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):
+                signal.signal(ignored_by_python, signal.SIG_DFL)
+            os.execvpe(argv[0], argv, env)
+        except OSError as error:
+            os.write(error_write, b"%d" % (error.errno or 0))
+        except ValueError:  # the program's name is empty
+            os.write(error_write, b"%d" % errno.ENOENT)
+        finally:
+            os._exit(127)
+    os.close(error_write)
+    error_number = os.read(error_read, 16)
+    os.close(error_read)
+    if error_number:
+        os.waitpid(pid, 0)
+        raise OSError(int(error_number), "exec failed")
+    return pid
 
 
 def end_of_child(pid: int) -> int:
@@ -285,3 +319,4 @@ def main(folder: str, timeout_s: float) -> None:
 
 if __name__ == "__main__":
     main(sys.argv[1], float(sys.argv[2]))
+    os._exit(0)  # nothing is buffered, and finalizing a forked interpreter copies most of its pages

@@ -1,8 +1,10 @@
-"""Imports asyncssh without its deprecation warnings and its search for C libraries. Import this module before asyncssh."""
+"""Imports asyncssh without its deprecation warnings, its search for C libraries and X.509. Import this module before
+asyncssh."""
 
 from __future__ import annotations
 
 import ctypes.util
+import sys
 import warnings
 
 _NOT_SEARCHED = ("nettle", "oqs", "c")
@@ -21,6 +23,9 @@ def _find_needed_library(name: str) -> str | None:
     return _find_any_library(name)
 
 
+# asyncssh loads all of cryptography.x509 before it checks for pyOpenSSL. Links use no X.509 certificates, and None makes
+# that optional import fail at once.
+sys.modules.setdefault("asyncssh.crypto.x509", None)  # type: ignore[arg-type]
 ctypes.util.find_library = _find_needed_library
 try:
     with warnings.catch_warnings():
