@@ -319,7 +319,7 @@ class Aggregator:
         if status.history.record(verdict.state, verdict.reason, now.ms, two_intervals_ms):
             self._note_change(status.check.name)
         if self.events is not None:
-            self.events.observe(status, now)
+            self.events.observe(status.check.name, status.history, now.s, awaits_hosts=bool(status.awaited))
 
     def _follow_pause(self, status: CheckStatus, now: Now) -> None:
         if not status.pause.from_ms <= now.ms < status.pause.until_ms:

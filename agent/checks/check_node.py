@@ -138,7 +138,7 @@ class CheckNode:
         # uptime.
         if self.is_aggregator and not was_aggregator:
             logger.debug("this node is now an aggregator")
-            self.aggregator.events = OutageEvents(now)
+            self.aggregator.events = OutageEvents(now.s, now.ms)
             self.aggregator.start_settling(now, is_gap=True)
         elif returned:
             # The returning hosts may have reports that this node has missed.

@@ -5,16 +5,13 @@ All aggregators see each change, but only one, the reporter, records the event. 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Set
+from typing import NamedTuple
 
+from agent.checks.history import History
 from agent.core.lists.checks import DISABLED, DOWN, UP
 from discovery.token_bucket import TokenBucket
 from discovery.wording import some_names
-
-if TYPE_CHECKING:
-    from collections.abc import Set
-
-    from agent.checks.aggregator import CheckStatus, Now
 
 logger = logging.getLogger(__name__)
 
@@ -41,19 +38,17 @@ class OutageEvent(NamedTuple):
 class OutageEvents:
     """Turns state changes into rate-limited events. A change that exceeds a limit waits for as long as it lasts."""
 
-    def __init__(self, now: Now) -> None:
-        self._started_ms = now.ms
+    def __init__(self, now_s: float, now_ms: int) -> None:
+        self._started_ms = now_ms
         self._is_down: dict[str, bool] = {}
         self._waiting: dict[str, tuple[OutageEvent, float]] = {}
         """The latest unreported change of each check, with its monotonic time."""
         self._reported_kinds: dict[str, str] = {}
         self._check_limits: dict[str, TokenBucket] = {}
-        self._mesh_limits = {kind: TokenBucket(MESH_BURST, now.s) for kind in (CHECK_DOWN, CHECK_RECOVERED)}
+        self._mesh_limits = {kind: TokenBucket(MESH_BURST, now_s) for kind in (CHECK_DOWN, CHECK_RECOVERED)}
 
-    def observe(self, status: CheckStatus, now: Now) -> None:
+    def observe(self, name: str, history: History, now_s: float, *, awaits_hosts: bool) -> None:
         """Queues an event if a check has gone down or recovered since the last call."""
-        name = status.check.name
-        history = status.history
         if history.state in ("", DISABLED):
             self._forget(name)
             return
@@ -61,7 +56,7 @@ class OutageEvents:
         was_down = self._is_down.setdefault(name, previous_state == DOWN)
         is_down = history.state == DOWN
         # A check isn't healthy just because the hosts on which it failed went offline.
-        is_in_doubt = bool(status.awaited) or (history.state == UP and bool(history.failed))
+        is_in_doubt = awaits_hosts or (history.state == UP and bool(history.failed))
         if is_down == was_down or is_in_doubt:
             return
         self._is_down[name] = is_down
@@ -71,7 +66,7 @@ class OutageEvents:
             self._waiting.pop(name, None)
             return
         reason = history.changes[-1].reason if is_down else None
-        self._waiting[name] = (OutageEvent(kind, name, reason), now.s)
+        self._waiting[name] = (OutageEvent(kind, name, reason), now_s)
 
     def take(self, now_s: float, *, is_reporter: bool) -> list[OutageEvent]:
         """Returns the events to record now."""
