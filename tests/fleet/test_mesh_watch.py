@@ -164,17 +164,22 @@ def test_planned_shutdown_and_console_only_mesh_never_expire(sites: Sites) -> No
     assert not gate.of("mesh.expired", mesh="desk")
 
 
-def test_host_that_stops_following_the_directory_logs_no_outage(sites: Sites) -> None:
+def test_host_that_stops_following_the_directory_logs_only_real_outages(sites: Sites) -> None:
     gate = sites.start("lab", "gate", "gateway")
     sites.start("shop", "shop-1", "gateway")
+    barn = sites.start("barn", "barn-1", "gateway")
     host = sites.homes["lab"].agent("web", "--log-level", "debug", mesh="lab", join=gate)
     host.argv[:1] = [sys.executable, "-c", BRIEF_FOLLOWER]
     host.start().wait("node.joined", node="gate")
     sites.wait_up(host, "shop", hosts=1)
-    wait_until(lambda: any("wasn't listening" in line for line in host.lines), "the summary expires on web")
+    sites.wait_up(host, "barn", hosts=1)
+    barn.signal(signal.SIGKILL)
+    wait_until(lambda: sum("wasn't listening" in line for line in host.lines) >= 2, "both summaries expire")
+    gate.wait("mesh.expired", mesh="barn")
     assert not sites.row(host, "shop")["expired"]
     wait_until(lambda: sites.row(host, "shop")["expires_in_ms"], "web has a new summary")
-    assert not host.of("mesh.expired")
+    host.wait("mesh.expired", mesh="barn")
+    assert not host.of("mesh.expired", mesh="shop")
     assert len(host.of("mesh.seen", mesh="shop")) == 1
 
 

@@ -197,7 +197,7 @@ class FrameMerger:
         if mesh in self._streams:
             return self._streams[mesh].row(node, now)
         for stream in self._streams.values():
-            if node in stream.rows:
+            if node in stream.rows and not self._is_premature(stream.rows[node]):
                 return stream.row(node, now)
         lost = self._lost_rows.get(node)
         return None if lost is None else _aged(lost, now - self._failed_at.get(mesh, now))
@@ -205,7 +205,14 @@ class FrameMerger:
     def _mesh_rows(self, streams: dict[str, _Stream]) -> list[MeshInfo]:
         reports = {mesh: stream.summary.get("meshes") or () for mesh, stream in streams.items()}
         self._published = {str(row.get("mesh")): row for row in merge_mesh_rows(reports, {})}
-        return merge_mesh_rows(reports, self._failures)
+        shown = {mesh: [row for row in rows if not self._is_premature(row)] for mesh, rows in reports.items()}
+        return merge_mesh_rows(shown, self._failures)
+
+    def _is_premature(self, row: MeshInfo | NodeInfo) -> bool:
+        """Returns True if another mesh reports the loss of a mesh to which this machine is still connecting. Only the
+        link between those two meshes may be cut."""
+        failure = self._failures.get(str(row.get("mesh")))
+        return bool(row.get("expired")) and failure is not None and failure.access == "connecting"
 
 
 def _aged(row: NodeInfo, passed_s: float) -> NodeInfo:

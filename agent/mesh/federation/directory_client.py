@@ -109,6 +109,7 @@ class Owner(Protocol):
     def refresh(self, mesh: str, now: float) -> None: ...
     def update_last_seen(self, mesh: str, seen: list[tuple[int, int]], now: float) -> None: ...
     def update_listening(self) -> None: ...
+    def confirm_expiries(self) -> None: ...
     def mark_changed(self) -> None: ...
     def flush_soon(self) -> None: ...
 
@@ -129,6 +130,8 @@ class DirectoryClient:
         """The candidate of this mesh that was asked last."""
         self.is_following = False
         """True while this node follows a candidate, or tries to."""
+        self.is_current = False
+        """True while the stream from a candidate works, and has delivered the whole directory."""
         self._complete = asyncio.Event()
         self._last_read_at = 0.0
         self._readers = 0
@@ -317,10 +320,13 @@ class DirectoryClient:
                         self._federation.watch.sync.merge(frame["watched"])
                     if frame.get("whole"):
                         self._complete.set()
+                        self.is_current = True
+                        self._federation.confirm_expiries()
                     if not self._readers and time.monotonic() - self._last_read_at >= LINGER_S:
                         break
             except (QuarterdeckError, TimeoutError):
                 pass
+            self.is_current = False
             tried.add(member.id)
         self._complete.clear()
         self._set_following(False)

@@ -123,9 +123,10 @@ class Federation:
         return self.candidates.active
 
     @property
-    def _is_listening(self) -> bool:
-        """True if summaries reach this node. A node that is no candidate gets them only while it has readers."""
-        return self.candidate or self.directory_client.is_following
+    def _gets_summaries(self) -> bool:
+        """True if summaries reach this node. A node that is no candidate gets them only while it has readers,
+        and a working link to a candidate."""
+        return self.candidate or self.directory_client.is_current
 
     # --- start and end
 
@@ -367,7 +368,8 @@ class Federation:
 
     def update_listening(self) -> None:
         """Tells the watch whether summaries reach this node."""
-        self.watch.table.set_listening(self._is_listening, time.monotonic())
+        listening = self.candidate or self.directory_client.is_following
+        self.watch.table.set_listening(listening, time.monotonic())
         self.flush_soon()
 
     def _drop_if_not_missed(self, listing: MeshEntry) -> bool:
@@ -435,7 +437,7 @@ class Federation:
     def _handle_directory_event(self, event: object) -> None:
         emit = self._context.events.emit
         match event:
-            case directory_events.Expired(mesh=mesh) if not self._is_listening:
+            case directory_events.Expired(mesh=mesh) if not self._gets_summaries:
                 logger.debug("mesh %s: its summary expired while this node wasn't listening", mesh)
                 self._lapsed.add(mesh)
                 listing = self.directory.meshes.get(mesh)
@@ -447,7 +449,8 @@ class Federation:
                 if summary is None:
                     return
                 reason = "back after it had expired" if isinstance(event, directory_events.Revived) else None
-                if mesh not in self._lapsed:
+                # A candidate also passes on meshes that have expired.
+                if mesh not in self._lapsed and not self.directory.meshes[mesh].expired:
                     emit(
                         "mesh.seen",
                         mesh=mesh,
@@ -479,9 +482,7 @@ class Federation:
                     return
                 if self.candidate:
                     self.watch.note_expiry(listing, self.missing_nodes)
-                # The reason names both meshes, because either of them may be the one that is cut off.
-                reason = f"mesh {self._context.mesh} lost contact with it"
-                emit("mesh.expired", mesh=mesh, node=None, id=None, reason=reason)
+                self._emit_expired(mesh)
                 self.directory_client.unfollow(mesh)
                 self.missing_nodes.wake(time.monotonic())
                 self._mark_rows_changed(mesh)
@@ -515,6 +516,19 @@ class Federation:
             case directory_events.RowsChanged(mesh=mesh, changed=changed, gone=gone):
                 self._forward_rows(mesh, changed, gone)
                 self._topics.view_changed.publish([*changed, *gone])
+
+    def confirm_expiries(self) -> None:
+        """Reports the lapsed meshes for which a candidate's whole directory has no newer summary either."""
+        self._flush()  # handles the meshes that the directory has just revived
+        for mesh in sorted(self._lapsed & self.directory.meshes.keys()):
+            self._lapsed.remove(mesh)
+            self._emit_expired(mesh)
+            self.mark_changed()
+
+    def _emit_expired(self, mesh: str) -> None:
+        # The reason names both meshes, because either of them may be the one that is cut off.
+        reason = f"mesh {self._context.mesh} lost contact with it"
+        self._context.events.emit("mesh.expired", mesh=mesh, node=None, id=None, reason=reason)
 
     def _follow_publisher(self, summary: Summary) -> None:
         if self.candidate:

@@ -55,6 +55,20 @@ def test_unreachable_mesh_keeps_its_hosts_and_is_a_problem_until_it_returns():
     assert screen.fleet.mesh == "lab"
 
 
+def test_site_behind_a_cut_link_is_unseen_only_after_the_own_connection_has_failed():
+    screen = Screen()
+    screen.merger.fail("barn", MeshFailure("connecting", ""), 0.0)
+    lost_host = {**host("barn", state=None), "expired": True}
+    meshes = [{"mesh": "lab"}, {"mesh": "barn", "expired": True}]
+    screen.merger.add("lab", full("lab", host("lab"), lost_host, meshes=meshes), 0.0)
+    assert "barn-1" not in screen.states()
+    assert not screen.fleet.directory.rows["barn"].expired
+    assert screen.verdict().endswith("not watched: mesh barn")
+    screen.merger.fail("barn", MeshFailure("unreachable", "no answer"), 0.0)
+    assert screen.states()["barn-1"] is None
+    assert screen.fleet.directory.rows["barn"].expired
+
+
 def test_mesh_that_refuses_the_key_is_named_as_not_watched():
     screen = Screen()
     screen.merger.fail("barn", MeshFailure("refused", "unknown key", [host("barn")]), 0.0)
