@@ -140,6 +140,8 @@ class EventRow:
         """True for the mesh's own housekeeping, and for consoles that come and go."""
         if self.kind.startswith("node.") and ".console." in self.node:
             return True
+        if self.kind == "spec.applied":
+            return not self.text("reason")  # without changes, an agent has only loaded the spec at its start
         if self.text("reason") == THERE_BEFORE:
             return self.to_state != "dead"
         if self.kind in (

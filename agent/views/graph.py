@@ -123,7 +123,7 @@ def each_graph(
         caption = f"{figure_text(known[-1], figure.unit)} last, {figure_text(max(known), figure.unit)} peak"
         drawn: list[Line] = [[(f" {figure.name}", "title"), (f"  {caption}", "soft")]]
         if figure.unit != "share" or max(known) >= FLAT_SHARE:
-            top, label = _top(figure, max(known))
+            top, label = figure_top(figure, max(known))
             drawn += load_graph(
                 [None if value is None else value / top for value in values], from_ms, to_ms, cells,
                 min(lines - 1, FIGURE_LINES), glyphs=glyphs, role=role, scale=(label, "", "0"),
@@ -131,7 +131,7 @@ def each_graph(
         yield drawn
 
 
-def _top(figure: Figure, highest: float) -> tuple[float, str]:
+def figure_top(figure: Figure, highest: float) -> tuple[float, str]:
     """Returns a round value for the top of a figure's graph, with its label in four cells."""
     if figure.unit == "share":
         return next((top, share(top)) for top in (0.1, 0.2, 0.5, 1.0) if highest <= top or top == 1)

@@ -152,9 +152,10 @@ ANSWERS: dict[str, Answer] = {
             "did": "its recent events, in the same format",
             "last_seen": (
                 "of a dead node: its last report to its neighbours: `age_ms`, `mem`, `cpu`, `load`, `disk`, `disks`, "
+                "`failures` (as in `qd failures`), `services` (`name`, `kind`, `state`), "
                 "`processes` (as in `qd top`), `commands` (`at_ms`, `by`, `text`, `undo_at_ms`) "
                 "and `lines` (`at_ms`, `source`, `text`); "
-                "the last three are null below the role `operate`"
+                "the last four are null below the role `operate`"
             ),
             "daemons": "its daemons, as in `qd daemons`",
             "replicas": (

@@ -25,6 +25,7 @@ from tui.cli.mesh_choice import is_for_script
 from tui.cli.mesh_client import known_meshes, tell_hidden
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.all_nodes import all_nodes, has_left
+from tui.client.failure_history import fetch_failure_history
 from tui.client.reconnect import optional_request, retry_on_lost_link
 from tui.exit_codes import TIMED_OUT, USAGE, Fail
 from tui.ops.scope import Scope, say
@@ -159,6 +160,8 @@ async def _node(scope: Scope, text: str) -> None:
             from tui.model.page_data import with_lists
 
             names = [name for name in WATCHED if LISTS[name].asks == "hosts"] + ["services", "checks"]
+            if is_terminal(sys.stdout):
+                names.append(FAILURES.name)
             found = await asyncio.gather(*(_rows_of(resolver, LISTS[name], page["node"]) for name in names))
             lists = dict(zip(names, found, strict=True), patches=await _patches(resolver, page["node"]))
             out(
@@ -180,7 +183,12 @@ async def _rows_of(resolver: TargetResolver, spec: ListSpec, node: NodeInfo) -> 
     """Returns the rows of a list for a node's page; none if they can't be had."""
     with optional_request():
         target = await resolver.near(await resolver.resolve(node["id"]))
-        return (await target.client.fetch(spec, Query(nodes=(target.id,)))).rows
+        query = Query(nodes=(target.id,))
+        if spec is FAILURES:
+            history = await fetch_failure_history(target.client, query)
+            # Before 0.7.0 an agent listed the failures of all hosts.
+            return [row for row in history.rows if row.get("node_id") == target.id]
+        return (await target.client.fetch(spec, query)).rows
     return []
 
 

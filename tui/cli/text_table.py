@@ -324,7 +324,7 @@ def node_page(page: PageData, with_agent: bool = True) -> str:
     if row is None:
         return "no node"
     for_scripts = not is_terminal(sys.stdout)
-    if not for_scripts and model.has_problem(row, page):
+    if not for_scripts and model.has_problem(page):
         fleet.mark_problems([(row.mesh, row.name)])
     parts = (model.HOST, model.ENGINE) if with_agent else (model.HOST,)
     lines = model.node_page(row, page, 0.0, "", fleet, 0.0, PAGE_CELLS, parts=parts, for_scripts=for_scripts)

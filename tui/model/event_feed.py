@@ -15,8 +15,6 @@ from agent.views.spans import Line, line_width
 SCANNED_MAX = 300
 """Number of the latest notable events in which repetitions are counted."""
 ENTRIES_MAX = 40
-MESH_WIDE_KINDS = ("spec.applied", "spec.superseded", "spec.void")
-"""Kinds of events that every node of a mesh reports alike."""
 
 
 @dataclass
@@ -40,26 +38,31 @@ def feed_entries(events: Reversible[EventRow], mesh: str | None = None) -> list[
         headline, detail = _summary(event)
         place = event.place
         key = (event.node_id or event.node, headline, detail)
-        if event.kind in MESH_WIDE_KINDS:
+        if _mesh_wide_kind(event):
             # Each `qd checks add` applies a spec. They share the line of the newest; `qd specs` lists them all.
             place = f"@{event.mesh}"
-            key = (place, event.kind, "")
+            key = (place, _mesh_wide_kind(event), "")
         entries.setdefault(key, FeedEntry(event, place, headline, detail)).count += 1
         if len(entries) == ENTRIES_MAX:
             break
     return list(entries.values())
 
 
+def _mesh_wide_kind(event: EventRow) -> str:
+    """Returns the kind of an event about a spec that every node of the mesh reports alike; empty for other events."""
+    if event.is_spec_change:
+        return "spec.applied"
+    return event.kind if event.kind in ("spec.superseded", "spec.void") else ""
+
+
 def _once_per_spec(events: Iterable[EventRow]) -> Iterator[EventRow]:
-    """Yields the events, but only one node's report about each spec, and not the command that applied the spec."""
+    """Yields the events, but only one node's report about each spec."""
     seen = set()
     for event in events:
-        if event.kind in MESH_WIDE_KINDS:
-            key = (event.mesh, event.kind, event.spec_id)
-            if key not in seen:
-                seen.add(key)
-                yield event
-        elif not event.is_spec_change:
+        kind = _mesh_wide_kind(event)
+        key = (event.mesh, kind, event.spec_id)
+        if not kind or key not in seen:
+            seen.add(key)
             yield event
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.core import formatting
-from agent.core.host_figures import FIGURES, Unit
-from agent.views.graph import read_figure, read_shares, round_top
+from agent.core.host_figures import FIGURES
+from agent.views.graph import figure_top, read_figure, read_shares
 from tui.model.area_chart import Chart
 from tui.model.host_charts import MetricChart
 
@@ -26,15 +26,20 @@ FULLEST_DISK = HistoryMetric("disk", "Fullest disk", "disk")
 DISK_READS = HistoryMetric("read_bytes_s", "Reads", "disk")
 DISK_WRITES = HistoryMetric("write_bytes_s", "Writes", "disk")
 TEMPERATURE = HistoryMetric("temperature", "CPU temperature", "cpu")
+FIGURE_BY_KEY = {figure.key: figure for figure in FIGURES}
 
 
-def _values(history: LoadSeries, key: str) -> tuple[list[float | None], Unit]:
+def value_text(metric: HistoryMetric, value: float) -> str:
+    if metric == FULLEST_DISK:
+        return formatting.fill(value)
+    return formatting.figure_text(value, FIGURE_BY_KEY[metric.key].unit)
+
+
+def _values(history: LoadSeries, key: str) -> list[float | None]:
     if key == FULLEST_DISK.key:
-        return read_shares(history.get("disk")), "share"
-    figure = next(figure for figure in FIGURES if figure.key == key)
-    return [
-        None if value is None else value / figure.scale for value in read_figure(history, figure)
-    ], figure.unit
+        return read_shares(history.get("disk"))
+    figure = FIGURE_BY_KEY[key]
+    return [None if value is None else value / figure.scale for value in read_figure(history, figure)]
 
 
 def history_chart(
@@ -47,7 +52,7 @@ def history_chart(
     subject = [(host, "soft")] if host else []
     if history is None:
         return MetricChart(subject)
-    values, unit = _values(history, metric.key)
+    values = _values(history, metric.key)
     if current is not None and values:
         values = [*values, current]
     first = next((index for index, value in enumerate(values) if value is not None), None)
@@ -59,7 +64,7 @@ def history_chart(
     # The short history of a new host fills the chart.
     from_ms += (to_ms - from_ms) * first / len(values)
     peak = max(value for value in values if value is not None)
-    top, top_label = (1.0, "100%") if unit == "share" else round_top(peak)
+    top, top_label = (1.0, "100%") if metric == FULLEST_DISK else figure_top(FIGURE_BY_KEY[metric.key], peak)
     labels = (formatting.minute(from_ms), formatting.minute(to_ms))
     chart = Chart(values[first:], metric.role, top, top_label, labels)
-    return MetricChart(subject, f"peak {formatting.figure_text(peak, unit)}", chart)
+    return MetricChart(subject, f"peak {value_text(metric, peak)}", chart)

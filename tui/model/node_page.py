@@ -283,10 +283,10 @@ def _host_sections(
     return (trouble, rest + led) if is_healthy else (trouble + led, rest)
 
 
-def has_problem(row: NodeRow, document: PageData) -> bool:
-    """Returns True if a list of the page has a problem that `qd status` counts for this host."""
-    problems = (problem for found in _problems_by_list(document).values() for problem in found)
-    return any(problem.rank > Rank.NOTE and problem.node_id == row.id for problem in problems)
+def has_problem(document: PageData) -> bool:
+    """Returns True if a list of the page has a problem for which Fleet marks the host. A check belongs to the mesh."""
+    lists = (problems for name, problems in _problems_by_list(document).items() if name != "checks")
+    return any(problem.rank > Rank.NOTE for problems in lists for problem in problems)
 
 
 def _problems_by_list(document: PageData) -> dict[str, list[Problem]]:

@@ -12,6 +12,7 @@ from agent.core import formatting
 from agent.core.api.engine_snapshot import DrainStatus, MaintenanceStatus, RecentFailure
 from agent.core.api.node_page import NodePage
 from agent.core.formatting import number
+from agent.core.lists.failures import FAILURES
 from agent.core.safe_text import clean, elide, pad, width, wrap
 from agent.views import daemon_columns
 from agent.views.daemons import DaemonRow, Daemons, daemon_key, saturation
@@ -19,6 +20,7 @@ from agent.views.failures import FailureRow, drop_old_rests
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
 from discovery.wording import counted
+from tui.model.page_data import rows_of
 
 Item = TypeVar("Item", bound=Mapping[str, object])
 ITEMS_MAX = 200
@@ -218,7 +220,10 @@ def failures(doc: NodePage, passed_ms: float, cells: int, glyphs: Glyphs) -> lis
     given = doc.get("recent_failures")
     now = passed_ms / 1000  # the rows arrived at 0
     groups: list[list[FailureRow]] = []
-    for failure in failure_rows(doc):
+    # The list also has units, containers and checks, which a live node's page lacks.
+    listed = sorted((FailureRow(row, 0.0) for row in rows_of(doc, FAILURES)), key=lambda failure: failure.key)
+    drop_old_rests(reversed(listed))
+    for failure in listed or failure_rows(doc):
         if groups and _same(groups[-1][-1]) == _same(failure):
             groups[-1].append(failure)
         else:

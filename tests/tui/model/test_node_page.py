@@ -136,6 +136,11 @@ def test_page_of_a_dead_node_has_the_services_and_failures_of_its_last_report() 
     assert "apt-daily" not in text
 
 
+def test_page_prefers_the_list_of_failures_which_also_has_units() -> None:
+    listed = {"source": "unit", "target": "nginx.service", "reason": "exit status 1", "age_ms": 5_000}
+    assert "   5s nginx.service: exit status 1" in page({**DOC, "failures": [listed]})
+
+
 def test_page_has_only_the_last_spec_change_among_its_events() -> None:
     why = [{"kind": "spec.applied", "by": "ops", "reason": f"added {name}"} for name in "abc"]
     assert [line[-1] for line in page({"why": why}) if "the spec" in line] == ["c"]

@@ -102,11 +102,8 @@ def _service_remark(service: DaemonRow, now: float) -> str:
 
 
 def disks(host: HostState, cells: int) -> PanelContent:
-    remarks = {
-        disk.id: "; ".join(filter(None, (f"size {formatting.size(disk.fields.size_bytes)}", disk.reason)))
-        for disk in host_sections.disks_of(host.report.lists())
-    }
-    return _with_remarks(panels.disks(host, cells), remarks, cells)
+    remarks = {disk.id: disk.reason for disk in host_sections.disks_of(host.report.lists())}
+    return _with_remarks(panels.disks(host, cells, with_sizes=True), remarks, cells)
 
 
 def checks(host: HostState, cells: int) -> PanelContent:
@@ -114,8 +111,8 @@ def checks(host: HostState, cells: int) -> PanelContent:
     content = panels.checks(host, cells)
     remarks = {}
     for check in (row.check for row in content.rows if row.check):
-        detail = check.detail(host.now) or check.fields.target
-        remarks[check.id] = f"{check.state} {formatting.age(check.age_ms(host.now))}: {detail}"
+        state = f"{check.state} for {formatting.age(check.age_ms(host.now))}"
+        remarks[check.id] = "; ".join(filter(None, (check.fields.target, state, check.detail(host.now))))
     others = len(host.report.checks()) - len(content.rows)
     if others:
         content = replace(content, detail=f"probes {counted(others, 'other check')}")

@@ -5,9 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.core.formatting import figure_text, fill, number
-from agent.core.host_figures import FIGURES
-from tui.model.history_charts import FULLEST_DISK, TEMPERATURE, HistoryMetric, history_chart
+from agent.core.formatting import number
+from tui.model.history_charts import (
+    FIGURE_BY_KEY,
+    FULLEST_DISK,
+    TEMPERATURE,
+    HistoryMetric,
+    history_chart,
+    value_text,
+)
 from tui.model.host_charts import HostCharts, MetricChart
 from tui.model.host_page.content import HostState
 
@@ -28,7 +34,6 @@ _STORED_METRICS = (
     TEMPERATURE,
 )
 CHART_TITLES = {"cpu": "CPU", "mem": "Memory"} | {metric.key: metric.title for metric in _STORED_METRICS}
-_FIGURES = {figure.key: figure for figure in FIGURES}
 
 
 def metric_charts(host: HostState, live: HostCharts, history: LoadSeries | None) -> dict[str, MetricChart]:
@@ -38,10 +43,10 @@ def metric_charts(host: HostState, live: HostCharts, history: LoadSeries | None)
         current = _current_value(host, metric)
         shown = history_chart(history, metric, "", current)
         if current is not None:
-            charts[metric.key] = replace(shown, value=[(_text(metric, current), f"{metric.role}+bold")])
+            charts[metric.key] = replace(shown, value=[(value_text(metric, current), f"{metric.role}+bold")])
         elif shown.chart is not None:
             last = next(value for value in reversed(shown.chart.values) if value is not None)
-            charts[metric.key] = replace(shown, value=[(f"was {_text(metric, last)}", "soft")])
+            charts[metric.key] = replace(shown, value=[(f"was {value_text(metric, last)}", "soft")])
     return charts
 
 
@@ -49,8 +54,4 @@ def _current_value(host: HostState, metric: HistoryMetric) -> float | None:
     row = host.row
     if not row.present or row.is_stale(host.now) or host.is_stale:
         return None
-    return row.figure("disk") if metric == FULLEST_DISK else number(_FIGURES[metric.key].of(row.data))
-
-
-def _text(metric: HistoryMetric, value: float) -> str:
-    return fill(value) if metric == FULLEST_DISK else figure_text(value, _FIGURES[metric.key].unit)
+    return row.figure("disk") if metric == FULLEST_DISK else number(FIGURE_BY_KEY[metric.key].of(row.data))

@@ -16,20 +16,28 @@ Tabs = Mapping[str, list[PanelNames]]
 
 WIDE_FROM_CELLS = 130
 CHART_LINES = 7
-_PRESSURES = ("pressure.cpu", "pressure.mem", "pressure.io")
 _NETWORK = ("net_in_bytes_s", "net_out_bytes_s")
-_STORAGE = ("disk", "read_bytes_s", "write_bytes_s")
+_DISK_TRAFFIC = ("read_bytes_s", "write_bytes_s")
 _WIDE: Mapping[str, Tabs] = {
     HOST: {
         "Summary": [
             ("problems",),
-            ("facts", "vitals", "changes"),
-            ("cpu", "mem", "load"),
+            ("facts", "vitals", "load"),
+            ("changes",),
             ("processes", "report", "events"),
         ],
-        "Services": [("pending",), ("services", "checks"), ("failures", "actions")],
-        "System": [("disks", "hardware"), _STORAGE, ("patches",)],
-        "Charts": [("cpu", "mem", "load", "swap"), _PRESSURES, (*_NETWORK, "temperature"), _STORAGE],
+        "System": [
+            ("pending", "actions"),
+            ("services", "failures"),
+            ("disks", "hardware"),
+            ("checks", "patches"),
+        ],
+        "Charts": [
+            ("cpu", "load", "pressure.cpu", "temperature"),
+            ("mem", "swap", "pressure.mem"),
+            (*_DISK_TRAFFIC, "pressure.io"),
+            (*_NETWORK, "disk"),
+        ],
     },
     ENGINE: {"Agent": [("agent", "peers"), ("copies", "avoided", "decisions"), ("counters", "refused")]},
 }
@@ -41,8 +49,8 @@ _NARROW: Mapping[str, Tabs] = {
         "Services": [("pending",), ("services",)],
         "Failures": [("failures",), ("checks",)],
         "System": [("disks",), ("hardware",), ("patches",)],
-        "Load": [("cpu", "mem"), ("load", "swap", "temperature"), ("pressure.cpu", "pressure.mem")],
-        "I/O": [_NETWORK, ("read_bytes_s", "write_bytes_s"), ("disk", "pressure.io")],
+        "Load": [("cpu", "mem"), ("load", "swap"), ("pressure.cpu", "pressure.mem"), ("temperature",)],
+        "I/O": [_NETWORK, _DISK_TRAFFIC, ("disk", "pressure.io")],
     },
     ENGINE: {
         "Agent": [("agent",)],
@@ -51,7 +59,7 @@ _NARROW: Mapping[str, Tabs] = {
         "Counters": [("counters", "refused")],
     },
 }
-_NEVER_STRETCHED = ("problems", "facts", "pending")
+_NEVER_STRETCHED = ("problems", "facts", "changes", "pending")
 """Rows that start with one of these panels leave spare lines to the other rows."""
 
 

@@ -140,7 +140,8 @@ def _service_values(service: DaemonRow, now: float) -> dict[str, tuple[str, str]
     if service.is_unhealthy and not isinstance(service, ProjectRow):
         state = service.health_word
     age_ms = service.age_ms(now)
-    if age_ms is not None and not service.is_lost:
+    # The age of a paused container is that of its start.
+    if age_ms is not None and not service.is_lost and not service.is_paused:
         state += f" {formatting.age(age_ms)}"
     return {
         "KIND": (service.kind, "soft"),
@@ -168,7 +169,7 @@ def processes(host: HostState, cells: int) -> PanelContent:
     return from_lists(content, host, "processes")
 
 
-def disks(host: HostState, cells: int) -> PanelContent:
+def disks(host: HostState, cells: int, *, with_sizes: bool = False) -> PanelContent:
     """Returns a meter for each file system, and one line for the drives."""
     if host.row.present:
         file_systems = disks_of(host.report.lists())
@@ -178,13 +179,16 @@ def disks(host: HostState, cells: int) -> PanelContent:
             DiskRow({"mount": each.get("path"), "used": each.get("used")}, 0.0) for each in reported
         ]
     name_cells = _name_cells((disk.name for disk in file_systems), cells // 3)
-    meter_cells = max(4, min(METER_MAX_CELLS, cells - name_cells - 15))
+    figure_cells = 25 if with_sizes else 15
+    meter_cells = max(4, min(METER_MAX_CELLS, cells - name_cells - figure_cells))
     rows = []
     for disk in file_systems:
         line: Line = [(f"{_cell(disk.name, name_cells)}  ", "text")]
         line += labelled_meter(disk.fields.used, meter_cells, "disk", host.glyphs)
         if disk.fields.free_bytes is not None:
             line += [(f" {size_text(disk.fields.free_bytes):>7}", "text"), (" free", "soft")]
+        if with_sizes and disk.fields.size_bytes is not None:
+            line.append((f" of {size_text(disk.fields.size_bytes)}", "soft"))
         if disk.state not in ("", "ok"):
             line.append((f"  {worst(disk.problems).status}", "warn"))
         rows.append(PanelRow(disk.id, [line], opens=disk.opens() if host.row.present else None))

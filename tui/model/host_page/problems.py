@@ -101,10 +101,9 @@ def problems(host: HostState, cells: int, max_lines: int | None) -> PanelContent
 
 
 def has_problem(host: HostState) -> bool:
-    """Returns True if a list has a problem for which Fleet marks the host."""
+    """Returns True if a list has a problem for which Fleet marks the host. A check belongs to the mesh."""
     return any(
-        problem.rank > Rank.NOTE and problem.node_id == host.row.id
-        for problem, _, _ in _listed_problems(host)
+        problem.rank > Rank.NOTE and source != "checks" for problem, source, _ in _listed_problems(host)
     )
 
 
