@@ -6,8 +6,14 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from tui.model.host_page.details_charts import CHART_TITLES
-from tui.model.host_page.layout import BORDER_LINES, FRAME_CELLS, MIN_PANEL_LINES, OVERVIEW, Layout
-from tui.model.host_page.layout import _share_lines as share_lines
+from tui.model.host_page.layout import (
+    BORDER_LINES,
+    FRAME_CELLS,
+    MIN_PANEL_LINES,
+    OVERVIEW,
+    Layout,
+    share_lines,
+)
 from tui.model.node_page import ENGINE, HOST
 
 PanelNames = tuple[str, ...]

@@ -109,11 +109,11 @@ class Layout:
             middle = max(room // 2, min(longest, round(room * max_share)), len(side) * MIN_PANEL_LINES)
         heights |= dict.fromkeys(("services", "processes"), middle)
         heights |= dict.fromkeys(LOWER_PANELS, room - middle)
-        heights |= _share_lines(side, middle)
+        heights |= share_lines(side, middle)
         return {name: heights[name] for name in visible}
 
 
-def _share_lines(wanted: Mapping[str, int], total: int) -> dict[str, int]:
+def share_lines(wanted: Mapping[str, int], total: int) -> dict[str, int]:
     """Divides `total` lines among stacked panels: first among those that need more, then evenly."""
     if not wanted:
         return {}
