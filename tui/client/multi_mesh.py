@@ -394,9 +394,9 @@ class MultiMeshClient(Client):
 
         async def search_in(mesh: str) -> AsyncGenerator[SearchResponse, None]:
             try:
-                client = await self._client_for(mesh)
+                client = await unless_silent(self.connections, mesh, self._client_for(mesh))
                 async with contextlib.aclosing(client._search({**request, "mesh": mesh})) as parts:
-                    async for part in parts:
+                    while part := await unless_silent(self.connections, mesh, anext(parts, None)):
                         waiting[mesh] = part["waiting"]
                         yield part
             except QuarterdeckError as error:
@@ -419,7 +419,10 @@ class MultiMeshClient(Client):
         if mesh is not None or not await self._spans_meshes():
             return await super().past(from_ms, to_ms, now_ms, mesh)
         meshes = await self._covered_meshes()
-        responses = await ask_meshes(meshes, lambda each: self.past(from_ms, to_ms, now_ms, each))
+        responses = await ask_meshes(
+            meshes,
+            lambda each: unless_silent(self.connections, each, self.past(from_ms, to_ms, now_ms, each)),
+        )
         return self._join_past(list(responses.results.values()), responses.missing())
 
     async def audit(self, mesh: str | None = None, offset: int = 0, with_bytes: bool = False) -> AuditLog:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.client.mesh_requests import cancel_all
@@ -30,17 +30,19 @@ POLL_S = 0.5
 
 async def unless_silent(connections: MeshConnections, mesh: str, request: Awaitable[T]) -> T:
     """Returns the result of a request to `mesh`. Cancels the request and raises Unreachable if the mesh is silent."""
+    if connections.get(mesh) is not None:
+        return await request
     task = asyncio.ensure_future(request)
     silence = asyncio.create_task(_wait_until_silent(connections, mesh))
+    tasks: list[asyncio.Future[Any]] = [task, silence]
     try:
-        await asyncio.wait([task, silence], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if task.done():
             return task.result()
         logger.debug("mesh %s: no agent responds, and its summary is overdue; not waiting for it", mesh)
         raise Unreachable(NO_RESPONSE)
     finally:
-        task.cancel()
-        await cancel_all([silence])
+        await cancel_all([each for each in tasks if not each.done()])
 
 
 async def _wait_until_silent(connections: MeshConnections, mesh: str) -> None:

@@ -9,9 +9,10 @@ import time
 import pytest
 
 from agent.core.lists.services import SERVICES
-from agent.core.unanswered import mesh_source
+from agent.core.unanswered import Unanswered, mesh_source
 from discovery.errors import LinkClosed
 from tests.tui.fake_agent import CannedAgent, home_with_meshes
+from tui.client.any_host import Route
 from tui.client.attach import attach
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
@@ -33,12 +34,12 @@ def witness(home, *, age_s: float, is_renewed: bool = False) -> CannedAgent:
         beta = {"mesh": "beta", "listed": True, "age_ms": age_ms, "expired": age_ms > 8000}
         return {"meshes": [{"mesh": "alpha"}, beta]}
 
-    async def services(link, params):
+    async def rows(link, params):
         await asyncio.sleep(6 if params["mesh"] == "beta" else 0)
-        yield {"rows": [{"name": params["mesh"]}]}
+        yield {"rows": [{"name": params["mesh"]}], "waiting": 0}
 
     agent = CannedAgent(home, "one")
-    agent.more_methods = {"meshes": meshes, "services": services}
+    agent.more_methods = {"meshes": meshes, "services": rows, "search": rows}
     return agent
 
 
@@ -50,12 +51,24 @@ async def list_services(home, timeout_s: float) -> tuple[list[str], set[str]]:
 
 @pytest.mark.parametrize("is_renewed", [False, True])
 def test_mesh_without_a_response_is_named_unless_it_still_publishes(home, is_renewed):
-    with socket.create_server(("127.0.0.1", 0)) as frozen, witness(home, age_s=1, is_renewed=is_renewed):
+    with socket.create_server(("127.0.0.1", 0)) as frozen, witness(home, age_s=2, is_renewed=is_renewed):
         KnownHosts(home).add(KnownHost(mesh="beta", name="far", id="b" * 16, addr=frozen.getsockname()))
         if is_renewed:
             assert asyncio.run(list_services(home, 20)) == (["alpha", "beta"], set())
         else:
             assert asyncio.run(list_services(home, 5)) == (["alpha"], {mesh_source("beta")})
+
+
+def test_search_names_a_frozen_mesh_without_waiting_for_its_hosts(home):
+    async def search():
+        async with asyncio.timeout(5), await attach(home) as client:
+            return [part async for part in client.search("error")]
+
+    with socket.create_server(("127.0.0.1", 0)) as frozen, witness(home, age_s=2):
+        KnownHosts(home).add(KnownHost(mesh="beta", name="far", id="b" * 16, addr=frozen.getsockname()))
+        parts = asyncio.run(search())
+    assert [row["name"] for part in parts for row in part["rows"]] == ["alpha"]
+    assert Unanswered.read(*parts).silent == {mesh_source("beta")}
 
 
 def test_slow_site_behind_a_cut_link_keeps_the_states_of_its_hosts(home):
@@ -67,6 +80,24 @@ def test_slow_site_behind_a_cut_link_keeps_the_states_of_its_hosts(home):
         far.stall_hello_s = 6
         KnownHosts(home).add(KnownHost(mesh="beta", name="far", id=far.id, addr=("127.0.0.1", far.port)))
         assert asyncio.run(states()) == {"one": "alive", "far": "alive"}
+
+
+def test_slow_ssh_login_to_a_site_behind_a_cut_link_is_awaited(home, monkeypatch):
+    open_route = Route.open
+
+    async def open_late(route):
+        await asyncio.sleep(6)
+        return await open_route(route)
+
+    async def errors():
+        async with await attach(home) as client:
+            return client.mesh_errors()
+
+    monkeypatch.setattr(Route, "open", open_late)
+    with witness(home, age_s=60), CannedAgent(home, "far", mesh="beta", listed=False) as far:
+        addr = ("127.0.0.1", far.port)
+        KnownHosts(home).add(KnownHost(mesh="beta", name="far", id=far.id, addr=addr, through_ssh=True))
+        assert asyncio.run(errors()) == {}
 
 
 def test_quiet_stream_ends_only_when_its_agent_stops_responding(home):
