@@ -78,8 +78,12 @@ def gap_notes(fleet: Fleet, *, name_meshes: bool = False) -> list[str]:
     if out_of_reach(fleet):
         return []
     meshes_by_gap: dict[AlertGap, list[str]] = {}
+    # The console calls this after each key, so the counts spare it a scan of all rows for each mesh.
+    with_hosts = {mesh for (mesh, state), count in fleet.counts.items() if state and count}
     for mesh, gap in fleet.alert_gaps.items():
-        if gap is not None and not _is_operators_mesh(fleet, mesh):
+        if gap is None:
+            continue
+        if mesh in with_hosts or not _is_operators_mesh(fleet, mesh):
             meshes_by_gap.setdefault(gap, []).append(mesh)
     gaps = sorted(meshes_by_gap, key=lambda gap: gap.code == "one_sender")
     if name_meshes or len(fleet.meshes()) > 1:

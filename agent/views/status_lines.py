@@ -207,8 +207,10 @@ def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[
 
 def out_of_reach(fleet: Fleet) -> TroubleLine | None:
     """Returns the only trouble that a machine knows of when all of several hosts have fallen silent for it."""
+    if fleet.unheard_ms is None:
+        return None
     hosts = [row for row in {**fleet.away, **fleet.rows}.values() if row.is_host]
-    if fleet.unheard_ms is None or len(hosts) < 2 or any(row.present for row in hosts):
+    if len(hosts) < 2 or any(row.present for row in hosts):
         return None
     sentence = (
         f"this machine reaches none of the {len(hosts)} hosts: its own network is down, or all of them are"

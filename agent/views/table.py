@@ -404,6 +404,7 @@ class Table(Generic[T]):
             return True
         accepts, keys, taller = self._filter, self._keys, False
         items, index, starts = self.items, self.index, self._starts
+        has_moved = False
         for node in changed:
             item = items.get(node)
             shown = item is not None and (accepts is None or accepts(item, now))
@@ -416,11 +417,18 @@ class Table(Generic[T]):
             if self.locator.sort:
                 key = (key, self._sort_values(item, now))
             if key != keys[node]:
-                self.rebuild(now)
-                return True
+                if self.locator.sort:
+                    self.rebuild(now)
+                    return True
+                keys[node] = key
+                has_moved = True
             if starts is not None and not taller:
                 at = index[node]
                 taller = starts[at + 1] - starts[at] != self.height(item)
+        if has_moved:  # much cheaper than `rebuild`, which filters all rows and computes their keys
+            self.order = sorted(self.order, key=keys.__getitem__)
+            self._order_changed()
+            return True
         if taller:
             self._starts = None
             self.revision += 1

@@ -20,6 +20,7 @@ import click
 from agent.process.home import write_private
 from agent.process.log_setup import enable_verbose_log, is_verbose
 from tui.cli.common import is_terminal, scoped
+from tui.cli.console_loop import run_console
 from tui.cli.first_start import first_start, meshes_to_join
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
@@ -71,7 +72,7 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
     os.environ.setdefault("ESCDELAY", "25")
     if scope.more["attach"] is None and scope.via is None:
         return _on_own_node(scope, " ".join(view))
-    return asyncio.run(_attached(scope, " ".join(view)))
+    return run_console(_attached(scope, " ".join(view)))
 
 
 def _on_own_node(scope: Scope, locator: str) -> int:
@@ -91,11 +92,11 @@ def _on_own_node(scope: Scope, locator: str) -> int:
         from tui.client.host_agent import can_access_host_agent
 
         if can_access_host_agent():
-            return asyncio.run(_attached(scope, locator))
+            return run_console(_attached(scope, locator))
         return first_start(scope.home, partial(_on_own_node, locator=""))
     source = ConsoleSource(scope.home, scope.operator_key, own, known)
     source.start()
-    return asyncio.run(main(source))
+    return run_console(main(source))
 
 
 async def _attached(scope: Scope, locator: str) -> int:

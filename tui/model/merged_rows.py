@@ -74,33 +74,25 @@ def merge_mesh_rows(
     """Returns each mesh once, in the order of the first report."""
     merged: dict[str, MeshInfo] = {}
     own_rows: dict[str, MeshInfo] = {}
+    lost_by: dict[str, set[str]] = {}  # for each mesh, those that once heard from it and no longer do
     for source, rows in reports.items():
         for row in rows:
             mesh = str(row.get("mesh"))
             if mesh == source:
                 own_rows[mesh] = row
+            if row.get("expired"):
+                lost_by.setdefault(mesh, set()).add(source)
             if mesh not in merged or (merged[mesh].get("expired") and not row.get("expired")):
                 merged[mesh] = row
     for mesh in list(own_rows)[1:]:
         impostors = own_rows[mesh].get("impostors") or merged[mesh].get("impostors") or []
         merged[mesh] = {**own_rows[mesh], "home": False, "impostors": impostors}
     _use_routes_of(next(iter(reports.values()), ()), merged)
-    for mesh in own_rows:
-        cut_from = _meshes_that_lost(mesh, reports)
-        if cut_from:
-            merged[mesh] = {**merged[mesh], "cut_from": cut_from}
+    for mesh in own_rows.keys() & lost_by.keys():
+        merged[mesh] = {**merged[mesh], "cut_from": sorted(lost_by[mesh])}
     for mesh, failure in failures.items():
         merged[mesh] = _failed_mesh_row(mesh, failure, merged.get(mesh))
     return list(merged.values())
-
-
-def _meshes_that_lost(mesh: str, reports: Mapping[str, Sequence[MeshInfo]]) -> list[str]:
-    """Returns the meshes that once heard from `mesh`, and no longer do."""
-    return sorted(
-        source
-        for source, rows in reports.items()
-        if any(row.get("mesh") == mesh and row.get("expired") for row in rows)
-    )
 
 
 def _route_to(row: MeshInfo) -> str | None:

@@ -99,6 +99,10 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
 
     def relayout(self) -> None:
         """Places the columns again after a change of the size, the rows or their content."""
+        self._update_layout()
+        self.refresh()
+
+    def _update_layout(self) -> None:
         self._row_cache.clear()
         order = self.table.order
         rows = [self.table.items[node] for node in order[:SAMPLE] + order[max(SAMPLE, len(order) - SAMPLE) :]]
@@ -118,7 +122,6 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
         self._revision = self.table.revision
         self._hour = (self.context.wall_ms or 0.0) // HOUR_MS
         self.virtual_size = Size(width, self.table.lines + 1)
-        self.refresh()
 
     def repaint(self) -> None:
         """Draws what differs from the screen after a change of rows, selection or time."""
@@ -146,8 +149,12 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
     def _draw_changes(self) -> None:
         hour = (self.wall_ms() or 0.0) // HOUR_MS
         if (self.table.revision, self.cells, hour) != (self._revision, self._drawn_width, self._hour):
-            self.relayout()
-            return
+            layout_before = (self.placed, self.virtual_size)
+            self._update_layout()
+            # Rows that have only changed places are drawn below, which is much faster than a refresh.
+            if (self.placed, self.virtual_size) != layout_before:
+                self.refresh()
+                return
         self.context = replace(
             self.context, now=self.clock(), holders=self.holders(), search_text=self.find()
         )

@@ -1,0 +1,30 @@
+"""The console's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+
+from tui.cli.console_loop import run_console
+
+
+def test_busy_sockets_take_turns_and_a_task_runs_between_any_two() -> None:
+    served: list[int] = []
+
+    async def main() -> int:
+        loop = asyncio.get_running_loop()
+        with contextlib.ExitStack() as cleanup:
+            for number in range(3):
+                reader, writer = map(cleanup.enter_context, socket.socketpair())
+                writer.send(b"never read")
+                loop.add_reader(reader, served.append, number)
+                cleanup.callback(loop.remove_reader, reader)
+            while len(served) < 6:
+                count_before = len(served)
+                await asyncio.sleep(0)
+                assert len(served) <= count_before + 1
+        return 0
+
+    assert run_console(main()) == 0
+    assert sorted(served) == [0, 0, 1, 1, 2, 2]
