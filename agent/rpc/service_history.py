@@ -73,7 +73,17 @@ class ServiceHistoryMethods:
             return await read_history(own_periods(self._context.journal), query, existing, shift_ms)
         feed = copied_feed(self._store, query.node, self._context.name)
         stored = self._store.records(feed.chain, feed.writer, containing=SERVICES_KIND.encode())
-        history = await read_history(periods_in(each.record for each in stored), query)
+        try:
+            history = await read_history(periods_in(each.record for each in stored), query)
+        except Refused as error:
+            if error.code != "unknown":
+                raise
+            # The name may be right: the copy lacks the hour in which the node went offline.
+            raise Refused(
+                "unknown",
+                f"{query.service}: its host doesn't respond, and the copy on {self._context.name} has no complete hour "
+                "of it in this period; check the name, look further back, or use `qd top --at`",
+            ) from error
         return msgspec.structs.replace(history, from_replica=self._context.name)
 
     async def _existing_service(self, name: str) -> FoundService | None:
