@@ -173,7 +173,7 @@ INCIDENTS = [
     Incident(
         "a link is cut",
         lambda site: site.hosts["web-2"].cut(),
-        ("Not responding", "disconnected"),
+        ("No response", "disconnected"),
         is_alive("web-2"),
         by_hand=lambda site: site.hosts["web-2"].mend(),
         plain_cause=("web-2 dead", "disconnected"),
@@ -239,7 +239,7 @@ INCIDENTS = [
     Incident(
         "two causes at once",
         fail_twice,
-        ("Not responding", "job-1  feed", "no space left on device"),
+        ("No response", "job-1  feed", "no space left on device"),
         lambda site: is_alive("web-2")(site) and no_longer_wanted("feed")(site),
         cure=SPEC_BACK,
         plain_cure=PLAIN_SPEC_BACK,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 
 import pytest
@@ -31,6 +32,12 @@ def test_page_of_a_dead_node_shows_its_last_report_after_a_restart_and_without_i
         assert seen["failures"] is not None
 
     check_page()
+    # These agents have no systemd, so a failed unit is written into the copy.
+    stored = json.loads(report[0].read_text())
+    stored["failures"] = [[stored["at_ms"], "unit", "nginx.service", "exit status 7"]]
+    report[0].write_text(json.dumps(stored))
+    assert "nginx.service" in {row["target"] for row in fleet.qd_json("failures", "--all", "--via", "b")}
+    assert "nginx.service" not in {row["target"] for row in fleet.qd_json("failures", "--via", "b")}
     b.stop()
     for copy in report[0].parents[2].glob("chains.db*"):
         copy.unlink()

@@ -62,7 +62,7 @@ def problem_items(troubles: Iterable[TroubleLine], looked_ms: float | None = Non
 
 def state_title(word: str) -> str:
     """Returns the title for a host's state. A dead node's host may still run, with its agent frozen, killed or cut off."""
-    return "Not responding" if word == "dead" else word.capitalize()
+    return "No response" if word == "dead" else word.capitalize()
 
 
 def _split(trouble: TroubleLine) -> list[TroubleLine]:

@@ -265,7 +265,7 @@ def test_last_look_ends_with_the_console_or_with_a_pause(tmp_path: Path) -> None
 def test_key_of_a_trouble_opens_its_view() -> None:
     async def main() -> None:
         async with console(size=WIDE, lookout=True) as here:
-            await here.shows("Not responding", "crasher crash looping")
+            await here.shows("No response", "crasher crash looping")
             assert "[4] Services" in here.line("crasher crash looping")
             await here.press("4")
             await here.until(lambda: here.app.navigator.current.cursor_id() == f"{0x77B1E9:016x}/crasher")

@@ -167,7 +167,7 @@ def test_node_page_whose_document_is_refused_says_so_and_keeps_the_row() -> None
         async with console(size=(100, 50)) as here:
             here.client.doc = Refused("gone", "left 12 s ago")
             await here.press("enter")
-            await here.shows("left 12 s ago", "alpha.compute.9e02f1", "Not responding")
+            await here.shows("left 12 s ago", "alpha.compute.9e02f1", "No response")
 
     asyncio.run(main())
 

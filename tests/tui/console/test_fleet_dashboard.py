@@ -73,7 +73,7 @@ def test_holding_an_arrow_key_requests_only_the_host_where_it_stops(monkeypatch:
 @pytest.mark.parametrize(
     ("text", "view", "selected"),
     [
-        ("Not responding", "fleet", node_id("web-3")),
+        ("No response", "fleet", node_id("web-3")),
         ("nginx failed", "daemons", "nginx"),
         ("/srv full", "disks", "/srv"),
     ],

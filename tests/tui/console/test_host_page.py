@@ -182,7 +182,7 @@ def test_dead_host_blames_no_change_that_cannot_be_the_cause():
 def test_dead_host_shows_its_last_report_and_its_services_take_no_commands():
     async def main():
         async with host_page(NORMAL, "web-3") as here:
-            await here.shows("Not responding", "last seen 2m ago", "link is down", "as of 2m ago")
+            await here.shows("No response", "last seen 2m ago", "link is down", "as of 2m ago")
             await here.press("right", "right")
             await here.shows("was running")
             assert here.app.navigator.current.daemon_targets() == []
