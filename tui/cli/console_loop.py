@@ -8,19 +8,30 @@ from __future__ import annotations
 
 import asyncio
 import selectors
+import time
 from collections.abc import Coroutine
 from typing import Any
+
+MAX_BACKLOG_S = 0.5
+"""After this time behind the network, all sockets are read in each turn.
+Otherwise healthy meshes would time out on a busy machine."""
 
 
 class RoundRobinSelector(selectors.DefaultSelector):
     """Reports one ready file at a time, in rotation. The others are still ready at the next call."""
 
     _last_fd = -1
+    _backlog_since: float | None = None
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         ready = {key.fd: (key, events) for key, events in super().select(timeout)}
-        if not ready:
-            return []
+        if len(ready) <= 1:
+            self._backlog_since = None
+            return list(ready.values())
+        if self._backlog_since is None:
+            self._backlog_since = time.monotonic()
+        if time.monotonic() - self._backlog_since > MAX_BACKLOG_S:
+            return list(ready.values())
         later_fds = [fd for fd in ready if fd > self._last_fd]
         self._last_fd = min(later_fds or ready)
         return [ready[self._last_fd]]

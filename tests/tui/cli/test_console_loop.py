@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import selectors
 import socket
+import time
 
-from tui.cli.console_loop import run_console
+from tui.cli.console_loop import MAX_BACKLOG_S, RoundRobinSelector, run_console
 
 
 def test_busy_sockets_take_turns_and_a_task_runs_between_any_two() -> None:
@@ -28,3 +30,13 @@ def test_busy_sockets_take_turns_and_a_task_runs_between_any_two() -> None:
 
     assert run_console(main()) == 0
     assert sorted(served) == [0, 0, 1, 1, 2, 2]
+
+
+def test_lasting_backlog_is_read_at_once() -> None:
+    one, other = socket.socketpair()
+    with one, other, RoundRobinSelector() as selector:
+        selector.register(one, selectors.EVENT_WRITE)
+        selector.register(other, selectors.EVENT_WRITE)
+        assert len(selector.select(0)) == 1
+        time.sleep(2 * MAX_BACKLOG_S)
+        assert len(selector.select(0)) == 2

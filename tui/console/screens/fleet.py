@@ -67,6 +67,8 @@ class FleetView(TableBased[NodeRow]):
         self._column_needs: set[object] = set()
         self._host_count = ""
         self._unfiltered_rows = 0
+        self._counted_revision = -1
+        self._has_uncounted_news = False
 
         self._create_table()
         self.problems_panel = ProblemsPanel()
@@ -126,6 +128,7 @@ class FleetView(TableBased[NodeRow]):
         has_news = change.full or change.has_news
         if has_news:
             self.table.items = self._all_nodes()
+            self._has_uncounted_news = True
         if change.full:
             self.table.rebuild(now)
         else:
@@ -291,6 +294,10 @@ class FleetView(TableBased[NodeRow]):
 
     def _count_hosts(self) -> None:
         table = self.table
+        if table.revision == self._counted_revision and not self._has_uncounted_news:
+            return
+        self._counted_revision = table.revision
+        self._has_uncounted_news = False
         total = sum(row.is_host for row in table.items.values())
         shown = sum(table.items[node].is_host for node in table.order)
         self._host_count = str(total) if shown == total else f"{shown} of {total}"
