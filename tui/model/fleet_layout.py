@@ -86,6 +86,9 @@ def _divide(width: int, height: int, hosts: int, problem_lines: int) -> FleetLay
     available = height - problems - SUMMARY_LINES
     spare = available - (host_rows + HEADER_LINES + BORDER_LINES)
     table_scrolls = hosts > host_rows
+    if hosts > height:
+        # No layout shows all these hosts, so further problems take the table's lines, and the lower panels stay.
+        spare += extra_lines
 
     charts = 0
     if spare < LOWER_MIN_HEIGHT:

@@ -98,3 +98,8 @@ def test_reserved_size_grows_at_once_and_shrinks_after_a_delay() -> None:
     assert peak.update(5, 100.0) == 5
     assert peak.update(1, 99.0 + SHRINK_DELAY_S) == 5
     assert peak.update(1, 100.0 + SHRINK_DELAY_S) == 1
+
+
+def test_large_fleet_keeps_its_lower_panels_as_problems_grow() -> None:
+    heights = {fleet_layout(160, 41, 5000, problem_lines).lower for problem_lines in range(30)}
+    assert heights == {6}
