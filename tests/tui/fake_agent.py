@@ -93,6 +93,7 @@ class CannedAgent:
         self.frames: list[dict[str, Any]] = []
         self.more_methods: dict[str, Any] = {}
         self.daemons: list[dict[str, Any]] = []
+        self.replicas: list[dict[str, Any]] = []
         self.absent: list[dict[str, Any]] = []
         """Daemons that no living node reports."""
         self.failures: list[dict[str, Any]] = []
@@ -213,7 +214,7 @@ class CannedAgent:
         found = next(r for r in self.rows if r["id"] == params["id"])
         reported = [daemon for daemon in self.daemons if daemon.get("node") == found["name"]]
         page = {"node": found, "answered_by": self.name, "age_ms": 200, "why": self.events}
-        return {**page, "daemons": reported}
+        return {**page, "daemons": reported, "replicas": self.replicas}
 
     async def _events(self, link: Link, params) -> Any:
         yield {"events": self.events[-params["limit"] :] if params["limit"] else []}

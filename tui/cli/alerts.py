@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
 from agent.core.api.alerts import TEST_ALERT, AlertTestRequest
 from agent.core.lists.alerts import ALERTS, ListedAlert
@@ -24,6 +25,7 @@ from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
+from tui.cli.preview import confirm_mesh_operation
 from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import reason_field, report, send_op
 from tui.cli.targets import matches_elsewhere
@@ -32,6 +34,7 @@ from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
+    from agent.views.alerts import AlertRow
     from agent.views.locator import Locator
     from tui.client.client import Client
     from tui.keys.signers import Fields
@@ -210,23 +213,33 @@ def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
 
 
 async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
+    from tui.ops.prepare import AlertOperation
+
     async with await scope.attach() as client:
         rows = (await all_alerts(scope, client)).typed_rows()
         chosen: dict[str, list[ListedAlert]] = {}
         for text in dict.fromkeys(ids):
             row = _meant(text, rows)
             chosen.setdefault(str(row.mesh), []).append(row)
-        names = ", ".join(f"{row.name}: {row.subject}" for found in chosen.values() for row in found)
         ops = [
             (await _node_of(client, mesh), {"ids": [row.id for row in found], **reason})
             for mesh, found in chosen.items()
         ]
-        results = zip(await send_op(scope, "ack", ops, f"ack {names}?"), chosen.values(), strict=True)
+        operation = AlertOperation("ack", [_alert_row(row) for found in chosen.values() for row in found])
+        first_receiver, _ = ops[0]
+        await confirm_mesh_operation(scope, operation, first_receiver, "acknowledge?")
+        results = zip(await send_op(scope, "ack", ops), chosen.values(), strict=True)
     return report(
         scope,
         "ack",
         [{**each, "target": row.id, "state": None} for each, found in results for row in found],
     )
+
+
+def _alert_row(alert: ListedAlert) -> AlertRow:
+    from agent.views.alerts import AlertRow
+
+    return AlertRow(msgspec.to_builtins(alert), 0.0)
 
 
 def _meant(text: str, rows: Sequence[ListedAlert], *, or_resolved: bool = False) -> ListedAlert:
@@ -290,6 +303,7 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
     from agent.core.quantities import duration_ms
     from agent.spec.alert_rules import VIEWS, with_view
     from agent.views.registry import LocatorError, parse_locator
+    from tui.ops.prepare import AlertOperation, MeshOperation, SilenceOperation
 
     try:
         locator = parse_locator(with_view(text))
@@ -322,7 +336,9 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
         else:
             mesh = named_mesh or client.mesh
         target = text
+        operation: MeshOperation = SilenceOperation("filter", [text], ends_silence=not for_ms)
         if alert is not None:
+            operation = AlertOperation("silence", [_alert_row(alert)], ends_silence=not for_ms)
             mesh = str(alert.mesh)
             target = alert_locator(alert.id, alert.name, str(alert.subject))
             if not for_ms:
@@ -332,11 +348,14 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
             say(f"silence: selects {await _selection(scope, client, mesh, text, locator)}")
         if alert is None and for_ms:
             await _check_spelling(scope, client, mesh, locator)
-        question = f"mute alerts about {text} in mesh {mesh} for {lasting}?"
-        op = (await _node_of(client, mesh), {"locator": target, "for_ms": for_ms, **reason})
-        (result,) = await send_op(
-            scope, "silence", [op], question if for_ms else f"end the silence of {text}?"
-        )
+        if for_ms:
+            question = f"mute alerts about {text} in mesh {mesh} for {lasting}?"
+        else:
+            question = f"end the silence of {text}?"
+        receiver = await _node_of(client, mesh)
+        await confirm_mesh_operation(scope, operation, receiver, question)
+        fields = {"locator": target, "for_ms": for_ms, **reason}
+        (result,) = await send_op(scope, "silence", [(receiver, fields)])
     return report(scope, "silence", [{**result, "target": text, "state": None}])
 
 

@@ -240,8 +240,6 @@ async def _copy(
         _tell_then(copied, to.then)
     warn(copied, to)
     say_unconfirmed(condition, not to.then and any(row["confirm_id"] for row in copied))
-    if selection.elsewhere:
-        say(selection.elsewhere)
     return max(
         [FAILED if row["status"] else exit_status(row) for row in copied]
         + [status for _, status, _ in missed],

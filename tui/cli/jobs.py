@@ -16,6 +16,7 @@ from tui.cli.common import document, out, run, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
+from tui.cli.preview import confirm_mesh_operation
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.send_op import print_failure, send_op
 from tui.client.reconnect import retry_on_lost_link
@@ -132,8 +133,10 @@ def cancel(scope: Scope, job: str) -> int:
 
 
 async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
+    from agent.views.jobs import JobRow
     from tui.model.job_plan import left_by_cancel
     from tui.ops.job_client import change_fields, find_job, list_jobs
+    from tui.ops.prepare import JobControlOperation
     from tui.ops.sender import Target
 
     async with await attach_to_meshes(scope) as meshes:
@@ -147,8 +150,10 @@ async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> in
             raise Refused("old_build", too_old(client.name, to="take --retry"))
         if verb == "job_resume" and (failed := [host["node"] for host in job.hosts if host["failed"]]):
             about += f", {'starting with' if retry else 'without'} {some_names(failed)}"
-        ops = [(Target.agent(client, job.id), fields)]
-        (result,) = await send_op(scope, verb, ops, f"{word} {about}?")
+        receiver = Target.agent(client, job.id)
+        operation = JobControlOperation(verb, [JobRow(row, 0.0)], retry)
+        await confirm_mesh_operation(scope, operation, receiver, f"{word} job {job.id}?")
+        (result,) = await send_op(scope, verb, [(receiver, fields)])
     if scope.json:
         document([{key: result.get(key) for key in ("target", "op_id", "op", "result", "reason", "code")}])
     if not (status := print_failure(f"jobs {word}", job.id, result)):

@@ -319,28 +319,32 @@ async def act_on_nodes(
         selection, words = Selection([], []), verb.replace("_", " ")
         if nodes:
             selection = await select_targets(
-                resolver, words, nodes, scope.mesh, away_hint=hint, confirm_with=scope
+                resolver,
+                words,
+                nodes,
+                scope.mesh,
+                away_hint=hint,
+                confirm_with=scope,
+                can_queue=order_ms is not None,
             )
         targets = selection.targets
         if order_ms is not None:
-            away += [target for target in targets if target.state in GONE_STATES]
+            named_ids = {target.id for target in away}
+            away += [each for each in targets if each.state in GONE_STATES and each.id not in named_ids]
             targets = [target for target in targets if target.state not in GONE_STATES]
         in_turns = VERBS[verb].rolling and len(targets) > 1 and not scope.more["at_once"]
         absent = ", ".join(target.name for target in away)
-        if scope.more["dry_run"] or asks(scope):
-            selection.say_left_out()
-        elif selection.elsewhere:
-            say(selection.elsewhere)
         if scope.more["dry_run"]:
             if away:
                 say(f"{absent}: away; {words} would wait for the host")
-            forecast = await _forecast(resolver, verb, targets, fields, in_turns)
+            forecast = await _forecast(resolver, verb, targets, fields, in_turns, selection)
             return show_forecast(verb, scope, targets, selection.missed, forecast)
         if away and asks(scope):
             later = f"{absent}: away; {words} will run when the host is back, before it starts its daemons"
             require_yes(verb, "continue?", later)
         if targets and asks(scope):
-            await confirm(scope, verb, targets, await _forecast(resolver, verb, targets, fields, in_turns))
+            forecast = await _forecast(resolver, verb, targets, fields, in_turns, selection)
+            await confirm(scope, verb, targets, forecast)
         until = time.monotonic() + scope.timeout_s
         if in_turns:
             ended = await _one_by_one(verb, scope, resolver, targets, fields)
@@ -365,12 +369,17 @@ async def act_on_nodes(
 
 
 async def _forecast(
-    resolver: TargetResolver, verb: str, targets: Sequence[Target], fields: Fields, in_turns: bool
+    resolver: TargetResolver,
+    verb: str,
+    targets: Sequence[Target],
+    fields: Fields,
+    in_turns: bool,
+    selection: Selection,
 ) -> Forecast:
     from tui.ops.prepare import NodeOperation
 
     operation = NodeOperation(verb, [target.id for target in targets], fields, at_once=not in_turns)
-    return (await prepare_for(resolver, operation, targets)).forecast
+    return (await prepare_for(resolver, operation, targets, selection.host_filter)).forecast
 
 
 async def _one_by_one(

@@ -14,17 +14,23 @@ from tui.ops.op_result import blank_result
 from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
+    from agent.views.locator import Locator
     from tui.cli.targets import Selection
     from tui.model.blast import Forecast
-    from tui.ops.prepare import Operation, Prepared
+    from tui.ops.prepare import MeshOperation, Operation, Prepared
     from tui.ops.sender import Target, TargetResolver
 
 
-async def prepare_for(resolver: TargetResolver, operation: Operation, targets: Sequence[Target]) -> Prepared:
-    """Prepares an operation from the views through which its targets are seen."""
+async def prepare_for(
+    resolver: TargetResolver,
+    operation: Operation,
+    targets: Sequence[Target],
+    host_filter: Locator | None = None,
+) -> Prepared:
+    """Prepares an operation from the views through which its targets are seen, and names the hosts left out."""
     from agent.views.meshes import MeshRow
     from agent.views.node_row import NodeRow
-    from tui.ops.prepare import FleetView, prepare, read_details
+    from tui.ops.prepare import FleetView, HostChoice, prepare, read_details
 
     clients = {id(target.client): target.client for target in targets}.values()
     nodes = [row for client in clients for row in await resolver.rows(client)]
@@ -37,7 +43,25 @@ async def prepare_for(resolver: TargetResolver, operation: Operation, targets: S
         receiver_id=receiver.client.id if receiver else "",
     )
     client_by_node = {target.id: target.client for target in targets}
-    return prepare(operation, view, await read_details(operation, view, client_by_node.__getitem__))
+    details = await read_details(operation, view, client_by_node.__getitem__)
+    prepared = prepare(operation, view, details, HostChoice(host_filter))
+    for sentence in prepared.forecast.left_out:
+        say(sentence)
+    return prepared
+
+
+async def confirm_mesh_operation(
+    scope: Scope, operation: MeshOperation, receiver: Target, question: str
+) -> None:
+    """Asks a person on a terminal to confirm an operation on alerts or jobs. Raises unless the person agrees."""
+    if not asks(scope):
+        return
+    from tui.cli.mesh_choice import mesh_choices
+    from tui.ops.prepare import Details, FleetView, HostChoice, prepare
+
+    view = FleetView({}, has_several_meshes=bool(scope.mesh or mesh_choices(scope)))
+    forecast = prepare(operation, view, Details(), HostChoice()).forecast
+    await confirm(scope, operation.verb, [receiver], forecast, operation.verb.replace("_", " "), question)
 
 
 async def confirm_command(
@@ -49,10 +73,8 @@ async def confirm_command(
     from tui.ops.prepare import CommandOperation  # late: a script shouldn't wait for these imports
 
     targets = selection.targets
-    prepared = await prepare_for(
-        resolver, CommandOperation(verb, [each.id for each in targets], summary), targets
-    )
-    selection.say_left_out()
+    operation = CommandOperation(verb, [each.id for each in targets], summary)
+    prepared = await prepare_for(resolver, operation, targets, selection.host_filter)
     await confirm(scope, verb, targets, prepared.forecast)
 
 
@@ -87,7 +109,12 @@ def show_forecast(
 
 
 async def confirm(
-    scope: Scope, verb: str, targets: Sequence[Target], forecast: Forecast, command: str = ""
+    scope: Scope,
+    verb: str,
+    targets: Sequence[Target],
+    forecast: Forecast,
+    command: str = "",
+    question: str = "continue?",
 ) -> None:
     """Shows the forecast and asks. Raises unless the person says yes, or types the number of targets.
 
@@ -99,7 +126,7 @@ async def confirm(
     for line in (*forecast_lines(forecast), f"signed as {signer.fingerprint}"):
         say(line)
     if not forecast.must_type_count:
-        return require_yes(command or verb, "continue?")
+        return require_yes(command or verb, question)
     asked = f"type {forecast.count} to confirm, anything else to cancel"
     if click.prompt(asked, default="", show_default=False, err=True).strip() != str(forecast.count):
         raise Fail(FAILED, f"{command or verb}: not confirmed; nothing was sent")

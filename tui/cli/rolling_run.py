@@ -128,13 +128,12 @@ async def run_rolling(
             raise Fail(USAGE, f"{verb}: {ONE_MESH}")
         targets = await asyncio.gather(*map(_with_max_role, targets))
         selected_ids = [target.id for target in selection.targets]
-        operation = replace(operation, node_ids=selected_ids, is_named=selection.is_named)
-        prepared = await prepare_for(resolver, operation, targets)
+        operation = replace(operation, node_ids=selected_ids, is_named=selection.host_filter is None)
+        prepared = await prepare_for(resolver, operation, targets, selection.host_filter)
         by_id = {target.id: target for target in targets}
         batches = [[by_id[host] for host in batch] for batch in prepared.batches]
         targets = [target for batch in batches for target in batch]
 
-        selection.say_left_out()
         if preview is None and asks(scope):
             await confirm(scope, "job", targets, prepared.forecast, verb)
         else:

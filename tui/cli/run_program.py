@@ -227,8 +227,6 @@ async def _run(
             raise
         if (wanted := scope.more["wait"]) is not None:
             await _wait(scope, wanted, targets, ended)
-    if selection.elsewhere:
-        say(selection.elsewhere)
     return max([_status(each) for each in ended] + [status for _, status, _ in missed], default=OK)
 
 

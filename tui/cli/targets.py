@@ -6,7 +6,7 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import click
@@ -32,7 +32,6 @@ logger = logging.getLogger(__name__)
 
 MARKS = ":><="
 CONSOLE = "console"
-LISTED = 20
 NAMED_IN_A_MESH = 5
 """At most this many nodes of another mesh are named; of more only the number is."""
 
@@ -45,15 +44,8 @@ class Selection:
     missed: Missed
     elsewhere: str = ""
     """Says which nodes of other meshes the filter matches too. Empty if there are none, or if the mesh was named."""
-    other_kinds: str = ""
-    """Says which hosts are left out only because of their kind."""
-    is_named: bool = True
-    """False if a filter or `all` has selected the targets."""
-
-    def say_left_out(self) -> None:
-        """Names the hosts that a user might expect among the targets."""
-        for line in filter(None, (self.other_kinds, self.elsewhere)):
-            say(line)
+    host_filter: Locator | None = None
+    """The filter that has selected the targets, without terms for `all`. None if each target was named."""
 
 
 def is_term(word: str) -> bool:
@@ -93,13 +85,15 @@ async def select_targets(
     away_hint: str = "",
     confirm_with: Scope | None = None,
     effect: Effect | None = None,
+    can_queue: bool = False,
 ) -> Selection:
     """Returns the nodes that names and filters select. Names that match none are printed.
 
     `acts` is False for a command that only reads: its filters select every node that they match, in all meshes.
     `in_all_meshes` has only the latter effect. `away_hint` says what can be done about a node that is away.
     A command that changes something passes its scope as `confirm_with`; see `confirm_added_hosts`.
-    A filter skips the nodes that refuse the command's `effect`.
+    A filter skips the nodes that refuse the command's `effect`. If the command `can_queue` for offline hosts, `all`
+    selects those too.
     """
     terms = [word for word in words if is_term(word)]
     names = [word for word in words if not is_term(word)]
@@ -131,6 +125,13 @@ async def select_targets(
             hosts_only=acts or selects_all,
             in_all_meshes=in_all_meshes or not acts,
         )
+    skipped_offline = ""
+    if can_queue and selects_all:
+        named += candidates.offline
+    elif candidates.offline:
+        from tui.ops.prepare.left_out import describe_offline  # late: most scripts never need that package
+
+        skipped_offline = describe_offline(target.name for target in candidates.offline)
     by_id = {target.id: target for target in (*candidates.targets, *named)}
     seen = [target.row for target in by_id.values() if target.row is not None]
     kept = list(by_id.values())
@@ -142,19 +143,20 @@ async def select_targets(
         kept = without_refusing(kept, effect) or kept
     if not kept and not missed:
         hint = (
-            candidates.offline
+            skipped_offline
             or candidates.left_out
             or candidates.elsewhere
             or suggest_correction(VIEWS["fleet"], seen, locator)
             or "`qd nodes` lists all nodes"
         )
         raise Fail(USAGE, f"{verb} {' '.join(words)}: no node is selected; {hint}")
-    if candidates.offline:
-        say(f"{verb}: {candidates.offline}")
+    if skipped_offline:  # said here, because a script gets no preview
+        say(f"{verb}: {skipped_offline}")
     if terms and confirm_with is not None:
         confirm_added_hosts(confirm_with, verb, locator, [target.row for target in kept if target.row])
-    other_kinds = "" if is_named else _other_kinds(seen, locator)
-    return Selection(kept, missed, candidates.elsewhere, other_kinds, is_named)
+    if confirm_with is not None and candidates.elsewhere:
+        say(candidates.elsewhere)
+    return Selection(kept, missed, candidates.elsewhere, None if is_named else locator)
 
 
 async def select_for_reading(
@@ -215,10 +217,10 @@ def _parse_filter(verb: str, terms: Sequence[str]) -> Locator:
 
 @dataclass(frozen=True)
 class _Candidates:
-    """The nodes that a filter chooses from, and sentences about the matching nodes that it can't select."""
+    """The nodes that a filter chooses from, and the matching nodes that it can't select."""
 
     targets: list[Target]
-    offline: str = ""
+    offline: Sequence[Target] = ()
     left_out: str = ""
     elsewhere: str = ""
 
@@ -232,6 +234,7 @@ async def _find_candidates(
     hosts_only: bool,
     in_all_meshes: bool,
 ) -> _Candidates:
+    from agent.views.registry import VIEWS
     from tui.ops.sender import target_of
 
     client = await resolver.of(locator.mesh)
@@ -246,35 +249,19 @@ async def _find_candidates(
     rows = [row for row in response["rows"] if row.get("mesh") in meshes and row.get("state")]
     able = _filtered(resolver, rows, locator, hosts_only)
 
-    offline = ""
+    offline = []
     away = response.get("away")
     if hosts_only and away and away["count"]:
         offline_rows = await _offline_rows(client, meshes, rows)
-        offline = _skipped_offline(_filtered(resolver, offline_rows, locator, hosts_only), locator)
+        matching = VIEWS["fleet"].select_rows(_filtered(resolver, offline_rows, locator, hosts_only), locator)
+        matching_ids = {node.id for node in matching}
+        offline = [target_of(row, client) for row in offline_rows if row["id"] in matching_ids]
     elsewhere = ""
     if named_mesh is None:
         elsewhere = await matches_elsewhere(resolver, meshes, locator, hosts_only)
     able_ids = {row["id"] for row in able}
     left_out = _left_out([row for row in rows if row["id"] not in able_ids], locator)
     return _Candidates([target_of(row, client) for row in able], offline, left_out, elsewhere)
-
-
-def _other_kinds(rows: Sequence[NodeInfo], locator: Locator) -> str:
-    """Says which hosts only a condition on `kind` excludes, such as the gateways for `kind:compute`."""
-    from agent.views.registry import VIEWS
-
-    other_terms = tuple(term for term in locator.terms if term.column != "kind" or term.kind == "tag")
-    if other_terms == locator.terms:
-        return ""
-    fleet = VIEWS["fleet"]
-    selected_ids = {row.id for row in fleet.select_rows(rows, locator)}
-    of_any_kind = fleet.select_rows(rows, replace(locator, terms=other_terms))
-    names = sorted(
-        f"{row.name} ({row.kind})" for row in of_any_kind if row.is_host and row.id not in selected_ids
-    )
-    if not names:
-        return ""
-    return f"hosts of other kinds are left out: {some_names(names, LISTED)}; `{ALL_HOSTS}` selects every host"
 
 
 def without_refusing(targets: Sequence[Target], effect: Effect | None) -> list[Target]:
@@ -330,14 +317,6 @@ async def _offline_rows(client: Client, meshes: Sequence[str], members: Sequence
     response = await all_nodes(client, meshes[0] if len(meshes) == 1 else None)
     offline = [row for row in response["rows"] if row["away"] and row["mesh"] in meshes]
     return [row for row in offline if row["id"] not in member_ids]
-
-
-def _skipped_offline(offline_rows: Sequence[NodeInfo], locator: Locator) -> str:
-    """Returns a warning that names the offline nodes that match the filter, or an empty string if none does."""
-    from agent.views.registry import VIEWS
-
-    names = sorted(node.name for node in VIEWS["fleet"].select_rows(offline_rows, locator))
-    return f"the filter skips offline hosts: {some_names(names, LISTED)}" if names else ""
 
 
 async def matches_elsewhere(

@@ -56,6 +56,10 @@ class Forecast:
     """The parts of `lines` that are about leases, the work of others and copies."""
     changes_hosts: bool = True
     """False if the operation only changes alerts or jobs."""
+    left_out: tuple[str, ...] = ()
+    """Sentences about the hosts that a user might expect among the targets."""
+    refusal: str = ""
+    """The reason why the operation can no longer be sent; empty while it can."""
 
     @property
     def must_type_count(self) -> bool:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import io
 import shlex
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import click
 import pytest
 
 from discovery.levels import LEVEL
 from tests.tui.console.console_fixture import WIDE, console
-from tests.tui.console.fake_client import first_frame
+from tests.tui.console.fake_client import delta, first_frame
 from tests.tui.fake_agent import CannedAgent, row
+from tests.waiting import async_wait_until
 from tui.cli import plain
 from tui.cli.program import main
 from tui.client.attach import attach
@@ -25,24 +28,66 @@ ONLY_COPY = "no other node has a copy of notes"
 NOT_ENABLED = "web: running but not enabled, so gone after a reboot: shop.service"
 FAILED_PATCH = "the last patch job failed, and this one may harm more hosts: nginx is down"
 LAST_GATEWAY = "the last gateway of alpha"
+OTHER_KINDS = "hosts of other kinds are left out: db (gateway); `all` selects every host"
 
-# The console's action, the text typed after its key, the command, the hosts, the warnings, and the number to type.
+
+class Case(NamedTuple):
+    action: str
+    command: str
+    view: str
+    """The console's view and filter. All its rows are marked."""
+    warnings: Sequence[str] = ()
+    count: int | None = None
+    """The number that the user has to type."""
+    effect: str = ""
+    """A part of the text about the first target."""
+    keys: Sequence[str] = ()
+    """The keys between the action's key and its confirmation."""
+
+
+ON_WEB = "fleet name=web"
+ON_DB = "fleet name=db"
+ON_BOTH = "fleet name=db,web"
 CASES = [
-    ("op_kill", "", "kill {}", "web", [ONLY_COPY], 1),
-    ("op_kill", "", "kill {}", "db", [LAST_GATEWAY], 1),
-    ("op_drain", "", "drain {}", "db", [LAST_GATEWAY], None),
-    ("op_maintenance_enter", "", "maintenance enter {}", "db", [LAST_GATEWAY], 1),
-    ("op_maintenance_exit", "", "maintenance exit {}", "web", [], None),
-    ("op_update", "", "update {}", "db web", [], 2),
-    ("op_resume", "", "resume {}", "web", [], None),
-    ("op_cordon", "", "cordon {}", "db web", [], 2),
-    ("op_uncordon", "", "uncordon {}", "web", [], None),
-    ("op_restart_daemons", "", "restart-daemons {}", "web", [], None),
-    ("op_clear_avoid", "", "clear-avoid {}", "web", [], None),
-    ("op_invalidate_placement", "", "invalidate-placement {}", "web", [], None),
-    ("reboot", "", "reboot {}", "web", [NOT_ENABLED], None),
-    ("patch", "", "patch {}", "db web", [FAILED_PATCH, NOT_ENABLED], 2),
-    ("run", "true", "run {} -- true", "db web", [], 2),
+    Case("op_kill", "kill web", ON_WEB, [ONLY_COPY], 1),
+    Case("op_kill", "kill db", ON_DB, [LAST_GATEWAY], 1),
+    Case("op_drain", "drain db", ON_DB, [LAST_GATEWAY]),
+    Case("op_maintenance_enter", "maintenance enter db", ON_DB, [LAST_GATEWAY], 1),
+    Case("op_maintenance_exit", "maintenance exit web", ON_WEB),
+    Case("op_update", "update db web", ON_BOTH, count=2),
+    Case("op_resume", "resume web", ON_WEB),
+    Case("op_cordon", "cordon kind:compute", "fleet kind:compute", [OTHER_KINDS], 2),
+    Case("op_uncordon", "uncordon web", ON_WEB),
+    Case("op_restart_daemons", "restart-daemons web", ON_WEB),
+    Case("op_clear_avoid", "clear-avoid web", ON_WEB),
+    Case("op_invalidate_placement", "invalidate-placement web", ON_WEB),
+    Case(
+        "op_drop_replicas",
+        "drop-replicas web notes",
+        ON_WEB,
+        effect="notes (1 held now)",
+        keys=["space", "enter"],
+    ),
+    Case("reboot", "reboot web", ON_WEB, [NOT_ENABLED]),
+    Case("patch", "patch kind:compute", "fleet kind:compute", [FAILED_PATCH, NOT_ENABLED, OTHER_KINDS], 2),
+    Case(
+        "run", "run db web -- true", ON_BOTH, effect="as the agent's user", count=2, keys=["=true", "enter"]
+    ),
+    Case("op_restart", "restart web/unit:shop.service", "services shop"),
+    Case("op_stop", "stop web/unit:shop.service", "services shop"),
+    Case("op_start", "start web/unit:shop.service", "services shop"),
+    Case("op_job_pause", "jobs pause J1", "jobs", effect="no more hosts are started"),
+    Case("op_job_resume", "jobs resume J1", "jobs", effect="continues without web"),
+    Case("op_job_cancel", "jobs cancel J1", "jobs", effect="web is not resumed automatically"),
+    Case("op_ack", "ack loud1", "alerts state:firing", effect="no more reminders"),
+    Case("op_silence", "silence loud1 --for 2h", "alerts state:firing", effect="no reminders until then"),
+    Case(
+        "op_silence",
+        "silence muted1 --for 0",
+        "alerts state:silenced",
+        effect="ends for all of: fleet tag.rack=3",
+    ),
+    Case("silence", "silence web --for 2h", ON_WEB, effect="no notifications until then"),
 ]
 KEYS = {action.id: action.keys[0] for action in ACTIONS if action.keys}
 
@@ -53,7 +98,13 @@ def mesh(home):
     agent.rows += [row("web", WEB, kind="compute"), row("db", DB, kind="gateway")]
     for each in agent.rows:
         each.update(level=LEVEL, period_ms=5000)
+    agent.replicas = [{"chain": "notes", "holders": ["web"]}]
+    alert = {"mesh": "alpha", "name": "disk full", "since_ms": 5000}
     lists = {
+        "alerts": [
+            alert | {"id": "loud1", "subject": "web /", "node": "web", "state": "firing"},
+            alert | {"id": "muted1", "subject": "db /", "state": "silenced", "silence": "fleet tag.rack=3"},
+        ],
         "chains": [{"name": "notes", "mesh": "alpha", "holders": ["web"], "held": 1, "desired": 1}],
         "services": [
             {
@@ -67,12 +118,13 @@ def mesh(home):
         ],
         "jobs": [
             {
-                "id": "j1",
+                "id": "J1",
+                "mesh": "alpha",
                 "op": "patch",
                 "state": "failed",
                 "reason": "nginx is down",
                 "started_at_ms": 1,
-                "hosts": [{"node": "web", "node_id": WEB, "upgraded": 3}],
+                "hosts": [{"node": "web", "node_id": WEB, "upgraded": 3, "failed": True, "drained": True}],
             }
         ],
     }
@@ -80,7 +132,10 @@ def mesh(home):
     async def watch(link, params):
         me = {"id": agent.id, "name": agent.name, "mesh": "alpha"}
         yield first_frame() | {"rows": agent.rows, "events": [], "me": me}
-        await asyncio.Event().wait()
+        while True:
+            await asyncio.sleep(1)
+            if agent.frames:
+                yield agent.frames.pop(0)
 
     agent.more_methods["watch"] = watch
     agent.serve_lists(lists)
@@ -98,50 +153,84 @@ def questions(monkeypatch):
     return asked
 
 
-def printed_warnings(text):
-    return [line.removeprefix("  ! ") for line in text.splitlines() if line.startswith("  ! ")]
-
-
-def in_console(home, hosts, scenario):
+def in_console(home, view, scenario):
     async def run():
         async with console(clients=[lambda: attach(home, None, None, None)], size=WIDE) as here:
-            for host in hosts.split():
-                await here.press("/", "ctrl+u", f"=name={host}", "enter")
-                await here.shows("Hosts 1 of 3")
-                await here.press("space")
+            await here.press(":", f"={view}", "enter")
+            await async_wait_until(here.app.navigator.current.cursor_id)
+            await here.press(KEYS["mark_all"])
             return await scenario(here)
 
     return asyncio.run(run())
 
 
-@pytest.mark.parametrize(("action", "typed", "command", "hosts", "warnings", "count"), CASES)
-def test_every_interface_shows_the_same_preview(
-    mesh, home, qd, questions, capfd, monkeypatch, action, typed, command, hosts, warnings, count
-):
-    line = command.format(hosts)
-    assert qd(*shlex.split(line)) == 1
-    assert (printed_warnings(qd.err), questions) == (warnings, [count])
+def assert_same_preview(printed, forecast):
+    lines = printed.splitlines()
+    assert [line.removeprefix("  ! ") for line in lines if line.startswith("  ! ")] == list(forecast.warnings)
+    assert [line for line in lines if "left out" in line] == list(forecast.left_out)
+    effects = [tuple(line.split()) for line in lines if line.startswith("  ") and not line.startswith("  ! ")]
+    assert sorted(effects) == sorted(tuple(f"{name} {effect}".split()) for name, effect in forecast.lines)
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.command)
+def test_every_interface_shows_the_same_preview(mesh, home, qd, questions, capfd, monkeypatch, case):
+    async def read_dialog(here):
+        await here.press(KEYS[case.action])
+        await asyncio.sleep(0.1)
+        await here.press(*case.keys)
+        await here.shows("to confirm", *(warning[:40] for warning in case.warnings))
+        await here.hides("Querying the hosts")
+        if case.action == "op_drop_replicas":  # the number of copies arrives later, and is no warning
+            await here.shows(case.effect)
+        return here.app.overlays.current.forecast
+
+    forecast = in_console(home, case.view, read_dialog)
+    assert [*forecast.warnings, *forecast.left_out] == list(case.warnings)
+    assert (forecast.count if forecast.must_type_count else None) == case.count
+    assert case.effect in forecast.lines[0][1]
+
+    assert qd(*shlex.split(case.command)) == 1, qd.err
+    assert_same_preview(qd.err, forecast)
 
     monkeypatch.setenv("QD_HOME", str(home.root))
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    plain.converse(Scope(home, None, None, None, False, {}), line, main)
-    assert (printed_warnings(capfd.readouterr().err), questions) == (warnings, [count, count])
-
-    async def read_dialog(here):
-        await here.press(KEYS[action], *([f"={typed}", "enter"] if typed else []))
-        await here.shows("to confirm")
-        await here.hides("Querying the hosts")
-        forecast = here.app.overlays.current.forecast
-        return list(forecast.warnings), forecast.count if forecast.must_type_count else None
-
-    assert in_console(home, hosts, read_dialog) == (warnings, count)
+    plain.converse(Scope(home, None, None, None, False, {}), case.command, main)
+    assert_same_preview(capfd.readouterr().err, forecast)
+    assert questions == [case.count, case.count]
     assert mesh.ops == []
 
 
-def test_table_has_every_operation_on_nodes():
-    on_nodes = {action.id for action in ACTIONS if action.verb and action.works_in("fleet")}
-    # A silence changes no host, and copies to drop are first picked from a list.
-    assert on_nodes - {case[0] for case in CASES} <= {"silence", "op_drop_replicas"}
+def test_table_has_every_operation_of_the_console():
+    assert {action.id for action in ACTIONS if action.verb} == {case.action for case in CASES}
+
+
+def test_copy_needs_the_same_confirmation_as_run(mesh, qd, questions):
+    assert qd("copy", __file__, "kind:compute:/srv/") == 1
+    assert OTHER_KINDS in qd.err
+    assert questions == [2]
+
+
+def test_console_names_the_marked_hosts_that_are_offline(mesh, home):
+    mesh.rows.append(row("nas", "f1" * 8, state="dead", away=True))
+
+    async def cordon(here):
+        await here.press(KEYS["op_cordon"])
+        await here.shows("the selection skips offline hosts: nas", "Type 3 to confirm")
+
+    in_console(home, "fleet", cordon)
+
+
+def test_job_is_not_sent_if_a_host_dies_while_its_dialog_is_open(mesh, home):
+    async def reboot(here):
+        await here.press(KEYS["reboot"])
+        await here.shows(NOT_ENABLED)
+        mesh.frames.append(delta() | {"rows": [row("web", WEB, kind="compute", state="dead")]})
+        await here.shows("can't be sent now: reboot: web: not running")
+        await here.press("enter")
+        assert isinstance(here.app.overlays.current, Confirm)
+        assert not here.app.ctx.sent_ops.entries
+
+    in_console(home, ON_WEB, reboot)
 
 
 @pytest.mark.parametrize(("host", "is_sent"), [("web", False), ("db", True)])
@@ -156,4 +245,4 @@ def test_enter_before_the_warnings_counts_only_if_none_arrives(mesh, home, host,
         await asyncio.sleep(5)
         return bool(here.app.ctx.sent_ops.entries)
 
-    assert in_console(home, host, press_early) is is_sent
+    assert in_console(home, f"fleet name={host}", press_early) is is_sent

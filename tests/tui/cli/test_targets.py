@@ -87,12 +87,12 @@ def test_offline_hosts_that_match_are_named_and_skipped(seen: TwoMeshes, qd: Qd)
         row("queue", "f2" * 8, kind="broker", state="dead", away=True),
     ]
     assert qd("drain", "kind:compute") == 0
-    assert "drain: the filter skips offline hosts: nas\n" in qd.err
+    assert "drain: the selection skips offline hosts: nas\n" in qd.err
     assert len(seen.ops) == 1
     assert qd("drain", "state:alive") == 0
     assert "offline" not in qd.err
     assert qd("drain", "node:queue") == 2
-    assert "no node is selected; the filter skips offline hosts: queue" in one_line(qd.err)
+    assert "no node is selected; the selection skips offline hosts: queue" in one_line(qd.err)
 
 
 ALL_HOSTS = [*BROKERS, "alpha.compute.c1", "alpha.gateway.aaaaaa"]
@@ -116,6 +116,15 @@ def test_all_names_the_offline_hosts(seen, qd):
     seen.rows.append(row("nas", "f1" * 8, state="leaving", away=True))
     assert qd("cordon", "all") == 0
     assert "skips offline hosts: nas" in qd.err
+
+
+@pytest.mark.parametrize(
+    ("hosts", "queued"), [("all", ["nas"]), ("all kind:compute", []), ("kind:broker", [])]
+)
+def test_all_with_when_back_queues_for_the_offline_hosts(seen, qd, hosts, queued):
+    seen.rows.append(row("nas", "f1" * 8, state="leaving", away=True))
+    results = qd.json("cordon", "--when-back", *hosts.split())
+    assert [result["target"] for result in results if result["state"] == "waiting"] == queued
 
 
 def test_host_named_all_wins(seen, qd):

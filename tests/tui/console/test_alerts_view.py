@@ -12,7 +12,7 @@ from agent.core.lists.listing import Query
 from agent.views.alerts import AlertRow
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, delta, first_frame, wide_frame
-from tui.console.ops.alert_ops import forecast_alerts, ops_of
+from tui.console.ops.alert_ops import ops_of
 
 ROWS = [
     {"id": "over1", "name": "host down", "subject": "web-1", "state": "over", "since_ms": 60_000, "text": "web-1 is dead"},
@@ -140,15 +140,12 @@ def test_time_of_an_ack_is_not_the_age_of_the_alert() -> None:
 def test_key_for_silence_silences_all_alerts_if_only_some_are_silenced() -> None:
     loud = AlertRow({**ROWS[1], "mesh": "alpha"}, 0.0)
     silenced = AlertRow({**ROWS[2], "mesh": "alpha", "state": "silenced", "silence": "fleet"}, 0.0)
-    assert forecast_alerts("silence", [loud, silenced], 0.0).title == "Silence 2 alerts"
     assert [args["for_ms"] for _, _, args in ops_of("silence", [loud, silenced], 1000)] == [1000, 1000]
 
 
 def test_key_for_silence_ends_the_one_that_is_there() -> None:
     own = {"id": "k3f9a2", "name": "host down", "subject": "web-2", "state": "silenced", "operator": "ops1"}
     wide = AlertRow({**own, "mesh": "alpha", "silence": "fleet tag.rack=3"}, 0.0)
-    reported = forecast_alerts("silence", [wide], 0.0)
-    assert reported.title == "End the silence of 1 alert" and "fleet tag.rack=3" in reported.lines[0][1]
     assert ops_of("silence", [wide], None) == [
         ("alpha", "web-2", {"locator": "fleet tag.rack=3", "for_ms": 0})
     ]

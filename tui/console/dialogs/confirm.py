@@ -112,7 +112,9 @@ class Confirm(Form):
         ]
 
     def submit(self) -> None:
-        if self._shows_all_warnings:
+        if self.forecast.refusal:
+            logger.debug("ignoring Enter, because the operation has become impossible")
+        elif self._shows_all_warnings:
             super().submit()
         else:
             logger.debug("deferring Enter, because a warning may still arrive")
@@ -158,7 +160,9 @@ class Confirm(Form):
         lines: list[Line] = []
         if not self._shows_all_warnings:
             lines += paragraph("Querying the hosts for warnings…", cells, "soft")
-        for warning in forecast.warnings:
+        if forecast.refusal:
+            lines += warning_lines(f"can't be sent now: {forecast.refusal}", cells)
+        for warning in (*forecast.warnings, *forecast.left_out):
             lines += warning_lines(warning, cells)
         if self._hidden_targets:
             lines += warning_lines(

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agent.core.ops.message import VERBS
-from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
+from agent.core.quantities import DEADLINE_MAX_MS
 from agent.views.node_row import NodeRow
 from discovery.errors import QuarterdeckError
 from discovery.wording import some_names
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+HOST_VIEWS = ("fleet", "map")
+"""The views whose filter selects hosts."""
 MAX_QUERIED_TARGETS = 8
 """The most targets that are queried individually before a confirmation."""
 
@@ -61,10 +63,6 @@ class OpFlow:
         """Returns the nodes that receive operations on these meshes."""
         return self.nodes(node_of_mesh(self.ctx, mesh) for mesh in meshes)
 
-    def age_ms(self, received: Iterable[float]) -> float:
-        """Returns the age of the oldest of these arrival times."""
-        return (self.ctx.now() - min(received)) * 1000
-
     def confirm_operation(
         self,
         targets: Sequence[NodeRow],
@@ -72,50 +70,34 @@ class OpFlow:
         send: Callable[[Prepared, float | None, str], None],
         *,
         deadline: str | None = None,
+        max_deadline_ms: int = DEADLINE_MAX_MS,
         asks_reason: bool = False,
         alternatives: Sequence[Command] = (),
+        offline: Sequence[str] = (),
     ) -> None:
-        """Prepares an operation on hosts and opens its confirmation, or says why the operation can't start."""
-        from tui.console.ops.preview import LivePreview
+        """Prepares an operation and opens its confirmation, or says why the operation can't start or isn't permitted.
 
+        `offline` names the marked hosts that the operation skips. `Confirm` describes the other arguments.
+        """
+        from tui.console.dialogs.confirm import Confirm
+        from tui.console.ops.preview import LivePreview
+        from tui.ops.prepare import HostChoice
+
+        locator = self.view.locator
+        host_filter = locator if locator.view in HOST_VIEWS else None
         try:
-            preview = LivePreview(self.ctx, make_operation)
+            preview = LivePreview(self.ctx, make_operation, HostChoice(host_filter, offline))
         except QuarterdeckError as error:
             self.ctx.show_status(str(error), "error")
             return
         self.dispatcher.spawn(preview.read_details())
-        self.confirm(
-            targets,
-            preview.forecast,
-            lambda deadline_ms, reason: send(preview.prepared, deadline_ms, reason),
-            deadline=deadline,
-            max_deadline_ms=DEADLINE_MAX_MS,
-            asks_reason=asks_reason,
-            alternatives=alternatives,
-            is_complete=lambda: preview.is_complete,
-        )
-
-    def confirm(
-        self,
-        targets: Sequence[NodeRow],
-        make_forecast: Callable[[], Forecast],
-        send: Callable[[float | None, str], None],
-        *,
-        deadline: str | None = None,
-        max_deadline_ms: int = YEAR_MS,
-        asks_reason: bool = False,
-        alternatives: Sequence[Command] = (),
-        is_complete: Callable[[], bool] = lambda: True,
-    ) -> None:
-        """Opens the confirmation if the operation is permitted. `Confirm` describes the arguments."""
-        from tui.console.dialogs.confirm import Confirm
 
         def send_and_unmark(deadline_ms: float | None, reason: str) -> None:
             self.view.clear_marks()
-            send(deadline_ms, reason)
+            send(preview.prepared, deadline_ms, reason)
 
         dialog = Confirm(
-            lambda: self._with_meshes(make_forecast(), targets),
+            lambda: self._with_meshes(preview.forecast(), targets),
             send_and_unmark,
             self.ctx.options.signer,
             self.view.hidden_marks(),
@@ -123,7 +105,7 @@ class OpFlow:
             max_deadline_ms,
             asks_reason,
             alternatives,
-            is_complete,
+            lambda: preview.is_complete,
         )
         self.when_permitted(targets, lambda: self.overlays.open(dialog))
 

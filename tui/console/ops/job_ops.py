@@ -9,12 +9,10 @@ from agent.views.node_row import NodeRow
 from discovery.wording import some_names
 from tui.console.messages import OpenView
 from tui.console.ops.flow import OpFlow
-from tui.console.ops.job_control_forecast import forecast_job_control
 from tui.console.screens.tables import selected_rows
-from tui.model.blast import Forecast
 from tui.model.job_plan import Rolling, job_fields
 from tui.ops.job_client import change_fields
-from tui.ops.prepare import JobOperation, Prepared
+from tui.ops.prepare import JobControlOperation, JobOperation, Prepared
 
 JOB_DEFAULTS: dict[str, tuple[Mapping[str, object], Rolling]] = {
     "patch": ({"patch": {"security": False}}, Rolling(drain=True, reboot="needed")),
@@ -61,12 +59,9 @@ def confirm_job_control(flow: OpFlow) -> None:
         flow.ctx.show_status("no unfinished job is selected", "error")
         return
 
-    def make_forecast() -> Forecast:
-        age_ms = flow.age_ms(job.received for job in jobs)
-        return forecast_job_control(flow.verb, jobs, age_ms, flow.ctx.mesh_option)
-
-    def send(_deadline_ms: float | None, _reason: str) -> None:
+    def send(_prepared: Prepared, _deadline_ms: float | None, _reason: str) -> None:
         for job in jobs:
             flow.dispatcher.send_to_mesh(flow.verb, job.mesh, job.command, change_fields(flow.verb, job.data))
 
-    flow.confirm(flow.receivers(job.mesh for job in jobs), make_forecast, send)
+    operation = JobControlOperation(flow.verb, jobs)
+    flow.confirm_operation(flow.receivers(job.mesh for job in jobs), lambda: operation, send)

@@ -12,7 +12,7 @@ from discovery.error_log import log_error
 from tui.console.dialogs.checklists import Pick
 from tui.console.messages import ClearStatus
 from tui.console.ops.flow import OpFlow
-from tui.model.replica_sections import chain_text, held_chains
+from tui.model.replica_sections import held_chains
 from tui.ops.prepare import NodeOperation, Prepared
 
 logger = logging.getLogger(__name__)
@@ -39,8 +39,8 @@ class NodeOp:
         self._flow = flow
         self._verb = VERBS[flow.verb]
         self._targets = targets
-        self._dropped_chains: dict[str, str] = {}
-        """Chain → display name, for `drop_replicas`."""
+        self._offline = [row.name for row in flow.view.chosen_nodes() if row.away]
+        self._dropped_chains: list[str] = []
 
     def start(self) -> None:
         if self._flow.verb != "drop_replicas":
@@ -55,7 +55,7 @@ class NodeOp:
             self._flow.dispatcher.spawn(self._pick_chains(self._targets[0]))
 
     def _confirm(self) -> None:
-        fields = {"chains": list(self._dropped_chains.values())}
+        fields = {"chains": self._dropped_chains}
         operation = NodeOperation(self._flow.verb, [row.id for row in self._targets], fields)
         self._flow.confirm_operation(
             self._targets,
@@ -63,12 +63,13 @@ class NodeOp:
             self._send,
             deadline=self._verb.deadline,
             asks_reason=self._verb.explained,
+            offline=self._offline,
         )
 
     def _send(self, _prepared: Prepared, deadline_ms: float | None, reason: str) -> None:
         args: dict[str, object] = {}
         if self._dropped_chains:
-            args["chains"] = list(self._dropped_chains)
+            args["chains"] = self._dropped_chains
         if deadline_ms is not None:
             args["deadline_ms"] = int(deadline_ms)
         if reason:
@@ -98,7 +99,7 @@ class NodeOp:
             return
 
         def confirm_drop(chains: list[str]) -> None:
-            self._dropped_chains = {chain: chain_text(chain, dict(held)) for chain in chains}
+            self._dropped_chains = chains
             self._confirm()
 
         if not held:

@@ -11,7 +11,7 @@ from discovery.errors import QuarterdeckError
 from tui.console.context import ConsoleContext
 from tui.console.ops.dispatcher import node_of_mesh
 from tui.model.blast import Forecast
-from tui.ops.prepare import Details, FleetView, Operation, prepare, read_details
+from tui.ops.prepare import Details, FleetView, HostChoice, Operation, prepare, read_details
 
 logger = logging.getLogger(__name__)
 
@@ -19,14 +19,17 @@ logger = logging.getLogger(__name__)
 class LivePreview:
     """Prepares an operation again from the console's newest data. Raises a QuarterdeckError if it can't start at all."""
 
-    def __init__(self, ctx: ConsoleContext, make_operation: Callable[[], Operation]) -> None:
+    def __init__(
+        self, ctx: ConsoleContext, make_operation: Callable[[], Operation], choice: HostChoice
+    ) -> None:
+        self._choice = choice
         self._ctx = ctx
         self._make_operation = make_operation
         self._details = Details()
         operation = make_operation()
         self.is_complete = not operation.has_remote_warnings
         """False while a response from the hosts may still add a warning."""
-        self.prepared = prepare(operation, self._view(operation), self._details)
+        self.prepared = prepare(operation, self._view(operation), self._details, choice)
         """The last result that was shown."""
 
     async def read_details(self) -> None:
@@ -44,11 +47,10 @@ class LivePreview:
     def forecast(self) -> Forecast:
         operation = self._make_operation()
         try:
-            self.prepared = prepare(operation, self._view(operation), self._details)
+            self.prepared = prepare(operation, self._view(operation), self._details, self._choice)
         except QuarterdeckError as error:
             logger.debug("the operation has become impossible while its confirmation is open")
-            last = self.prepared.forecast
-            return replace(last, warnings=(str(error), *last.warnings))
+            return replace(self.prepared.forecast, refusal=str(error))
         return self.prepared.forecast
 
     def _view(self, operation: Operation) -> FleetView:
@@ -56,4 +58,11 @@ class LivePreview:
         first_target = next((fleet.rows[each] for each in operation.node_ids if each in fleet.rows), None)
         receiver_id = node_of_mesh(self._ctx, first_target.mesh) if first_target else None
         meshes = list(fleet.directory.rows.values())
-        return FleetView(fleet.rows, meshes, self._ctx.now(), receiver_id or "", fleet.my_id)
+        return FleetView(
+            fleet.rows,
+            meshes,
+            self._ctx.now(),
+            receiver_id or "",
+            fleet.my_id,
+            has_several_meshes=len(fleet.meshes()) > 1,
+        )

@@ -23,7 +23,7 @@ def confirm_service_op(flow: OpFlow) -> None:
     def make_operation() -> ServiceOperation:
         latest = [newest_report(row) for stage in stages for row in stage]
         targets = [ServiceTarget(row.node_id, row.node, row.op_name, row.data) for row in latest]
-        return ServiceOperation(flow.verb, targets, flow.age_ms(row.received for row in latest))
+        return ServiceOperation(flow.verb, targets, [row.received for row in latest])
 
     def send(_prepared: Prepared, _deadline_ms: float | None, _reason: str) -> None:
         flow.dispatcher.send_stages(flow.verb, stages)

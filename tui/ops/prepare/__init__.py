@@ -6,38 +6,59 @@ rows don't show. `prepare` is pure, so that an open dialog can repeat it wheneve
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from tui.ops.prepare.alerts import prepare_alert_operation, prepare_silence
 from tui.ops.prepare.details import read_details
 from tui.ops.prepare.forecasts import prepare_command, prepare_node_operation, prepare_service_operation
+from tui.ops.prepare.job_control import prepare_job_control
 from tui.ops.prepare.jobs import prepare_job
+from tui.ops.prepare.left_out import describe_left_out
 from tui.ops.prepare.operations import (
+    AlertOperation,
     CommandOperation,
     Details,
     FleetView,
+    HostChoice,
+    JobControlOperation,
     JobOperation,
+    MeshOperation,
     NodeOperation,
     Operation,
     Prepared,
     ServiceOperation,
     ServiceTarget,
+    SilenceOperation,
 )
 
 __all__ = [
+    "AlertOperation",
     "CommandOperation",
     "Details",
     "FleetView",
+    "HostChoice",
+    "JobControlOperation",
     "JobOperation",
+    "MeshOperation",
     "NodeOperation",
     "Operation",
     "Prepared",
     "ServiceOperation",
     "ServiceTarget",
+    "SilenceOperation",
     "prepare",
     "read_details",
 ]
 
 
-def prepare(operation: Operation, view: FleetView, details: Details) -> Prepared:
+def prepare(operation: Operation, view: FleetView, details: Details, choice: HostChoice) -> Prepared:
     """Returns what an operation would do. Raises a QuarterdeckError for a job that can't start."""
+    prepared = _prepare_effects(operation, view, details)
+    left_out = describe_left_out(choice, operation.node_ids, view)
+    return replace(prepared, forecast=replace(prepared.forecast, left_out=left_out))
+
+
+def _prepare_effects(operation: Operation, view: FleetView, details: Details) -> Prepared:
     match operation:
         case NodeOperation():
             return prepare_node_operation(operation, view, details)
@@ -46,4 +67,10 @@ def prepare(operation: Operation, view: FleetView, details: Details) -> Prepared
         case CommandOperation():
             return prepare_command(operation, view)
         case ServiceOperation():
-            return prepare_service_operation(operation, details)
+            return prepare_service_operation(operation, view, details)
+        case JobControlOperation():
+            return prepare_job_control(operation, view)
+        case AlertOperation():
+            return prepare_alert_operation(operation, view)
+        case SilenceOperation():
+            return prepare_silence(operation)

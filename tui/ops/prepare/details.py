@@ -19,6 +19,7 @@ from agent.views.daemons import Daemons
 from agent.views.node_row import NodeRow
 from discovery.errors import QuarterdeckError, Refused
 from tui.model.reboot_warnings import reboot_warnings
+from tui.model.replica_sections import held_chains
 from tui.model.service_ref import is_daemon
 from tui.ops.prepare.operations import (
     Details,
@@ -64,6 +65,8 @@ class _DetailReader:
             case NodeOperation():
                 if VERBS[operation.verb].stops_daemons:
                     requests += self._daemon_requests(targets)
+                if operation.verb == "drop_replicas":
+                    requests += [self._try(partial(self._read_held_copies, node)) for node in targets]
                 if operation.verb == "kill":
                     for node in {row.mesh: row for row in targets}.values():
                         subject = f"whether other nodes of {node.mesh} have copies of its files"
@@ -105,6 +108,10 @@ class _DetailReader:
             daemons = Daemons()
             daemons.add_page(node.id, page.get("daemons"), self._now)
             self.details.daemons.update(daemons.running_names(self._now))
+
+    async def _read_held_copies(self, node: NodeRow) -> None:
+        page = await self._client_of(node.id).node(node.id)
+        self.details.held_copies.update(held_chains(page, node))
 
     async def _read_chains(self, node: NodeRow) -> None:
         listing = await self._client_of(node.id).fetch(CHAINS, Query(mesh=node.mesh))

@@ -11,6 +11,7 @@ from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
 from discovery.wording import some_names
 from tui.model.blast import Forecast, data_age_ms, forecast
+from tui.model.replica_sections import chain_text
 from tui.model.rolling_state import rolling_text
 from tui.model.service_ref import forecast_services, service_effect
 from tui.ops.prepare.operations import (
@@ -38,7 +39,7 @@ def prepare_node_operation(operation: NodeOperation, view: FleetView, details: D
         now=view.now,
         meshes=view.meshes,
         daemons=details.daemons,
-        chains=operation.fields.get("chains", ()),
+        chains=[chain_text(chain, details.held_copies) for chain in operation.fields.get("chains", ())],
         holdings=details.chains,
     )
     names = {row.id: row.name for row in view.find_rows(operation.node_ids)}
@@ -88,7 +89,7 @@ def hosts_title(beginning: str, names: Sequence[str]) -> str:
     return f"{beginning} {some_names(names, 2)}"
 
 
-def prepare_service_operation(operation: ServiceOperation, details: Details) -> Prepared:
+def prepare_service_operation(operation: ServiceOperation, view: FleetView, details: Details) -> Prepared:
     effects = []
     for service in operation.services:
         row = service.row
@@ -97,4 +98,4 @@ def prepare_service_operation(operation: ServiceOperation, details: Details) -> 
             row = {**row, "dependents": dependents}
         effect = f"not known: {service.error}" if service.error else service_effect(operation.verb, row)
         effects.append((f"{service.node}/{service.name}", effect))
-    return Prepared(forecast_services(operation.verb, effects, operation.data_age_ms))
+    return Prepared(forecast_services(operation.verb, effects, view.age_ms(operation.received)))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
+from agent.views.alerts import AlertRow
 from agent.views.chains import ChainRow
+from agent.views.jobs import JobRow
+from agent.views.locator import Locator
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
 from tui.model.blast import Forecast
@@ -80,7 +83,8 @@ class ServiceOperation:
 
     verb: str
     services: Sequence[ServiceTarget]
-    data_age_ms: float = 0.0
+    received: Sequence[float] = ()
+    """The times at which the rows of the services arrived."""
     has_remote_warnings = False
 
     @property
@@ -88,7 +92,53 @@ class ServiceOperation:
         return list(dict.fromkeys(service.node_id for service in self.services))
 
 
-Operation = NodeOperation | JobOperation | CommandOperation | ServiceOperation
+class _MeshWide:
+    """An operation that changes the state of a mesh, and no host."""
+
+    node_ids: Sequence[str] = ()
+    has_remote_warnings = False
+
+
+@dataclass(frozen=True)
+class JobControlOperation(_MeshWide):
+    """A `job_pause`, `job_resume` or `job_cancel`."""
+
+    verb: str
+    jobs: Sequence[JobRow]
+    retry: bool = False
+
+
+@dataclass(frozen=True)
+class AlertOperation(_MeshWide):
+    """An `ack` or a `silence` of single alerts."""
+
+    verb: str
+    alerts: Sequence[AlertRow]
+    ends_silence: bool = False
+
+
+@dataclass(frozen=True)
+class SilenceOperation(_MeshWide):
+    """A silence of all current and future alerts about its subjects."""
+
+    kind: Literal["host", "check", "filter"]
+    subjects: Sequence[str]
+    ends_silence: bool = False
+    verb = "silence"
+
+
+MeshOperation = JobControlOperation | AlertOperation | SilenceOperation
+Operation = NodeOperation | JobOperation | CommandOperation | ServiceOperation | MeshOperation
+
+
+@dataclass(frozen=True)
+class HostChoice:
+    """How the user selected an operation's hosts."""
+
+    host_filter: Locator | None = None
+    """None if the user named each host."""
+    offline: Sequence[str] = ()
+    """Names of the selected hosts that are no targets, because they are offline."""
 
 
 @dataclass(frozen=True)
@@ -102,6 +152,15 @@ class FleetView:
     """The node to which the operation is sent first."""
     console_id: str = ""
     """The node that an open console is connected to."""
+    has_several_meshes: bool = False
+
+    def mesh_option(self, mesh: str) -> str:
+        """Returns ` --mesh NAME` if a suggested command needs that option."""
+        return f" --mesh {mesh}" if self.has_several_meshes else ""
+
+    def age_ms(self, received: Iterable[float]) -> float:
+        """Returns the age of the oldest of these arrival times."""
+        return (self.now - min(received, default=self.now)) * 1000
 
     def find_rows(self, node_ids: Sequence[str]) -> list[NodeRow]:
         """Returns the rows of the known nodes among these."""
@@ -115,6 +174,8 @@ class Details:
     daemons: dict[str, Sequence[str]] = field(default_factory=dict)
     """Names of the running daemons, by node id."""
     chains: list[ChainRow] = field(default_factory=list)
+    held_copies: dict[str, str] = field(default_factory=dict)
+    """For `drop_replicas`: a description of each chain that the node holds."""
     dependents: dict[tuple[str, str], list[str]] = field(default_factory=dict)
     """Containers that depend on the container that a daemon adopts, by node id and daemon."""
     host_warnings: dict[str, list[str]] = field(default_factory=dict)

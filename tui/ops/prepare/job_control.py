@@ -1,0 +1,46 @@
+"""Prepares pausing, resuming or cancelling jobs. Pure."""
+
+from __future__ import annotations
+
+from agent.core.ops.message import VERBS
+from agent.core.safe_text import clean
+from agent.views.jobs import JobRow
+from discovery.wording import counted
+from tui.model.blast import Forecast
+from tui.model.job_plan import left_by_cancel
+from tui.ops.prepare.operations import FleetView, JobControlOperation, Prepared
+
+
+def prepare_job_control(operation: JobControlOperation, view: FleetView) -> Prepared:
+    jobs = operation.jobs
+    lines = [
+        (f"{job.command}, {job.progress} done", _effect(operation, job, view.mesh_option(job.mesh)))
+        for job in jobs
+    ]
+    return Prepared(
+        Forecast(
+            title=VERBS[operation.verb].title.format(n=counted(len(jobs), "job")),
+            lines=tuple(lines),
+            warnings=(),
+            danger=False,
+            changes_hosts=False,
+            data_age_ms=view.age_ms(job.received for job in jobs),
+            count=len(jobs),
+        )
+    )
+
+
+def _effect(operation: JobControlOperation, job: JobRow, mesh_option: str) -> str:
+    if operation.verb == "job_resume":
+        failed = ", ".join(clean(host.get("node")) for host in job.hosts if host.get("failed"))
+        if not failed:
+            return "continues"
+        if operation.retry:
+            return f"continues, starting with {failed}"
+        return f"continues without {failed}; to try again: `qd jobs resume {job.id} --retry{mesh_option}`"
+    effects = ["no more hosts are started"]
+    if operation.verb == "job_cancel":
+        effects += map(clean, left_by_cancel(job.fields, mesh_option))
+    if job.at_work:
+        effects.append(f"{job.at_work} and finishes")
+    return "; ".join(effects)

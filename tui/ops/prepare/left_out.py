@@ -1,0 +1,49 @@
+"""Names the hosts that a user might expect among the targets of an operation. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from agent.spec.selector import ALL_HOSTS
+from agent.views.locator import Locator
+from agent.views.registry import VIEWS
+from discovery.wording import some_names
+from tui.ops.prepare.operations import FleetView, HostChoice
+
+NAMED_MAX = 20
+
+
+def describe_left_out(choice: HostChoice, target_ids: Sequence[str], view: FleetView) -> tuple[str, ...]:
+    """Returns one sentence for each reason why hosts are left out."""
+    sentences = [describe_offline(choice.offline)]
+    if choice.host_filter is not None:
+        sentences.append(_describe_other_kinds(choice.host_filter, target_ids, view))
+    return tuple(filter(None, sentences))
+
+
+def describe_offline(names: Iterable[str]) -> str:
+    """Returns a sentence about skipped offline hosts, or an empty string if there are none."""
+    listed = some_names(sorted(names), NAMED_MAX)
+    return f"the selection skips offline hosts: {listed}" if listed else ""
+
+
+def _describe_other_kinds(locator: Locator, target_ids: Sequence[str], view: FleetView) -> str:
+    """Names the hosts that only a condition on `kind` excludes, such as the gateways for `kind:compute`."""
+    other_terms = tuple(term for term in locator.terms if term.column != "kind" or term.kind == "tag")
+    if other_terms == locator.terms:
+        return ""
+    targets = set(target_ids)
+    meshes = {row.mesh for row in view.find_rows(target_ids)}
+    other_hosts = [
+        row.data for row in view.rows.values() if row.is_host and row.mesh in meshes and row.id not in targets
+    ]
+    fleet = VIEWS["fleet"]
+    matching_ids = {row.id for row in fleet.select_rows(other_hosts, locator)}
+    of_any_kind = fleet.select_rows(other_hosts, replace(locator, terms=other_terms))
+    names = sorted(f"{row.name} ({row.kind})" for row in of_any_kind if row.id not in matching_ids)
+    if not names:
+        return ""
+    return (
+        f"hosts of other kinds are left out: {some_names(names, NAMED_MAX)}; `{ALL_HOSTS}` selects every host"
+    )
