@@ -14,6 +14,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         call = getattr(item, "callspec", None)
         if item.path.parent != HERE or call is None:
             continue
-        is_slow_seed = any(mark.name == "slow" for mark in call.marks)
+        # With several parameters, the mark may be another parameter's, and would bring all seeds into `make test-all`.
+        is_slow_seed = len(call.params) == 1 and any(mark.name == "slow" for mark in call.marks)
         if call.params.get("seed", 0) > 0 and not is_slow_seed:
             item.add_marker(pytest.mark.soak)
