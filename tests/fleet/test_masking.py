@@ -266,7 +266,7 @@ UNMASKED_MODULES = {
 """Modules that run a program and don't mask, each with the reason."""
 RUNS_PROGRAM = re.compile(
     r"\b(run_program|run_quietly|run_to_end|start_program|open_output|last_output"
-    r"|subprocess\.(run|Popen|check_output)|create_subprocess_\w+)[(,]"
+    r"|subprocess\.(run|Popen|check_output)|os\.execvpe|create_subprocess_\w+)[(,]"
 )
 
 
