@@ -24,6 +24,7 @@ from tui.client.all_nodes import all_nodes
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
     from agent.core.api.audit import AuditRecord
@@ -152,7 +153,7 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
         if chosen and must_confirm(scope.more["yes"], scope.json):
             for line in _lines(chosen):
                 say(line)
-            if not click.confirm("keep these changes?", err=True):
+            if not ask_yes("keep these changes?"):
                 raise Fail(
                     FAILED,
                     "confirm: nothing was confirmed; the changes will be rolled back at their deadline",

@@ -18,6 +18,7 @@ from tui.deploy.host_task import gather_successful, host_tasks
 from tui.deploy.node_settings import KIND, choose_settings
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say, suggest_mesh
+from tui.prompts import ask_yes
 
 
 @click.command(cls=QdCommand)
@@ -175,7 +176,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
             if asks or (host.is_new and (host.sudo_obstacle or host.other_nodes() or plan.former)):
                 host.task.report(plan.plan_text())
         if asks:
-            if not click.confirm("continue?", err=True):
+            if not ask_yes("continue?"):
                 raise Fail(FAILED, "deploy: not confirmed; nothing was changed")
             console_keys.ask()
         running = await install(scope, plans, membership) if plans else []

@@ -37,6 +37,7 @@ from tui.ops.apply_spec import (
 from tui.ops.op_result import TAKEN
 from tui.ops.scope import Scope, say
 from tui.ops.spec_files import TEMPLATE, configured_editor, drafts_folder, editor, save_copy
+from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -186,7 +187,7 @@ def _edit_until_valid(
             if not is_interactive or scope.json or scope.more["yes"]:
                 raise
             say(str(error).removeprefix(f"{path}: "))
-            if not click.confirm("edit again?", default=True, err=True):
+            if not ask_yes("edit again?", default=True):
                 raise
         else:
             return Proposal(path, text, spec, command="edit", base=current.op_id, is_edit=True)

@@ -10,6 +10,7 @@ import click
 
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_text
 
 if TYPE_CHECKING:
     from agent.process.home import Home
@@ -45,7 +46,7 @@ def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
     say("  j  join a mesh, with the token that `qd invite` prints on one of its hosts")
     say("  d  try the demo: a fleet on this machine that stops when you quit")
     say("  q  quit")
-    choice = click.prompt("your choice", type=click.Choice(["m", "j", "d", "q"]), default="d", err=True)
+    choice = ask_text("your choice", choices=["m", "j", "d", "q"], default="d")
     if choice == "q":
         return 0
     if choice == "d":
@@ -56,9 +57,9 @@ def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
     if choice == "j":
         from tui.cli.admission import join_with
 
-        join_with(scope, click.prompt("token", err=True))
+        join_with(scope, ask_text("token"))
     else:
         from agent.mesh.admission.bootstrap import create_mesh
 
-        create_mesh(home, click.prompt("name of the new mesh", default="home", err=True))
+        create_mesh(home, ask_text("name of the new mesh", default="home"))
     return open_console(scope)

@@ -13,6 +13,7 @@ from tui.cli.common import document, must_confirm, out, run, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
     from agent.mesh.admission.bootstrap import BootstrapPlan
@@ -125,9 +126,7 @@ async def _spawn(scope: Scope) -> None:
     except Hanging as error:
         hanging = error.entry
         question = f"{hanging.name} is unresponsive: terminate process {hanging.pid} and restart it?"
-        if must_confirm(yes=False, as_json=scope.json) and not click.confirm(
-            question, default=True, err=True
-        ):
+        if must_confirm(yes=False, as_json=scope.json) and not ask_yes(question, default=True):
             raise Fail(
                 FAILED, f"{hanging.name}: not confirmed; its process {hanging.pid} is still unresponsive"
             ) from error

@@ -16,6 +16,7 @@ from tui.cli.help_layout import QdGroup
 from tui.cli.time_options import time_option
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
     from tui.client.incident_file import SignedIncident
@@ -68,7 +69,7 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
         found = await IncidentCollector(client, scope.mesh, from_ms).collect()
     for line in summary(found):
         say(line)
-    if must_confirm(scope.more["yes"], scope.json) and not click.confirm(f"write {path}?", err=True):
+    if must_confirm(scope.more["yes"], scope.json) and not ask_yes(f"write {path}?"):
         raise Fail(FAILED, "incident: not confirmed; nothing was written")
     data = await pack(found, signer)
     try:

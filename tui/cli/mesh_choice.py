@@ -6,11 +6,10 @@ import logging
 import sys
 from dataclasses import replace
 
-import click
-
 from discovery.wording import some_names
 from tui.cli.common import is_terminal
 from tui.ops.scope import Scope, say, suggest_mesh
+from tui.prompts import ask_text
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +35,7 @@ def choose_mesh(scope: Scope) -> Scope:
         return scope
     is_interactive = is_terminal(sys.stdin) and is_terminal(sys.stderr)
     if is_interactive and not scope.json and not scope.more.get("yes"):
-        mesh = click.prompt("which mesh", type=click.Choice(meshes), err=True)
+        mesh = ask_text("which mesh", choices=meshes)
     else:
         mesh = meshes[0]
         say(f"using mesh {mesh}; for {some_names(meshes[1:])} add --mesh")

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-import click
-
 from tui.cli.common import document, out
 from tui.cli.send_op import Missed, asks, require_yes
 from tui.exit_codes import FAILED, OK, Fail
 from tui.ops.op_result import blank_result
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_text
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator
@@ -128,7 +127,7 @@ async def confirm(
     if not forecast.must_type_count:
         return require_yes(command or verb, question)
     asked = f"type {forecast.count} to confirm, anything else to cancel"
-    if click.prompt(asked, default="", show_default=False, err=True).strip() != str(forecast.count):
+    if ask_text(asked, default="").strip() != str(forecast.count):
         raise Fail(FAILED, f"{command or verb}: not confirmed; nothing was sent")
 
 

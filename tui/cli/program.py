@@ -15,6 +15,7 @@ import click
 from agent.process.log_setup import discard_logs_by_default, enable_verbose_log
 from discovery.errors import QuarterdeckError
 from tui.exit_codes import FAILED, USAGE, Fail, error_line, status_of, text_of
+from tui.prompts import ask_yes
 
 logger = logging.getLogger(__name__)
 
@@ -466,7 +467,7 @@ def _restart_hanging(why: QuarterdeckError) -> bool:
     if not isinstance(why, Hanging) or not on_terminal():
         return False
     try:
-        if not click.confirm("terminate the process and restart it?", err=True):
+        if not ask_yes("terminate the process and restart it?"):
             return False
         run(restart_hanging(why.home, why.entry))
     except (click.Abort, KeyboardInterrupt):

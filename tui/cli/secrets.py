@@ -21,6 +21,7 @@ from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_text
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -97,7 +98,7 @@ def check_name(command: str, name: str) -> None:
 def read_value(what: str, noun: str) -> bytes:
     """Returns standard input without one line end at its end. A terminal doesn't show what is typed."""
     if is_terminal(sys.stdin):
-        typed = click.prompt(noun, "", hide_input=True, show_default=False, err=True)
+        typed = ask_text(noun, default="", hide_input=True)
         return checked_value(what, noun, str(typed).encode("utf-8", "surrogateescape"))
     data = sys.stdin.buffer.read(VALUE_MAX_BYTES + 3) if sys.stdin is not None else b""
     return checked_value(what, noun, re.sub(rb"\r?\n\Z", b"", data))

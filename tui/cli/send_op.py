@@ -15,6 +15,7 @@ from tui.cli.common import document, must_confirm, out
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
 from tui.ops.op_result import RESULT_KEYS, OpResult, exit_status, failure_line
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
     from tui.keys.signers import Fields
@@ -46,7 +47,7 @@ def require_yes(command: str, question: str, *lines: str) -> None:
     """Prints the lines and asks. Raises unless the answer is yes."""
     for line in filter(None, lines):
         say(line)
-    if not click.confirm(question, err=True):
+    if not ask_yes(question):
         raise Fail(FAILED, f"{command}: not confirmed; nothing was sent")
 
 

@@ -9,8 +9,6 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TypedDict
 
-import click
-
 from agent.core.api.nodes import NodeInfo
 from agent.core.formatting import date
 from agent.core.lists.contacts import CONTACTS
@@ -41,6 +39,7 @@ from tui.ops.lock_out import LockOutSession, new_key_file
 from tui.ops.revocation import access_in_other_meshes, find_key, key_label
 from tui.ops.scope import Scope, for_operator, say, suggest_mesh
 from tui.ops.theft_plan import MeshView, Theft, TheftPlan, keys_stored_on, plan_theft
+from tui.prompts import ask_text
 
 logger = logging.getLogger(__name__)
 
@@ -128,7 +127,7 @@ def _ask_for_keys(host: str, guessed: Collection[str], keys: Sequence[ListedOper
     for label in dict.fromkeys(key_label(key) for key in keys if not key.revoked):
         say(f"  {label}")
     question = f"which of them were stored on {host}? Enter fingerprints, or `none`"
-    answer = click.prompt(question, default=" ".join(sorted(guessed)) or "none", err=True)
+    answer = ask_text(question, default=" ".join(sorted(guessed)) or "none")
     return {find_key(keys, text, "forget").fingerprint for text in answer.split() if text != "none"}
 
 

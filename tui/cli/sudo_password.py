@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import getpass
 import os
-import signal
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -18,6 +17,7 @@ from discovery.wording import some_names
 from tui.cli.common import STDIN, is_terminal, read_input
 from tui.exit_codes import NOT_AUTHORISED, USAGE, Fail
 from tui.ops.scope import say
+from tui.prompts import interruptible
 
 if TYPE_CHECKING:
     from tui.deploy.connected_host import ConnectedHost
@@ -102,15 +102,13 @@ def _login(host: ConnectedHost) -> str:
 
 def _ask(question: str) -> bytes:
     """Returns what was typed, without showing it."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # the event loop's would wait for Enter
     try:
         # unlike click.prompt, getpass stops the echo before it asks
-        return os.fsencode(getpass.getpass(f"{clean(question)}: ", stream=sys.stderr))
-    except (KeyboardInterrupt, EOFError):
+        with interruptible():
+            return os.fsencode(getpass.getpass(f"{clean(question)}: ", stream=sys.stderr))
+    except EOFError:
         say("")
         raise click.Abort from None
     except UnicodeError:
         say("the input is not valid in this terminal's encoding; use --sudo-password-file")
         return b""
-    finally:
-        signal.signal(signal.SIGINT, before)

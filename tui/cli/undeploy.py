@@ -16,6 +16,7 @@ from tui.cli.targets import require_names
 from tui.deploy.host_task import HostTask, host_tasks
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
     from tui.deploy.inspected_host import InspectedHost
@@ -82,7 +83,7 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
         if scope.more["dry_run"]:
             return print_results(scope, tasks)
         if there and must_confirm(scope.more["yes"], scope.json):
-            if not click.confirm("continue?", err=True):
+            if not ask_yes("continue?"):
                 raise Fail(FAILED, "undeploy: not confirmed; nothing was changed")
         elif lost and not scope.more["yes"]:
             raise Fail(

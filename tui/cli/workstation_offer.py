@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 from typing import NamedTuple
 
-import click
-
 from agent.core.lists.chains import CHAINS
 from agent.process.home import Home, RunEntry
 from agent.views.chains import ChainRow
@@ -16,6 +14,7 @@ from tui.client.connect import attach_entry
 from tui.client.nearby_agents import hosts_of
 from tui.client.workstations import Workstations
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_yes
 
 
 class NeedlessNode(NamedTuple):
@@ -59,7 +58,7 @@ async def offer_to_end(scope: Scope, mesh: str, asks: bool) -> None:
     for node in await needless_nodes(scope.home, mesh):
         name = node.entry.name
         say(f"{name}: {node.advice}")
-        if not asks or node.only_copies or not click.confirm(f"stop {name} now?", err=True):
+        if not asks or node.only_copies or not ask_yes(f"stop {name} now?"):
             continue
         async with await attach_entry(scope.home, node.entry) as client:
             result = await OpSender(client, await scope.signer()).act("kill", client.id)

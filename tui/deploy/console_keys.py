@@ -9,13 +9,12 @@ import asyncio
 import shlex
 from collections.abc import Sequence
 
-import click
-
 from tui.deploy.login_key import LoginKey, shown
 from tui.deploy.membership import MeshMembership
 from tui.deploy.operator_commands import operators_command
 from tui.deploy.ssh_login import Ssh
 from tui.ops.scope import Scope, say
+from tui.prompts import ask_yes
 
 ROLE = "operate"
 
@@ -54,7 +53,7 @@ class ConsoleKeys:
             names = " and ".join(key.label for key in self._keys.values())
             noun = "key" if len(self._keys) == 1 else "keys"
             question = f"let your ssh {noun} {names} use the console over ssh, with the role {ROLE}?"
-            self._confirmed = click.confirm(question, default=True, err=True)
+            self._confirmed = ask_yes(question, default=True)
 
     async def grant(self, place: str, new_hosts: bool) -> None:
         """Grants console access to the collected keys if the user agreed. If there was no prompt, prints the command.

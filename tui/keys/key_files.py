@@ -145,6 +145,8 @@ def _read(path: Path) -> bytes:
 def _ask_passphrase(path: Path, why: Exception) -> str:
     import getpass
 
+    from tui.prompts import interruptible
+
     try:
         terminal = sys.stdin is not None and sys.stdin.isatty()
     except ValueError:
@@ -153,4 +155,5 @@ def _ask_passphrase(path: Path, why: Exception) -> str:
         raise LocalError(
             f"operator key {path}: has a passphrase, and there is no terminal to ask for it; add the key to an ssh-agent"
         ) from why
-    return getpass.getpass(f"passphrase of {path}: ", stream=sys.stderr)
+    with interruptible():
+        return getpass.getpass(f"passphrase of {path}: ", stream=sys.stderr)
