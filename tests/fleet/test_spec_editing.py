@@ -141,6 +141,8 @@ def test_console_forms_change_only_the_chosen_mesh(fleet: Fleet, spec_file: str)
             clients=[scope.attach_across], size=(130, 40), find_signer=scope.signer, home=scope.home
         ) as here:
             await here.shows("b1")
+            # Mesh alpha lists b1 too, but can't read beta's spec.
+            await here.until(lambda: here.app.ctx.session.client.connections.get("beta"), "a login to beta")
             await here.press(":", "=checks @beta", "enter", "a", "=shop", "tab", f"={URL}", "enter")
             await here.shows("Add check shop to mesh beta?")
             await asyncio.to_thread(succeeds, fleet, "checks", "add", "blog", URL, "--mesh", "beta")

@@ -168,6 +168,7 @@ def answers(opened: OpenedHome, tmp_path_factory: pytest.TempPathFactory) -> dic
             "specs diff": ("specs", "diff", spec_id),
             "append": ("append", "diary", str(folder / "motd")),
             "history": ("history", "n1"),
+            "history of a service": ("history", "n1/web"),
             "services": ("services",),
             "top": ("top",),
             "status": ("status",),

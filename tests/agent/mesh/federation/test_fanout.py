@@ -140,6 +140,7 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
             past_loads=cast(Any, None),
             chains=cast(Any, SimpleNamespace(failures_of_dead=list)),
             host_failures=cast(Any, SimpleNamespace(unread=list, rows=lambda brief, recovered: no_rows())),
+            last_copies=cast(Any, None),
             changes=no_rows,
         )
         lists.serve(FAILURES, everybody.own_failures, everybody.failures)
