@@ -17,6 +17,7 @@ from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
+from agent.spec.selector import ALL_HOSTS
 from discovery.errors import Refused
 from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
@@ -28,7 +29,7 @@ from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
 from tui.cli.preview import confirm_mesh_operation
 from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import reason_field, report, send_op
-from tui.cli.targets import matches_elsewhere
+from tui.cli.targets import EVERY_HOST, matches_elsewhere, means_all_hosts
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.scope import Scope, say
@@ -323,6 +324,9 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
         raise Fail(USAGE, f"silence: --for {lasting}: {error}") from error
     async with scope.resolver() as resolver:
         client = await resolver.first()
+        if text == ALL_HOSTS and await means_all_hosts(resolver, "silence", scope.mesh, acts=True):
+            text = f"fleet {EVERY_HOST}"
+            locator = parse_locator(text)
         named_mesh = scope.mesh or (locator.mesh if locator.view != "meshes" else None)
         named_mesh = named_mesh or await _mesh_of_host(scope, client, text)
         alert = await _alert_of(scope, client, text, named_mesh or client.mesh, locator)

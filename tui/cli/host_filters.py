@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agent.views.host_terms import needs_hosts
-from agent.views.locator import Locator, Schema
+from agent.views.locator import Locator, Schema, split_values
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS
 from tui.cli.common import must_confirm
@@ -17,6 +18,7 @@ from tui.ops.scope import Scope, say
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
+    from tui.ops.sender import TargetResolver
 
 
 async def with_hosts(scope: Scope, locator: Locator, schema: Schema) -> Locator:
@@ -27,6 +29,19 @@ async def with_hosts(scope: Scope, locator: Locator, schema: Schema) -> Locator:
         response = await all_nodes(client, scope.mesh or locator.mesh)
     hosts = {row["id"]: NodeRow(row, 0.0) for row in response["rows"]}
     return locator.with_hosts(hosts.get)
+
+
+async def warn_of_unknown_exclusions(resolver: TargetResolver, verb: str, locator: Locator) -> None:
+    """Warns if a filter excludes a name that no host has. After a typo, the change reaches the host that it should spare."""
+    exclusions = [term for term in locator.terms if term.negated and term.column in ("node", "name")]
+    if not exclusions:
+        return
+    rows = (await all_nodes(await resolver.first()))["rows"]
+    for term in exclusions:
+        for name in split_values(term.value):
+            excluded = Locator("fleet", (replace(term, negated=False, value=name),))
+            if not VIEWS["fleet"].select_rows(rows, excluded):
+                say(f"{verb}: the filter excludes {name!r}, but no host has that name; check the spelling")
 
 
 def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequence[NodeInfo]) -> None:

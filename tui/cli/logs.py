@@ -352,8 +352,6 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
             resolver, "logs", [words], scope.mesh, acts=False, effect=Effect.SHOW_LOGS
         )
         targets = await near_targets(resolver, selection)
-        if selection.elsewhere:
-            say(selection.elsewhere)
         if name:
             projects = await asyncio.gather(*(_project_programs(target, name) for target in targets))
             programs: list[Program] = []

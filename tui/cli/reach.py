@@ -100,8 +100,6 @@ async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
         out(_table(rows))
         for line in summary(rows):
             say(line)
-    if selection.elsewhere and words:
-        say(selection.elsewhere)
     return max([_status(row) for row in rows] + [status for _, status, _ in selection.missed], default=OK)
 
 

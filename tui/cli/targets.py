@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -32,6 +32,7 @@ logger = logging.getLogger(__name__)
 
 MARKS = ":><="
 CONSOLE = "console"
+EVERY_HOST = f"!kind:{CONSOLE}"
 NAMED_IN_A_MESH = 5
 """At most this many nodes of another mesh are named; of more only the number is."""
 
@@ -42,8 +43,6 @@ class Selection:
 
     targets: list[Target]
     missed: Missed
-    elsewhere: str = ""
-    """Says which nodes of other meshes the filter matches too. Empty if there are none, or if the mesh was named."""
     host_filter: Locator | None = None
     """The filter that has selected the targets, without terms for `all`. None if each target was named."""
 
@@ -105,7 +104,7 @@ async def select_targets(
         return Selection(*await resolve_targets(resolver, verb, names, away_hint=away_hint))
 
     from agent.views.registry import VIEWS
-    from tui.cli.host_filters import confirm_added_hosts
+    from tui.cli.host_filters import confirm_added_hosts, warn_of_unknown_exclusions
     from tui.model.did_you_mean import suggest_correction
 
     locator = _parse_filter(verb, terms)
@@ -122,6 +121,7 @@ async def select_targets(
             verb,
             locator,
             mesh,
+            named_ids={target.id for target in named},
             hosts_only=acts or selects_all,
             in_all_meshes=in_all_meshes or not acts,
         )
@@ -153,10 +153,11 @@ async def select_targets(
     if skipped_offline:  # said here, because a script gets no preview
         say(f"{verb}: {skipped_offline}")
     if terms and confirm_with is not None:
+        await warn_of_unknown_exclusions(resolver, verb, locator)
         confirm_added_hosts(confirm_with, verb, locator, [target.row for target in kept if target.row])
-    if confirm_with is not None and candidates.elsewhere:
+    if candidates.elsewhere:
         say(candidates.elsewhere)
-    return Selection(kept, missed, candidates.elsewhere, None if is_named else locator)
+    return Selection(kept, missed, None if is_named else locator)
 
 
 async def select_for_reading(
@@ -168,8 +169,6 @@ async def select_for_reading(
     if any(map(selects_group, nodes)):
         command = str(click.get_current_context().info_name)
         selection = await select_targets(resolver, command, nodes, mesh, acts=False, effect=effect)
-        if selection.elsewhere:
-            say(selection.elsewhere)
         return [await resolver.near(await resolver.updated(target)) for target in selection.targets]
     found = []
     for name in nodes:
@@ -195,7 +194,7 @@ async def means_all_hosts(resolver: TargetResolver, verb: str, mesh: str | None,
         raise Fail(
             USAGE,
             f"{verb} {ALL_HOSTS}: this is also the beginning of {some_names(similar)}; "
-            f"write the full name for one host, or '!kind:{CONSOLE}' for all hosts",
+            f"write the full name for one host, or '{EVERY_HOST}' for all hosts",
         )
     return True
 
@@ -231,6 +230,7 @@ async def _find_candidates(
     locator: Locator,
     mesh: str | None,
     *,
+    named_ids: Collection[str],
     hosts_only: bool,
     in_all_meshes: bool,
 ) -> _Candidates:
@@ -258,7 +258,7 @@ async def _find_candidates(
         offline = [target_of(row, client) for row in offline_rows if row["id"] in matching_ids]
     elsewhere = ""
     if named_mesh is None:
-        elsewhere = await matches_elsewhere(resolver, meshes, locator, hosts_only)
+        elsewhere = await matches_elsewhere(resolver, meshes, locator, hosts_only, named_ids)
     able_ids = {row["id"] for row in able}
     left_out = _left_out([row for row in rows if row["id"] not in able_ids], locator)
     return _Candidates([target_of(row, client) for row in able], offline, left_out, elsewhere)
@@ -320,7 +320,11 @@ async def _offline_rows(client: Client, meshes: Sequence[str], members: Sequence
 
 
 async def matches_elsewhere(
-    resolver: TargetResolver, meshes: Sequence[str], locator: Locator, acts: bool
+    resolver: TargetResolver,
+    meshes: Sequence[str],
+    locator: Locator,
+    acts: bool,
+    named_ids: Collection[str] = (),
 ) -> str:
     """Says which nodes of other meshes match the filter: a person who sees several meshes expects them, too."""
     from agent.views.registry import VIEWS
@@ -329,7 +333,8 @@ async def matches_elsewhere(
     rows = [row for row in listed if row.get("mesh") not in meshes and row.get("state")]
     found: dict[str, list[str]] = {}
     for node in VIEWS["fleet"].select_rows(_filtered(resolver, rows, locator, acts), locator):
-        found.setdefault(node.mesh, []).append(node.name)
+        if node.id not in named_ids:
+            found.setdefault(node.mesh, []).append(node.name)
     if not found:
         return ""
     texts = []

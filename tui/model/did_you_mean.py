@@ -39,7 +39,7 @@ def suggest_node(word: str, rows: Iterable[NodeInfo]) -> str:
     if "," in word:
         return "separate names with spaces"
     if word.lower() in ("*", "all"):
-        return "the filter state:alive selects all live nodes"
+        return "`all` selects every host, but only in commands that take several"
     if "*" in word:
         return f"a filter selects several nodes, such as node:{max(word.split('*'), key=len)}"
     near = suggest(plain, names)

@@ -127,6 +127,30 @@ def test_all_with_when_back_queues_for_the_offline_hosts(seen, qd, hosts, queued
     assert [result["target"] for result in results if result["state"] == "waiting"] == queued
 
 
+def test_silence_of_all_covers_every_host(seen, qd):
+    assert qd("silence", "all", "--for", "1h") == 0
+    assert [op["args"]["locator"] for op in seen.ops] == ["fleet !kind:console"]
+
+
+def test_all_names_only_the_unselected_hosts_of_other_meshes(seen, qd):
+    qd("cordon", "--dry-run", "all", "beta.compute.x1")
+    assert "also matches beta.compute.x2 of mesh beta" in qd.err
+    qd("restart", "--dry-run", "all/nginx")
+    assert "also matches beta.compute.x1, beta.compute.x2 of mesh beta" in qd.err
+
+
+def test_preview_of_a_service_says_that_its_host_is_dead(seen, qd):
+    seen.rows.append(row("nas", "f1" * 8, state="dead"))
+    qd("restart", "--dry-run", "nas/nginx")
+    assert "its host can't be reached (dead)" in qd.out
+
+
+def test_exclusion_of_an_unknown_host_is_reported(seen, qd):
+    assert qd("cordon", "--dry-run", "all", "!node=alpha.compute.c1,web-22") == 0
+    assert "excludes 'web-22', but no host" in qd.err
+    assert qd.err.count("excludes") == 1
+
+
 def test_host_named_all_wins(seen, qd):
     seen.rows += [row("all", "f1" * 8), row("allegro", "f2" * 8)]
     assert [result["target"] for result in qd.json("cordon", "all")] == ["all"]

@@ -32,7 +32,7 @@ def test_suggestion_is_the_nearest_known_word(typed: str, right: str | None) -> 
         ("wbe-1", "did you mean web-1?"),
         ("web-1,web-2", "separate names with spaces"),
         ("web-*", "a filter selects several nodes, such as node:web-"),
-        ("all", "the filter state:alive selects all live nodes"),
+        ("all", "`all` selects every host, but only in commands that take several"),
         ("mail", ""),
     ],
 )

@@ -96,6 +96,12 @@ def prepare_service_operation(operation: ServiceOperation, view: FleetView, deta
         dependents = details.dependents.get((service.node_id, service.name))
         if row is not None and dependents:
             row = {**row, "dependents": dependents}
-        effect = f"not known: {service.error}" if service.error else service_effect(operation.verb, row)
+        host = view.rows.get(service.node_id)
+        if host is not None and not host.present:
+            effect = f"its host can't be reached ({host.word})"
+        elif service.error:
+            effect = f"not known: {service.error}"
+        else:
+            effect = service_effect(operation.verb, row)
         effects.append((f"{service.node}/{service.name}", effect))
     return Prepared(forecast_services(operation.verb, effects, view.age_ms(operation.received)))
