@@ -35,6 +35,7 @@ async def select_rows(
 ) -> RowSelection:
     """Returns the selection of a list command. Raises a usage error for a condition that fits neither hosts nor rows."""
     view = list_view(CONFIG) if declared.view == CONFIG.name else VIEWS[declared.view]
+    words = _without_sorting(view, words)
     terms = [word for word in words if is_term(word) and not declared.is_own_word(word)]
     row_terms = await _row_terms(scope, declared, view, terms)
     hosts = tuple(word for word in words if word not in row_terms)
@@ -47,6 +48,14 @@ async def select_rows(
         tests.append(await _host_test(scope, hosts, declared.hosts_of))
         hosts = ()
     return RowSelection(hosts, tuple(tests), since_ms, declared.noun or declared.view)
+
+
+def _without_sorting(view: AnyView, words: Sequence[str]) -> list[str]:
+    """Removes `sort:` words with a notice. They are no error, because version 0.6.0 ignored them among the hosts."""
+    sorting = [word for word in words if word.startswith("sort:") and " " not in word]
+    if sorting:
+        say(f"`qd {_command()}` has a fixed order; `qd view '{view.name} {' '.join(sorting)}'` sorts")
+    return [word for word in words if word not in sorting]
 
 
 async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms: Sequence[str]) -> list[str]:

@@ -362,7 +362,9 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
             kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
             return _listing_of(_of_mesh(kept, mesh))
         case "daemons":
-            found = await daemons_and_trouble(client, mesh, every=selects_containers(locator))
+            # A person's filter searches all services, as in the console. Scripts keep the rows of 0.6.0.
+            is_search = bool(locator.terms or locator.sort) and not is_for_script(scope)
+            found = await daemons_and_trouble(client, mesh, every=is_search or selects_containers(locator))
         case "audit":
             records, found = await read_audit(scope, client, mesh)
             names = {row["id"]: row["name"] for row in await client.nodes()}

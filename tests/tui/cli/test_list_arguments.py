@@ -103,6 +103,7 @@ def lists(home):
         ("events --since 1h", "node", ["db"]),
         ("failures --since 1h", "target", ["new"]),
         ("failures source:unit", "target", ["old"]),
+        ("failures /old/", "target", ["old"]),
         ("jobs web", "id", ["j1"]),
         ("jobs state:failed --since 1h", "id", ["j2"]),
         ("checks name:shop", "name", ["shop"]),
@@ -141,6 +142,18 @@ def test_word_that_fits_neither_hosts_nor_rows_is_refused(lists, qd, line, reaso
     assert qd(*line.split()) == 2
     assert reason in one_line(qd.err)
     assert "secret" not in qd.err
+
+
+@pytest.mark.parametrize("line", ["disks sort:used", "nodes sort:-name"])
+def test_sorting_is_not_ignored_silently(lists, qd, line):
+    assert len(qd.json(*line.split())) == 3
+    assert "has a fixed order; `qd view" in qd.err
+
+
+def test_filter_of_the_services_view_finds_healthy_units(lists, qd, monkeypatch):
+    monkeypatch.setattr("tui.cli.show.is_for_script", lambda scope: False)
+    assert qd("view", "services state:running") == 0
+    assert "nginx" in qd.out
 
 
 def test_other_spellings_of_subcommands_work(lists, qd):
