@@ -176,7 +176,10 @@ class FailedServices:
             may_run_again = any(row.failing for row in self._containers)
             needs_polling = may_run_again or await self._host_services.has_unresponsive_engine()
             self._pinged_at = now
-        if changed_ns != self._containers_changed_ns or (needs_polling and is_due):
+        # A failed one-off container isn't polled, but another request may have seen it run again.
+        running = self._host_services.running_containers()
+        is_outdated = any(row.state == "failed" and row.name in running for row in self._containers)
+        if changed_ns != self._containers_changed_ns or is_outdated or (needs_polling and is_due):
             self._containers_at = now
             self._containers = await self._host_services.failed_containers()
             # -1 matches no timestamp, so an exit that isn't classified yet is read again at the next poll.

@@ -207,6 +207,10 @@ class HostServices:
             if row.state != "stopped" and self.daemon_of(FoundService(row.kind, row.name)) is None
         ]
 
+    def running_containers(self) -> set[str]:
+        """Returns the names of the containers that ran when they were last listed, for any caller."""
+        return {row.name for row in self._containers.last_rows() if row.state == "running"}
+
     def _rows(self, services: Iterable[Service]) -> list[Row]:
         rows = [
             {**self._node_fields, **msgspec.to_builtins(row), "ports": [*row.ports, *self.ports.of(row.name)]}

@@ -47,6 +47,23 @@ def test_failed_container_stays_listed_while_its_engine_gives_no_answer(
     assert changes == [[("container", "box")], []]
 
 
+def test_failure_ends_when_another_request_sees_the_container_run(socket_folder, monkeypatch):
+    monkeypatch.setattr(failed_services, "FRESH_S", 0.0)
+    monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: 1)  # as with `podman start`
+    services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
+    failed = FailedServices(services, is_reporter=lambda: True, on_change=lambda names: None)
+
+    async def main():
+        async with container_engine(socket_folder, monkeypatch) as engine:
+            engine.ends(3)
+            assert [row["target"] for row in await failed.rows()] == ["box"]
+        async with container_engine(socket_folder, monkeypatch):
+            await services.failed_containers()
+            assert await failed.rows() == []
+
+    asyncio.run(main())
+
+
 def test_container_that_has_just_ended_hides_no_other_at_the_first_look(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
