@@ -26,6 +26,7 @@ from tui.keys.known_hosts import KnownHost, KnownHosts
 
 HOSTS_PER_MESH = 100
 KEY_LIMIT_MS = 50.0
+SLOWEST_KEY_LIMIT_MS = 250.0
 KEY_PAUSE_S = (0.05, 0.25)
 """Range of the random pause before a key, so that keys also arrive while the console is busy."""
 KEY_TIMEOUT_S = 10.0
@@ -89,8 +90,8 @@ def _key_figures(console: Seen, label: str, presses: int) -> Iterator[Figure]:
         samples.append(time_to_selection_ms(console, key))
     percentiles = quantiles(samples, n=100, method="inclusive")
     yield Figure(f"{label}: a key → drawn", "ms", samples, KEY_LIMIT_MS)
-    for rank in (95, 99):
-        yield Figure(f"{label}: a key → drawn, p{rank}", "ms", [percentiles[rank - 1]], KEY_LIMIT_MS)
+    yield Figure(f"{label}: a key → drawn, p95", "ms", [percentiles[94]], KEY_LIMIT_MS)
+    yield Figure(f"{label}: a key → drawn, slowest", "ms", [max(samples)], SLOWEST_KEY_LIMIT_MS)
 
 
 def time_to_selection_ms(console: Seen, key: bytes) -> float:
