@@ -249,6 +249,14 @@ class SelfChecks:
             "spec": self._chains.spec_problems(),
         }
 
+    def _meshes_text(self) -> str:
+        lost = self._federation.lost_meshes()
+        seen = [name for name in self._federation.mesh_names() if name not in lost]
+        text = f"sees {', '.join(seen)}"
+        if lost:
+            text += f"; has lost contact with {', '.join(lost)}"
+        return text
+
     def _rows(self, code: RunningCode) -> list[DoctorCheck]:
         meshes = self._federation
         stale_code = self._code_watch.stale
@@ -267,7 +275,7 @@ class SelfChecks:
             *_other_copies(code),
             {"what": "clock", "ok": None, "text": "wall clock", "wall_ms": wall_ms()},
             row("operators", "authorized_operators is valid"),
-            row("meshes", f"sees {', '.join(meshes.mesh_names())}"),
+            row("meshes", self._meshes_text()),
             {
                 "what": "backbone",
                 "ok": meshes.backbone.healthy or not meshes.candidate,

@@ -92,6 +92,7 @@ class Fleet:
         self.directory = Meshes()
         self.me: AgentIdentity | None = None
         self.counters: dict[str, int] = {}
+        self.counted_by: Mapping[str, list[str]] = {}
         self.counted_at: float | None = None
         """Time at which a counter last grew."""
         self.counts: Counter[tuple[str, str]] = Counter()
@@ -207,6 +208,7 @@ class Fleet:
             for code, count in counters.items():
                 if (figure := number(count)) is not None:
                     self.counters[clean(code)] = int(figure)
+            self.counted_by = frame.get("counted_by") or {}
             if self.counters != before:
                 self.counted_at = now
         return change

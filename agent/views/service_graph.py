@@ -60,9 +60,10 @@ def _graph(
     if not recorded:
         return [[title, ("  nothing recorded", "soft")]]
     highest = max(map(metric.peak, recorded))
-    caption = f"{metric.text(metric.mean(recorded[-1]))} last, {metric.text(highest)} peak"
+    caption = f"{metric.text(metric.mean(recorded[-1]))} last; {metric.text(highest)} peak"
     if len(recorded) > 1:
         caption = f"{metric.text(metric.mean(recorded[0]))} first, {caption}"
+    caption = f"hourly means: {caption}"
     top, top_label = metric.top(highest)
     means = [None if hour is None else metric.mean(hour) / top for hour in history.hours]
     peaks = [None if hour is None else metric.peak(hour) / top for hour in history.hours]

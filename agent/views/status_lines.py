@@ -15,7 +15,7 @@ from agent.views.node_row import NodeRow
 from agent.views.overview import AWAY, DEAD, EXPIRED, IMPOSTOR, NOTED, Case, TroubleLine, notice
 from agent.views.table import Table
 from agent.views.trouble_text import trouble_words
-from discovery.wording import counted
+from discovery.wording import counted, some_names
 
 NOTICE_MS = 600_000
 """Milliseconds for which an incompatible peer or refused input is shown."""
@@ -201,7 +201,7 @@ def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[
             (f"{nodes} an older version than installed", f":fleet stale shows {which}, {update_key} updates")
         )
     if fleet.counted_at is None or (now - fleet.counted_at) * 1000 <= NOTICE_MS:
-        found += reject_text(fleet.counters)
+        found += reject_text(fleet.counters, fleet.counted_by)
     return found
 
 
@@ -224,12 +224,17 @@ def silence_text(fleet: Fleet, now: float) -> str:
     return "no data yet" if quiet is None else f"data shown is {formatting.age(quiet)} old"
 
 
-def reject_text(counters: Mapping[str, int]) -> list[tuple[str, str]]:
+def reject_text(
+    counters: Mapping[str, int], counted_by: Mapping[str, list[str]] = {}
+) -> list[tuple[str, str]]:
     """Returns `9 packets under another key dropped` and an explanation, for the highest counters."""
-    found = [
-        (count, description)
-        for codes, description in REJECT_TEXTS.items()
-        if (count := sum(counters.get(code, 0) for code in codes)) >= (LOGINS_MIN if "login" in codes else 1)
-    ]
-    counted = sorted(found, key=lambda item: -item[0])
-    return [(f"{count} {what}", why) for count, (what, why) in counted[:TEXTS_MAX]]
+    found = []
+    for codes, (what, advice) in REJECT_TEXTS.items():
+        count = sum(counters.get(code, 0) for code in codes)
+        if count < (LOGINS_MIN if "login" in codes else 1):
+            continue
+        agents = sorted({clean(name) for code in codes for name in counted_by.get(code, ())})
+        place = f" on {some_names(agents)}" if agents else ""
+        found.append((count, f"{count} {what}{place}", advice))
+    found.sort(key=lambda item: -item[0])
+    return [(text, advice) for _, text, advice in found[:TEXTS_MAX]]

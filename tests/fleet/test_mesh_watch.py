@@ -180,6 +180,7 @@ def test_host_that_stops_following_the_directory_logs_only_real_outages(sites: S
     wait_until(lambda: sites.row(host, "shop")["expires_in_ms"], "web has a new summary")
     host.wait("mesh.expired", mesh="barn")
     assert not host.of("mesh.expired", mesh="shop")
+    assert "sees lab, shop; has lost contact with barn" in sites.homes["lab"].qd("doctor").stdout
     assert len(host.of("mesh.seen", mesh="shop")) == 1
 
 

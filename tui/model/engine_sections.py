@@ -85,7 +85,7 @@ def _empty_parts(row: NodeRow, document: NodePage, passed_ms: float, cells: int)
         ("held back", document.get("held_back"), "nothing"),
         ("copies", document.get("replicas"), "none"),
         ("avoids", document.get("avoid_list"), "no node"),
-        ("failed", document.get("recent_failures"), "nothing recently"),
+        ("failed", document.get("recent_failures"), "no daemon or action of the agent"),
     )
     return [line for label, content, none in parts if not content for line in fact(label, none, cells)]
 

@@ -171,6 +171,7 @@ class FrameMerger:
             "gone": [node for node, row in rows.items() if row is None],
             "events": _take_events(streams),
             "counters": _sum_counters(streams),
+            "counted_by": _counting_agents(streams),
             "unheard_ms": _unheard_ms(streams),
             "at_ms": primary.summary.get("at_ms", 0) + round((now - primary.received_at) * 1000),
         }
@@ -230,6 +231,16 @@ def _aged(row: NodeInfo, passed_s: float) -> NodeInfo:
         if isinstance(left_ms, int):
             aged[deadline_key] = left_ms - passed_ms
     return aged
+
+
+def _counting_agents(streams: dict[str, _Stream]) -> dict[str, list[str]]:
+    agents: dict[str, list[str]] = {}
+    for mesh, stream in streams.items():
+        agent = stream.summary.get("me")
+        for code, count in stream.counters.items():
+            if count:
+                agents.setdefault(code, []).append(agent.get("name", mesh) if agent else mesh)
+    return agents
 
 
 def _sum_counters(streams: dict[str, _Stream]) -> dict[str, int]:

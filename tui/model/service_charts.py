@@ -55,7 +55,10 @@ def service_charts(
 
     def metric_chart(metric: ServiceMetric, role: str) -> MetricChart:
         chart = Chart(series(metric.mean), role, time_labels=labels, peaks=series(metric.peak))
-        return _scaled(chart, metric, live[-1].usage if is_running else None)
+        scaled = _scaled(chart, metric, live[-1].usage if is_running else None)
+        if any(stored):  # without this note, steady growth looks like a plateau and a jump
+            return replace(scaled, note=f"hourly mean · {scaled.note}")
+        return scaled
 
     return HostCharts(metric_chart(CPU, "cpu"), metric_chart(MEMORY, "mem"), from_ms=from_ms, to_ms=to_ms)
 

@@ -53,6 +53,8 @@ class WatchFrame(TypedDict):
     events: list[Event]
     counters: dict[str, int]
     """The counters of rejected packets and logins that have changed."""
+    counted_by: NotRequired[dict[str, list[str]]]
+    """Only in frames that a client has merged: for each counter, the agents that contribute to its sum."""
     unheard_ms: NotRequired[int | None]
     """On a console or workstation: the time since any host responded, if a response is overdue."""
     meshes: NotRequired[list[MeshInfo]]

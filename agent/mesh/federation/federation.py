@@ -606,6 +606,11 @@ class Federation:
         ended = listing.has_rows and self.missing_nodes.ended(listing)
         return listing.expired and (not ended or self.missing_nodes.is_missed(listing.mesh))
 
+    def lost_meshes(self) -> list[str]:
+        """Returns the meshes whose summaries stopped arriving while this node was listening."""
+        expired = {mesh for mesh, listing in self.directory.meshes.items() if listing.expired}
+        return sorted(expired - self._lapsed)
+
     def mesh_names(self, required: str | None = None) -> list[str]:
         """Returns the names of the meshes in view, this node's own first. Raises Refused `unknown_mesh` when `required`
         is given and is none of them, nor a watched mesh that has left the directory."""

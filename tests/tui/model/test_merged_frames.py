@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from agent.views.fleet import Fleet
 from agent.views.status import fleet_problems, gap_notes, verdict
+from agent.views.status_lines import reject_text
 from tui.model.merged_frames import FrameMerger
 from tui.model.merged_rows import MeshFailure
 
@@ -176,3 +177,11 @@ def test_row_of_the_connected_node_is_sent_again_after_a_failover():
     screen.states()
     screen.merger.remove("lab")
     assert screen.merger.take(MESHES, 0.0)["rows"] == [host("shop")]
+
+
+def test_notice_about_a_counter_names_the_agent_that_counted():
+    screen = Screen()
+    screen.merger.add("shop", full("shop", me=host("shop", 3), counters={"commit_failed": 10}), 0.0)
+    screen.states()
+    [(text, _)] = reject_text(screen.fleet.counters, screen.fleet.counted_by)
+    assert text == "10 writes to disk failed on web-3"
