@@ -12,7 +12,7 @@ import time
 from collections.abc import Coroutine
 from typing import Any
 
-MAX_BACKLOG_S = 0.5
+MAX_BACKLOG_S = 1.0
 """After this time behind the network, all sockets are read in each turn.
 Otherwise healthy meshes would time out on a busy machine."""
 
