@@ -91,6 +91,7 @@ class Fleet:
         self.events = RecentEvents()
         self.directory = Meshes()
         self.me: AgentIdentity | None = None
+        self._has_marks = False
         self.counters: dict[str, int] = {}
         self.counted_by: Mapping[str, list[str]] = {}
         self.counted_at: float | None = None
@@ -227,6 +228,9 @@ class Fleet:
 
     def mark_problems(self, hosts: Collection[tuple[str, str]]) -> bool:
         """Marks exactly these (mesh, name) as having a listed problem. Returns True if a row has changed."""
+        if not hosts and not self._has_marks:
+            return False  # the usual case, which needn't scan a large fleet every second
+        self._has_marks = bool(hosts)
         has_changed = False
         for row in self.rows.values():
             has_problem = (row.mesh, row.name) in hosts

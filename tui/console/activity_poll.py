@@ -30,6 +30,8 @@ EVENTS_INTERVAL_S = 5
 IDLE_NODES_PER_S = 10
 CHANGED_NODES_PER_S = 100
 """Each request goes to every node. These rates lengthen the intervals in a large fleet."""
+SCANNED_NODES_PER_S = 500
+"""Limits how often all rows are searched for new failures, which delays keys in a large fleet."""
 REPORT_LINES = 6
 REPORT_RETRY_S = 15.0
 
@@ -44,14 +46,20 @@ class ActivityPoll:
         remote_events = RemoteEvents(ctx.fleet.events)
         self._event_poll = FleetPoll(ctx, view, remote_events, remote_events.ask, on_update)
         self._requested_counts: list[object] = []
+        self._has_new_failures = False
+        self._beats_since_scan = 0
 
     def beat(self) -> None:
         """Sends the requests that are due. Called every second."""
         nodes = len(self.ctx.fleet.rows)
-        if self._gossiped_counts() == self._requested_counts:
-            self._failure_poll.beats = FAILURES_INTERVAL_S + nodes // IDLE_NODES_PER_S
-        else:
+        self._beats_since_scan += 1
+        if self._beats_since_scan * SCANNED_NODES_PER_S >= nodes:
+            self._beats_since_scan = 0
+            self._has_new_failures = self._gossiped_counts() != self._requested_counts
+        if self._has_new_failures:
             self._failure_poll.beats = 1 + nodes // CHANGED_NODES_PER_S
+        else:
+            self._failure_poll.beats = FAILURES_INTERVAL_S + nodes // IDLE_NODES_PER_S
         self._event_poll.beats = EVENTS_INTERVAL_S + nodes // IDLE_NODES_PER_S
         self._failure_poll.beat()
         self._event_poll.beat()
@@ -65,6 +73,7 @@ class ActivityPoll:
 
     async def _fetch_failures(self, client: Client) -> Listing:
         self._requested_counts = self._gossiped_counts()
+        self._has_new_failures = False
         return await fetch_failure_history(client, Query(), self._failure_poll.show_partial)
 
 

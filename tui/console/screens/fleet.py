@@ -299,7 +299,8 @@ class FleetView(TableBased[NodeRow]):
         self._counted_revision = table.revision
         self._has_uncounted_news = False
         total = sum(row.is_host for row in table.items.values())
-        shown = sum(table.items[node].is_host for node in table.order)
+        shows_all = len(table.order) == len(table.items)
+        shown = total if shows_all else sum(table.items[node].is_host for node in table.order)
         self._host_count = str(total) if shown == total else f"{shown} of {total}"
         # The layout ignores the filter, so that the panels don't move while the user types.
         self._unfiltered_rows = sum(
