@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.core.lists.checks import CHECKS, DISABLED, DOWN, NO_AGGREGATOR, ListedCheck
+from agent.core.lists.checks import CHECKS, COMMAND, DISABLED, DOWN, NO_AGGREGATOR, CheckHost, ListedCheck
 from agent.core.lists.failures import FAILURES, ListedFailure
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import NO_OUTAGES, Listing, Note, Query
@@ -75,17 +76,19 @@ def _omitted(source: str, reason: str) -> Note:
 
 
 def outage_rows(check: ListedCheck) -> Iterator[Row]:
-    """Yields a failure for each time that a check went down, on each host that the check belongs to.
+    """Yields a failure for each time that a check went down, on each host that was affected.
 
     The check of an outside address belongs to no host: its probers haven't failed.
     """
     history = check.history
     if history is None or history.now_ms is None:  # from an aggregator before 0.7.0
         return
-    hosts: list[tuple[str | None, str | None]] = [(host.node, host.node_id) for host in check.hosts]
     for change in history.changes:
         if change.state != DOWN:
             continue
+        hosts: list[tuple[str | None, str | None]] = [
+            (host.node, host.node_id) for host in _affected_hosts(check, change.reason)
+        ]
         for node, node_id in hosts or [(None, None)]:
             yield FAILURES.complete(
                 {
@@ -99,3 +102,13 @@ def outage_rows(check: ListedCheck) -> Iterator[Row]:
                     "reason": change.reason or DOWN,
                 }
             )
+
+
+def _affected_hosts(check: ListedCheck, reason: str) -> list[CheckHost]:
+    """Returns the hosts of one outage. A command or heartbeat fails on each host separately, and the history stores
+    those hosts only in the reason: `web-1: …` or `on web-1, web-2: …`."""
+    if check.kind not in (COMMAND, "heartbeat"):
+        return check.hosts
+    prefixes = re.findall(r"(?:^|; )([^:;]+): ", reason)
+    names = {word.rstrip(",") for prefix in prefixes for word in prefix.split()}
+    return [host for host in check.hosts if host.node in names] or check.hosts

@@ -35,8 +35,8 @@ GRAPH_LINES = 6
 """Height of a graph, including its title and axis."""
 GRAPH_SAMPLES_MIN = 6
 """Number of known samples from which on a graph is drawn."""
-_ELSEWHERE = ("lease.", "mesh.")
-"""Kinds of events that don't explain a node's state."""
+_ELSEWHERE = ("alert.", "lease.", "mesh.")
+"""Kinds of events that don't explain a node's state. The node that records an alert only evaluates it."""
 
 
 def node_head(
