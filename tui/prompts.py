@@ -19,8 +19,8 @@ def interruptible() -> Iterator[None]:
     previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         yield
-    except KeyboardInterrupt:
-        click.echo(err=True)
+    except (KeyboardInterrupt, click.Abort):
+        click.echo(err=True)  # ends the line of the question
         raise click.Abort from None
     finally:
         signal.signal(signal.SIGINT, previous_handler)
