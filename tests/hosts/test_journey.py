@@ -303,6 +303,7 @@ def test_site_that_refuses_is_down_from_all_hosts(user: User, operator: Operator
     )
     assert all(name in user.types("qd check shop") for name in HOSTS)
     assert "no data" in operator.output("qd check shop --since 60d")
+    assert "web-1/nginx.service" in operator.output("qd history web-1/nginx --for 30d")
     operator.write("fleet.toml", spec)
     user.types("qd apply fleet.toml")
 
