@@ -323,6 +323,8 @@ def test_node_page_shows_daemons_and_held_back_actions_with_countdowns() -> None
             await here.press("down", "enter")
             await here.shows("BUSY")
             await here.press("enter")
+            while here.app.navigator.current.details.focused_name != "pending":
+                await here.press("right")
             await here.shows(
                 "start daemon crasher, wanted for 28s",
                 "start daemon crasher: crash-looping  in 4:32",
