@@ -401,7 +401,7 @@ class PatchWatch:
             return False
         self._set_state(stored)
         if stored.packages:
-            self._reading.value = msgspec.structs.replace(stored, packages=[], kept_back=[])
+            self._reading.value = msgspec.structs.replace(self._reading.value, packages=[], kept_back=[])
         return True
 
     def _set_state(self, state: PackageState) -> None:

@@ -21,6 +21,7 @@ from agent.patches.package_state import (
     StaleUnits,
     store,
 )
+from agent.process.masking import remember_secret
 from agent.process.reader import Reader, ReaderFailed
 from discovery.errors import Refused
 
@@ -390,3 +391,17 @@ def test_changed_never_restart_applies_to_the_next_request(host):
     host.watch.rescan_units()
     host.ask()
     assert host.requests[UNITS] == ["postgresql", "adopted.service", "agent.service"]
+
+
+@pytest.mark.parametrize("packages", [[], [FIX]], ids=["up to date", "pending"])
+def test_errors_of_the_package_manager_are_reported_without_stored_secrets(host, packages):
+    remember_secret(b"hunter2-secret")
+    error = "401 for hunter2-secret"
+    host.set_state(
+        packages=packages, reason=error, failed_sources=[FailedSource("main", error, NOW_MS, True)]
+    )
+    assert host.row().reason == "401 for •••"
+    assert [gap.reason for gap in host.watch.unread()] == ["401 for •••"]
+
+    (host.folder / STATE_FILE).unlink()
+    assert host.row(brief=True).reason == "401 for •••"
