@@ -49,8 +49,11 @@ class FakeCommand:
         plan = host.plans.get(name, host.plan)
         if plan_file:
             plan_file.write_bytes(msgspec.json.encode(plan))
-        host.commands[name] = cls(host, folder, name, argv, timeout_s)
-        return host.commands[name]
+        command = cls(host, folder, name, argv, timeout_s)
+        command.record = record
+        command.variables = variables
+        host.commands[name] = command
+        return command
 
     @staticmethod
     def find(folder):

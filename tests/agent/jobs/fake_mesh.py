@@ -94,7 +94,6 @@ class FakeMesh:
         patch(host_turn.RunningTasks, "blockers", returning(lambda host: host.blockers["tasks"]))
         patch(host_turn, "reboot_reason", returning(lambda host: host.reboot_reason))
         patch(host_turn, "boot_id", lambda: f"boot-{CURRENT.get().boots}")
-        patch(host_turn, "node_variables", lambda context: {})
         patch(host_turn, "last_output", lambda folder, size: b"last line\n")
         patch(
             host_turn, "keep_last_lines", lambda context, command: CURRENT.get().kept_output.append(command)

@@ -9,19 +9,21 @@ import socket
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, get_args
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 
 from agent.core.api.jobs import JOB_LACKS
-from agent.core.lists.listing import Report
+from agent.core.lists.listing import Report, Unread
+from agent.core.reading import READ_TIMEOUT_S
 from agent.core.unanswered import Unanswered
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
-from agent.host.services.service import Service
-from agent.jobs.gate_conditions import unmet_text
+from agent.host.services.service import EXITED, Service
+from agent.host.services.unit_lifetime import Lifetime
+from agent.jobs.gate_conditions import UnmetCondition, unmet_text
 from agent.jobs.health_gate import HealthGate
 from agent.jobs.turn_state import TurnState
 from agent.mesh.federation.fanout import Responses
@@ -329,3 +331,144 @@ def test_wait_for_a_fresh_probe_also_ends_if_the_clock_goes_back(monkeypatch, el
     keys = ["container:app"]
     state = TurnState(job="job", began_ms=0, services=keys, healthy=keys, gate_from_ms=1000)
     assert bool(asyncio.run(gate_with([app], {}).unmet_locally(state, 1))) == waits
+
+
+@pytest.fixture
+def systemd(monkeypatch):
+    """Replaces the gate's readers of systemd. A unit is long-running unless it is named after another lifetime."""
+
+    async def read_lifetimes(names):
+        return {name: name if name in get_args(Lifetime) else "long_running" for name in names}
+
+    fake = SimpleNamespace(
+        read_lifetimes=read_lifetimes,
+        find_idle_units=AsyncMock(return_value=set()),
+        active_support_units=AsyncMock(return_value=[]),
+        broken_support_units=AsyncMock(
+            side_effect=lambda names: [UnmetCondition(name, "not active") for name in names]
+        ),
+    )
+    for name, function in vars(fake).items():
+        monkeypatch.setattr(f"agent.jobs.health_gate.{name}", function)
+    monkeypatch.setattr("agent.jobs.service_scan.scan_processes", dict)
+    return fake
+
+
+def unit(name="app", state="running", **fields):
+    return Service(kind="unit", name=name, state=state, **fields)
+
+
+def baseline_of(gate):
+    state = TurnState(job="job", began_ms=0)
+    assert asyncio.run(gate.record_baseline(state, ())) == []
+    return state
+
+
+@pytest.mark.parametrize(
+    ("before", "blocking"),
+    [
+        (unit(), ["failed", "stopped", "exited", "rebooted"]),
+        (unit(by_hand=True), ["failed", "stopped", "exited"]),
+        (unit(reason=EXITED), ["failed"]),
+        (unit("may_exit"), ["failed"]),
+        (unit("temporary"), []),
+        (unit("temporary", reason=EXITED), []),
+        (unit(state="failed", reason=EXITED), []),
+    ],
+)
+def test_unit_that_is_down_after_the_turn_blocks_according_to_its_lifetime(systemd, before, blocking):
+    state = baseline_of(gate_with([before], {}))
+    outcomes = {
+        "unchanged": [before],
+        "failed": [unit(before.name, "failed")],
+        "stopped": [unit(before.name, "stopped")],
+        "exited": [unit(before.name, reason=EXITED)],
+        "rebooted": [],
+    }
+    for outcome, services in outcomes.items():
+        state.rebooted = outcome == "rebooted"
+        unmet = asyncio.run(gate_with(services, {}).unmet_locally(state, 1))
+        assert bool(unmet) == (outcome in blocking), outcome
+
+
+def test_socket_excuses_a_stopped_or_unlisted_unit_but_no_dead_daemon_or_container(systemd):
+    systemd.find_idle_units.side_effect = set
+    state = TurnState(
+        job="job", began_ms=0, services=["unit:ssh", "unit:static", "unit:dead", "container:ssh"]
+    )
+    gate = gate_with([unit("ssh", "stopped"), unit("dead", reason=EXITED)], {})
+    assert [each.name for each in asyncio.run(gate.unmet_locally(state, 1))] == ["dead", "ssh"]
+    assert sorted(systemd.find_idle_units.call_args.args[0]) == ["ssh", "static"]
+
+
+def test_mount_has_to_be_active_again_but_ignored_units_are_not_required(systemd):
+    systemd.active_support_units.return_value = ["data.mount", "ignored.timer"]
+    services = host_with(unit(), unit("ignored.service"))
+    services.is_ignored = lambda service: service.name.startswith("ignored")
+    gate = HealthGate(services, no_checks(), Peers({}), str)
+    state = baseline_of(gate)
+    assert state.services == ["unit:app"]
+    assert unmet_text(asyncio.run(gate.unmet_locally(state, 1))) == "data.mount not active"
+
+
+def test_baseline_has_enabled_services_and_passing_command_checks(systemd):
+    checks = no_checks()
+    checks.passing_commands = lambda: ["queue"]
+    state = baseline_of(gate_with([unit(enabled=True), unit("long_running", enabled=False)], {}, checks))
+    assert (state.enabled, state.commands) == (["unit:app"], ["queue"])
+
+
+def test_manual_service_is_named_only_if_it_no_longer_runs(systemd):
+    state = baseline_of(gate_with([unit(by_hand=True), unit("ad_hoc", by_hand=True), unit("may_exit")], {}))
+    gate = gate_with([unit(state="stopped"), unit("ad_hoc")], {})
+    assert asyncio.run(gate.stopped_manual_services(state)) == ["app"]
+
+
+def test_silent_node_does_not_delay_the_baseline_of_a_host_without_daemons(systemd):
+    fanout = Mock(live_members=list, ask=AsyncMock(return_value=Responses(missing=Unanswered({"n2"}))))
+    assert baseline_of(HealthGate(host_with(unit()), no_checks(), fanout, str)).services == ["unit:app"]
+
+
+@pytest.mark.parametrize(
+    ("gap", "services", "blocks_after"),
+    [
+        (Unread("docker", "timeout"), None, True),
+        (Unread("docker", "not installed", is_absent=True), ["unit:ann+app"], False),
+        (Unread("systemd of ann", "timeout"), [], True),
+        (Unread("systemd of an", "timeout"), ["unit:ann+app"], False),
+    ],
+)
+def test_unread_source_blocks_unless_it_is_absent_or_a_user_outside_the_baseline(
+    systemd, gap, services, blocks_after
+):
+    host = host_with()
+    host.observe.return_value = Report([unit("ann+app")], unread=[gap])
+    gate = HealthGate(host, no_checks(), Peers({}), str)
+    state = TurnState(job="job", began_ms=0)
+    unread = [UnmetCondition(gap.source, "not read (timeout)")]
+    assert asyncio.run(gate.record_baseline(state, ())) == (unread if services is None else [])
+    assert state.services == services
+
+    state.services = ["unit:ann+app"]
+    assert asyncio.run(gate.unmet_locally(state, 1)) == (unread if blocks_after else [])
+    assert asyncio.run(gate.unmet(state, 1, ())) == (unread if blocks_after else [])
+    host.observe.assert_awaited_with(every=True, usage=False, wait_s=READ_TIMEOUT_S)
+
+
+def test_service_that_keeps_restarting_is_reported_by_every_comparison(systemd):
+    checks = Mock(failing_commands=lambda names: {})
+    gate = gate_with([unit(since_ms=10), WEB], {}, checks)
+    state = TurnState(job="job", began_ms=0, services=["unit:app"], daemons={"web": 0})
+    text = "app not yet up for 20 s in a row"
+    assert unmet_text(asyncio.run(gate.unmet_since_turn(state, 20_000))) == text
+    assert unmet_text(asyncio.run(gate.unmet(state, 20_000, ()))) == text
+
+
+def test_daemon_has_to_listen_on_its_ports_again(systemd, monkeypatch):
+    ports = {"daemon:web": Ports(frozenset({80}), frozenset({80}))}
+    monkeypatch.setattr("agent.jobs.service_scan._read_ports", lambda rows: ports)
+    gate = gate_with([WEB], {})
+    state = baseline_of(gate)
+    assert asyncio.run(gate.unmet_locally(state, 1)) == []
+    ports.clear()
+    assert unmet_text(asyncio.run(gate.unmet_locally(state, 1))) == "web not listening on port 80"

@@ -61,8 +61,9 @@ def test_only_the_main_process_of_a_root_service_may_reboot(
 
 def test_failed_reading_does_not_mean_that_no_reboot_is_needed(monkeypatch):
     reader = AsyncMock()
-    reader.run.side_effect = ["", ReaderFailed("timeout", "no answer")]
+    reader.run.side_effect = ["new kernel", "", ReaderFailed("timeout", "no answer")]
     monkeypatch.setattr(host_reboot, "_REBOOT_NEED", reader)
+    assert asyncio.run(reboot_reason()) == "new kernel"
     assert asyncio.run(reboot_reason()) is None
     with pytest.raises(Refused, match="not known"):
         asyncio.run(reboot_reason())

@@ -1,6 +1,7 @@
 """Tests one host's turn in a job: its steps, their order, and each way in which they fail."""
 
 from types import SimpleNamespace as Fake
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -12,7 +13,7 @@ from agent.jobs.turn_state import TurnState, stored_turns
 from agent.process.masking import remember_secret
 from discovery.errors import Refused
 from discovery.lifecycle import State
-from tests.agent.jobs.fake_host import exited
+from tests.agent.jobs.fake_host import FakeHealth, exited
 from tests.agent.jobs.fake_mesh import PATCH, REBOOT, RUN
 
 DONE = ("done", "done", None)
@@ -65,6 +66,9 @@ def test_turn_is_reported_and_journaled(mesh, host):
     assert (host.commands["work"].argv, host.commands["work"].timeout_s) == (["work", "--now"], 90)
     assert {(op.node, op.by, op.op_id) for op in host.admin_ops} == {(host.member.id, "ops", job)}
     assert (host.asked["services"], host.asked["daemons"]) == ((7000,), (7000, [host.id]))
+    assert {(entry["op_id"], entry["operator"]) for entry in host.journal} == {(job, "ops")}
+    assert (host.commands["work"].record.op_id, host.commands["work"].record.by) == (job, "ops")
+    assert host.commands["work"].variables["QD_NODE"] == "a"
     assert host.kept_output == []
     assert (host.manager.folder / job).stat().st_mode & 0o777 == 0o700
 
@@ -86,6 +90,7 @@ def test_failed_command_leaves_the_host_drained_and_not_rebooted(mesh, host, end
     assert host.outcome == ("failed", result, reason + DRAINED)
     assert (host.result["status"], host.result["output"]) == (ending.status, "last line")
     assert host.journal[-1]["status"] == (ending.status if result == "done" else None)
+    assert host.journal[-1]["code"] == {"timed_out": "timed_out", "unreachable": "interrupted"}.get(result)
     assert host.kept_output == [host.commands["work"]]
 
 
@@ -314,12 +319,23 @@ def test_retry_keeps_the_baseline_and_drops_the_result():
         "daemons": {"d": 1},
         "ports": {"unit:a": [80]},
         "checks": ["c"],
+        "commands": ["queue"],
         "by_hand": ["h"],
+        "may_exit": ["unit:m"],
+        "not_at_boot": ["unit:n"],
+        "enabled": ["unit:e"],
+        "healthy": ["container:h"],
+        "namespace_owners": {"app": "vpn"},
+        "support_units": ["data.mount"],
+        "baseline_boot": "first",
+        "failed_turn": TurnState(job="earlier", began_ms=0),
         "drained": True,
         "packages": ["p"],
         "kernel": "6.1",
     }
     failed = TurnState(**kept, began_ms=1, stage="failed", status=1, rebooted=True, boot="b", went_down=True)
+    failed.gate_from_ms = failed.turn_from_ms = failed.waits_from_ms = 5
+    failed.left_out = failed.reason = failed.output = failed.remark = "old"
     assert failed.next_attempt(2, 9) == TurnState(**kept, began_ms=9, attempt=2)
 
 
@@ -371,12 +387,12 @@ def test_turn_finishes_after_its_job_has_left_the_list(mesh, host):
     assert (mesh.steps[-1]["stage"], host.life.drain) == ("done", None)
 
 
-@pytest.mark.slow
-def test_earlier_hosts_get_the_long_settle_time_too(mesh, host):
+def test_earlier_hosts_get_the_long_settle_time_too(mesh, host, monkeypatch):
+    monkeypatch.setattr("agent.jobs.host_turn.CHECK_S", 3)
     host.answers["earlier"] = DOWN
-    mesh.play(RUN, "b a", settle_ms=80_000, seconds=370)
+    mesh.play(RUN, "b a", settle_ms=26_000, seconds=20)
     assert host.result["result"] == "refused"
-    assert host.result["reason"].endswith("nginx.service not running after 360 s")
+    assert host.result["reason"].endswith("nginx.service not running after 9 s")
 
 
 def test_agent_restart_before_the_reboot_is_no_proof_of_the_reboot(mesh, host):
@@ -410,3 +426,70 @@ def test_progress_is_flushed_to_the_disk(mesh, host, monkeypatch):
 def test_quoted_output_has_no_stored_secret():
     remember_secret(b"hunter2-secret")
     assert last_lines(b"login with hunter2-secret failed") == "login with ••• failed"
+    assert last_line("login with hunter2-secret failed") == "login with ••• failed"
+    assert "hunter" not in last_lines(b"x" * 290 + b" hunter2-secret")
+
+
+def test_wait_for_a_blocker_times_out_and_an_agent_restart_does_not_extend_it(mesh, host, monkeypatch):
+    monkeypatch.setattr("agent.jobs.host_turn.BLOCKED_S", 20)
+    host.blockers["tasks"] = ["backup"]
+    mesh.play(REBOOT, seconds=12)
+    host.restart_agent(is_clean=False)
+    mesh.run(7)
+    assert host.result["stage"] == "reboot"
+    mesh.run(6)
+    assert host.outcome == ("failed", "timed_out", f"not rebooted: waited 20 s for backup{DRAINED}")
+    assert "reboot" not in host.log and "waits" not in mesh.steps[-1]
+
+
+def test_command_under_the_drain_of_an_operator_waits_for_the_daemons_to_stop(mesh, host):
+    host.life.drain = Fake(op_id="by hand")
+    host.daemons.append("db")
+    mesh.play(RUN, drain=True, seconds=5)
+    assert "work" not in host.log
+
+
+def test_drain_that_an_operator_took_over_during_the_turn_is_not_lifted(mesh, host):
+    mesh.start(RUN, drain=True)
+    mesh.run_to(host, "work")
+    host.life.drain = Fake(op_id="by hand")
+    mesh.run(5)
+    assert host.outcome == DONE
+    assert "resume" not in host.log
+
+
+def test_failure_after_the_resume_does_not_say_that_the_host_is_drained(mesh, host):
+    host.errors["checks"] = OSError("broken")
+    mesh.play(RUN, drain=True)
+    assert host.outcome == ("failed", "refused", "broken")
+
+
+def test_unreadable_output_does_not_fail_a_successful_command(mesh, host, monkeypatch):
+    monkeypatch.setattr("agent.jobs.host_turn.last_output", Mock(side_effect=OSError()))
+    mesh.play(RUN)
+    assert (host.outcome, host.result["output"]) == (DONE, None)
+
+
+@pytest.mark.parametrize("status", [0, 1, None])
+def test_failed_reboot_names_a_silent_systemd(mesh, host, monkeypatch, status):
+    monkeypatch.setattr("agent.jobs.host_turn.DOWN_S", 1)
+    monkeypatch.setattr("agent.jobs.host_reboot.is_systemd_silent", AsyncMock(return_value=True))
+    host.reboot_result = (status, "")
+    host.goes_down = False
+    mesh.play(REBOOT)
+    assert host.result["result"] == ("timed_out" if status == 0 else "refused")
+    assert "systemctl status dbus" in host.result["reason"]
+
+
+def test_failing_check_is_probed_at_most_every_two_seconds(mesh, monkeypatch):
+    probe = AsyncMock(return_value=DOWN)
+    monkeypatch.setattr(FakeHealth, "failing_checks", probe)
+    mesh.play(RUN, seconds=10)
+    assert 2 <= probe.await_count <= 4
+
+
+def test_download_time_is_not_part_of_the_turn(mesh, host):
+    host.durations["prepare"] = 10
+    mesh.start(PATCH)
+    mesh.run_to(host, "upgrade")
+    assert host.result["turn_ms"] < 2000

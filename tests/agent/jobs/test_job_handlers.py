@@ -34,6 +34,7 @@ def test_invalid_job_is_refused(mesh, host):
     assert refusal_of_job(host, until_ms=mesh.now_ms + LONGEST_MS + 1) == "too_long_lived"
     mesh.hosts[1].set_record(level=3)
     assert refusal_of_job(host, **PATCH) == "old_build"
+    assert refusal_of_job(host, **RUN, settle_ms=0) == "old_build"
     assert refusal_of_job(host, **RUN) is None
 
 
@@ -77,3 +78,18 @@ def test_retry_needs_a_recent_version_on_the_remaining_hosts(mesh, host, old, co
     job = mesh.play(RUN, "a b c")
     mesh.hosts[old].set_record(level=3)
     assert refusal(host, "job_resume", JobRef(job, retry=[failed.id])) == code
+
+
+def test_failed_job_can_be_retried_although_a_later_host_has_left_the_mesh(mesh, host):
+    host.endings["work"] = exited(1)
+    job = mesh.play(RUN, "a b")
+    del host.swim.members[mesh.hosts[1].member.id]
+    assert refusal(host, "job_resume", JobRef(job, retry=[host.id])) is None
+
+
+def test_retry_is_refused_while_another_job_runs(mesh, host):
+    host.endings["work"] = exited(1)
+    job = mesh.play(RUN)
+    assert refusal_of_job(host) is None
+    mesh.play(RUN, "b", seconds=1)
+    assert refusal(host, "job_resume", JobRef(job, retry=[host.id])) == "job_running"

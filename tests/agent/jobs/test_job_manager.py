@@ -1,7 +1,9 @@
 """Tests rollouts over several hosts. Above all, no host begins after one has failed."""
 
+import asyncio
 import errno
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
@@ -520,3 +522,72 @@ def test_turn_that_outlasts_the_deadline_still_finishes_the_job(mesh, host):
     assert mesh.row["state"] == "running"
     mesh.run(30)
     assert mesh.row["state"] == "done"
+
+
+def test_restricted_node_neither_continues_nor_begins_a_turn(mesh, host):
+    mesh.start(RUN)
+    mesh.run_to(host, "baseline")
+    host.context.settings.restriction = "console"
+    host.restart_agent()
+    mesh.play(RUN, seconds=10)
+    assert host.log == ["baseline"]
+    assert "doesn't run programs" in host.result["reason"]
+
+
+@pytest.mark.parametrize("requests", [1, 2])
+def test_turn_begins_once_although_its_callers_give_up_on_a_slow_disk(mesh, host, monkeypatch, requests):
+    async def write_slowly(function, *args):
+        await asyncio.sleep(1)
+        function(*args)
+
+    monkeypatch.setattr("agent.jobs.host_turn.write_in_order", write_slowly)
+    for other in mesh.hosts[1:]:  # without a quorum, no coordinator repeats the request
+        mesh.complete(other.stop())
+    job = mesh.start(RUN)
+    for _ in range(requests):
+        with host.as_current(), pytest.raises(TimeoutError):
+            mesh.complete(asyncio.wait_for(host.manager.begin_turn(job, 0), 0.1))
+    mesh.run(15)
+    assert [step["stage"] for step in mesh.steps if step["stage"] != "begin"] == ["run", "check", "done"]
+
+
+def test_absence_that_ended_under_another_coordinator_is_not_counted(mesh, host, monkeypatch):
+    monkeypatch.setattr("agent.jobs.job_manager.AWAY_S", 8)
+    c = mesh.hosts[2]
+    c.durations["work"] = 100
+    mesh.play(RUN, "c", seconds=2)
+    mesh.complete(c.stop())
+    mesh.run(2)
+    host.set_record(state=State.UPDATING)
+    mesh.complete(c.start())
+    mesh.run(10)
+
+    mesh.complete(c.stop())
+    host.set_record(state=State.ALIVE)
+    mesh.run(3)
+    assert mesh.row["state"] == "running"
+
+
+def test_request_to_begin_ends_when_the_job_leaves_the_list(mesh, host):
+    mesh.complete(host.stop())
+    mesh.play(RUN, seconds=2)
+    mesh.jobs.clear()
+    mesh.run(100)
+    assert mesh.steps == []
+
+
+def test_failure_event_has_the_reason(mesh, host):
+    host.endings["work"] = exited(1)
+    job = mesh.play(RUN)
+    assert host.events[-1] == ("job.failed", {"op_id": job, "by": "ops", "reason": "exit 1"})
+
+
+def test_signer_is_judged_at_the_time_of_each_turn(mesh):
+    def judge(key, now_ms):
+        if now_ms > START_MS + 1000:
+            raise Refused("expired", "the key has expired")
+        return SimpleNamespace(role="admin")
+
+    mesh.chains.authority.judge_for_peer = judge
+    mesh.play(RUN, "a b")
+    assert (mesh.order_of("work"), mesh.row["reason"]) == ("a", "b: the key has expired")

@@ -1,11 +1,15 @@
 """Tests what a host answers about its jobs."""
 
+import asyncio
 from types import SimpleNamespace as Fake
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 
 from agent.core.api.jobs import JOB_OUTPUT
-from agent.exec.remote_command import Piece
+from agent.exec.command_monitor import READER
+from agent.exec.remote_command import RECORD, CommandRecord, Piece
 from agent.jobs.gate_conditions import UnmetCondition
 from agent.jobs.job_methods import JobMethods
 from discovery.errors import Refused
@@ -27,6 +31,7 @@ def test_host_reports_what_broke_since_its_turn_also_after_later_jobs(mesh, host
 
 def test_output_comes_from_the_requested_node(mesh, host, monkeypatch):
     async def pieces():
+        yield Piece("out", b"ok", 2)
         yield Piece("err", b"text", 4)
         yield Piece("", b"", 4)
 
@@ -42,7 +47,7 @@ def test_output_comes_from_the_requested_node(mesh, host, monkeypatch):
     monkeypatch.setattr("agent.exec.remote_command.RemoteCommand", FakeCommand)
     job = mesh.play(RUN)
     host.commands["work"].output = pieces
-    assert mesh.complete(output(job)) == [{"err": b"text"}, {}]
+    assert mesh.complete(output(job)) == [{"out": b"ok"}, {"err": b"text"}, {}]
     assert mesh.complete(output(job, "b")) == [("b", JOB_OUTPUT, {"job": job})]
     with pytest.raises(Refused, match="no output"):
         mesh.complete(output("0" * 26))
@@ -74,3 +79,24 @@ def test_long_list_keeps_the_output_of_new_jobs_and_of_failed_hosts(mesh, host, 
     for name in "abc":
         mesh.play(RUN, name)
     assert [row["hosts"][0]["output"] for row in host.manager.rows()] == ["last line", None, "last line"]
+
+
+def test_output_ends_once_the_monitor_of_the_command_is_gone(mesh, host):
+    job = "0" * 26
+    folder = host.manager.folder / job / "command"
+    folder.mkdir(parents=True)
+    (folder / RECORD).write_bytes(msgspec.json.encode(CommandRecord(job, "ops", "", "", 0)))
+    (folder / READER).touch()
+    forwarder = Fake(requested_node=AsyncMock(return_value=None))
+
+    async def read():
+        async with asyncio.timeout(1):
+            return [
+                item
+                async for item in JobMethods(host.manager, forwarder).output(
+                    "link", {"job": job, "node": "a"}
+                )
+            ]
+
+    assert mesh.complete(read()) == []
+    forwarder.requested_node.assert_awaited_once_with("link", "a")

@@ -11,6 +11,7 @@ from agent.core.ops.job_args import SHORT_CHARS, PatchArgs
 from agent.jobs.gate_conditions import UnmetCondition
 from agent.jobs.patch_turn import failed_units, packages_text
 from agent.patches.package_state import Package, Plan, StaleUnits
+from agent.process.masking import remember_secret
 from discovery.errors import Refused
 from tests.agent.jobs.fake_host import NGINX, exited
 from tests.agent.jobs.fake_mesh import PATCH
@@ -345,3 +346,21 @@ def test_package_list_fills_its_limit_and_matches_names_in_any_case():
     assert packages_text(["openssl", "MariaDB"], "mariadb.service", 16) == "MariaDB, openssl"
     assert packages_text(["curl", "7zip"], "after 300 s") == "curl, 7zip"
     assert packages_text(["x" * 400]) == "x" * 300
+
+
+@pytest.mark.parametrize(("field", "status"), [("error", 1), ("note", 0)])
+def test_message_of_the_package_manager_is_reported_without_stored_secrets(mesh, host, field, status):
+    remember_secret(b"hunter2-secret")
+    host.plan = Plan(**{field: "401 for hunter2-secret"})
+    host.endings["prepare"] = exited(status)
+    mesh.play(PATCH)
+    assert "401 for •••" in host.result["reason"]
+    assert "hunter2" not in str(mesh.steps)
+
+
+def test_failed_download_after_a_failed_patch_does_not_blame_that_patch(mesh, host):
+    host.endings["upgrade"] = exited(1)
+    mesh.play(PATCH)
+    host.endings["prepare"] = exited(2)
+    mesh.play(PATCH)
+    assert host.result["reason"] == "exit 2"

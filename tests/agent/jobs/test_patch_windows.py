@@ -4,6 +4,7 @@ from types import SimpleNamespace as Fake
 
 import pytest
 
+from agent.core.ops.job_args import Window
 from agent.patches.package_state import Plan
 from discovery.errors import Refused
 from discovery.lifecycle import Evidence, State
@@ -340,7 +341,6 @@ def test_failover_delay_begins_again_after_a_wait(mesh, host):
     assert mesh.window_writers == ["b"]
 
 
-@pytest.mark.slow
 def test_missed_window_keeps_its_reason_while_the_next_waits(mesh):
     apply_spec(mesh, on='"node=x"', schedule='"* 8 * * *"', window='"1m"')
     run_until(mesh, 200)
@@ -375,3 +375,51 @@ def test_failed_manual_patch_of_a_revoked_key_still_holds_the_window(mesh, host)
     apply_spec(mesh, signer=b"new")
     run_until(mesh, OPENS_S + 5)
     assert mesh.window_writers == []
+
+
+def test_left_out_host_is_not_checked_against_its_failed_patch(mesh, host):
+    host.endings["upgrade"] = exited(1)
+    mesh.play(PATCH, drain=False, seconds=10)
+    mesh.change(wanted="cancelled")
+    host.life.maintenance.state = "in_maintenance"
+    host.log.clear()
+    apply_spec(mesh, on='"node=a"')
+    run_until(mesh, OPENS_S + 5)
+    assert (host.log, host.result["reason"]) == ([], "left out: drained or in maintenance")
+
+
+def test_changed_schedule_takes_effect_at_once(mesh):
+    run_until(mesh, 7)
+    apply_spec(mesh, schedule='"0 10 * * *"')
+    run_until(mesh, OPENS_S - 1)
+    apply_spec(mesh)
+    mesh.run(2)
+    assert mesh.window_writers == ["a"]
+
+
+def test_missed_window_is_recorded_only_a_while_after_the_quorum_is_back(mesh, host):
+    for each in mesh.hosts:
+        mesh.complete(each.stop())
+    apply_spec(mesh)
+    run_until(mesh, CLOSES_S + 1)
+    other = mesh.hosts[1]
+    mesh.complete(host.start())
+    mesh.complete(other.start())
+    mesh.run(5)
+    mesh.complete(other.stop())
+    mesh.run(10)
+
+    mesh.complete(other.start())
+    mesh.run(9)
+    assert mesh.jobs == {}
+    mesh.run(5)
+    assert mesh.row["missed"]
+
+
+def test_hosts_that_an_older_window_or_another_entry_did_not_reach_do_not_go_first(mesh):
+    for name, unreached in [("night", "a"), ("night", "c"), ("other", "b")]:
+        mesh.start(PATCH, unreached)
+        mesh.change(wanted="cancelled", window=Window(name, 0))
+    apply_spec(mesh)
+    run_until(mesh, OPENS_S + 1)
+    assert [row["node"] for row in mesh.row["hosts"]] == ["c", "a", "b"]

@@ -8,7 +8,7 @@ import fcntl
 import os
 import signal
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -104,3 +104,30 @@ def test_blocking_shutdown_inhibitors_and_failed_readings_block(monkeypatch: pyt
     for error in (timeout, OSError()):
         logind.inhibitors.side_effect = error
         assert len(asyncio.run(reboot_blockers())) == 2
+
+
+def test_locks_of_apt_rpm_dnf_apk_and_zypper_all_count(tmp_path: Path) -> None:
+    locks = (
+        "var/lib/apt/lists/lock var/cache/apt/archives/lock var/lib/rpm/.rpm.lock "
+        "usr/lib/sysimage/rpm/.rpm.lock run/dnf/rpmtransaction.lock lib/apk/db/lock"
+    )
+    for name in locks.split():
+        with make(tmp_path / name).open("w") as lock:
+            fcntl.lockf(lock, fcntl.LOCK_EX)
+            assert package_managers(tmp_path), name
+    for name in ("var/cache/dnf/download_lock.pid", "run/yum.pid", "run/zypp.pid"):
+        pid_file = make(tmp_path / name, str(os.getpid()))
+        assert package_managers(tmp_path), name
+        pid_file.unlink()
+
+
+@pytest.mark.parametrize(("is_isolated", "blockers"), [(False, ["dpkg (pid 7)"]), (True, [])])
+def test_package_manager_blocks_unless_the_node_is_isolated_from_its_machine(
+    monkeypatch, is_isolated, blockers
+):
+    find_bus = AsyncMock(return_value=None)
+    monkeypatch.setattr("agent.jobs.reboot_blockers.machine", lambda: Mock(is_isolated=is_isolated))
+    monkeypatch.setattr("agent.jobs.reboot_blockers.package_managers", lambda: ["dpkg (pid 7)"])
+    monkeypatch.setattr("agent.jobs.reboot_blockers.find_bus", find_bus)
+    assert asyncio.run(reboot_blockers()) == blockers
+    find_bus.assert_awaited_once_with(own=False)

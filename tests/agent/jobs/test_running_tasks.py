@@ -6,6 +6,7 @@ import os
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace as Fake
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -292,3 +293,47 @@ def test_command_of_qd_run_blocks_unless_it_runs_the_rollout(system):
     assert system.blockers() == ["pg_dump (qd run, pid 21)"]
     system.spawn(21, 20, "qd reboot web-1")
     assert system.blockers() == []
+
+
+@pytest.mark.parametrize(("written", "used_s"), [(0, 50), (10**6, 0), (10**6, 60)])
+def test_ssh_command_whose_child_worked_or_exited_gets_another_five_minutes(system, clock, written, used_s):
+    log_in(system, "bash backup")
+    system.spawn(13, 12, "tar", used_s=50)
+    system.written[12] = 10**6
+    system.blockers()
+    clock.advance(301)
+    system.spawn(13, 12, "tar", used_s=used_s)
+    system.written[12] = written
+    assert system.blockers()
+    clock.advance(299)
+    assert system.blockers()
+    clock.advance(2)
+    assert system.blockers() == []
+
+
+def test_busy_ssh_tunnel_does_not_block(system):
+    system.spawn(10, 1, "sshd: listener")
+    system.spawn(11, 10, "sshd: ann")
+    system.written[11] = 10**9
+    assert system.blockers() == []
+
+
+def test_output_is_summed_past_an_exited_process_and_unknown_without_permission(monkeypatch):
+    counters = ["rchar: 9\nwchar: 1", ProcessLookupError(), "rchar: 9\nwchar: 2", PermissionError()]
+    monkeypatch.setattr(ssh_commands, "read_text", Mock(side_effect=counters))
+    assert written_bytes([Fake(pid=1), Fake(pid=2), Fake(pid=3)]) == 3
+    assert written_bytes([Fake(pid=1)]) is None
+
+
+@pytest.mark.parametrize("terminal", [0, 34816])
+def test_terminal_is_found_behind_a_program_name_with_parentheses(monkeypatch, terminal):
+    monkeypatch.setattr(ssh_commands, "read_text", lambda path: f"12 (a) b) S 11 12 12 {terminal} -1")
+    assert has_terminal(12) == bool(terminal)
+
+
+def test_later_cron_job_with_other_arguments_also_blocks(system):
+    system.spawn(3, 2, "cron")
+    system.spawn(4, 3, "backup home")
+    system.blockers()
+    system.spawn(5, 3, "backup mail")
+    assert len(system.blockers()) == 2

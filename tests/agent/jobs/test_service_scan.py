@@ -403,3 +403,63 @@ def test_support_unit_that_is_failed_invalid_or_unreadable_blocks_even_if_disabl
     with pytest.raises(Unreachable):
         asyncio.run(support_units.broken_support_units(["a.path"]))
     assert asyncio.run(support_units.active_support_units()) == []
+
+
+def test_support_unit_is_required_only_while_the_boot_would_start_it(monkeypatch):
+    properties = {
+        "ssh.socket": ("enabled", []),
+        "data.mount": ("generated", []),
+        "backup.timer": ("enabled", []),
+        "noauto.mount": ("generated", []),
+        "idle.mount": ("generated", ["idle.automount"]),
+        "disabled.timer": ("disabled", []),
+        "was-failed.mount": ("generated", []),
+    }
+    units = {name: Fake(name=name, path=name, load="loaded", active="active") for name in properties}
+    units["was-failed.mount"].active = "failed"
+
+    async def services(*states, suffixes):
+        listed = [unit for unit in units.values() if unit.name.endswith(suffixes)]
+        return [unit for unit in listed if not states or unit.active in states]
+
+    systemd = Fake(services=services, get_all=AsyncMock(side_effect=lambda path, *names: properties[path]))
+    monkeypatch.setattr(
+        support_units, "find_bus", AsyncMock(side_effect=lambda own: None if own else systemd)
+    )
+    monkeypatch.setattr(support_units, "open_systemd", contextlib.nullcontext)
+    monkeypatch.setattr(
+        support_units, "starts_with_host", AsyncMock(side_effect=lambda bus, path: path != "noauto.mount")
+    )
+    baseline = asyncio.run(support_units.active_support_units())
+    assert baseline == ["backup.timer", "data.mount", "ssh.socket"]
+    assert asyncio.run(support_units.broken_support_units(baseline)) == []
+
+    for name in baseline:
+        units[name].active = "inactive"
+    properties["ssh.socket"] = ("disabled", [])
+    units["backup.timer"].load = "bad-setting"
+    unmet = asyncio.run(support_units.broken_support_units(baseline))
+    assert unmet_text(unmet) == "data.mount not active; backup.timer invalid"
+
+
+def test_unit_of_a_user_is_read_only_from_the_systemd_of_that_user(monkeypatch):
+    def bus_with(lifetime, idle_unit):
+        return Fake(services=AsyncMock(return_value=[Fake(name="app", path=lifetime)]), idle_unit=idle_unit)
+
+    buses = [("", bus_with("long_running", "ssh")), ("ann+", bus_with("may_exit", "app")), ("bob+", None)]
+    open_systemd = Mock(side_effect=contextlib.nullcontext)
+    monkeypatch.setattr(service_scan, "find_named_buses", AsyncMock(return_value=buses))
+    monkeypatch.setattr(service_scan, "open_systemd", open_systemd)
+    monkeypatch.setattr(service_scan, "read_lifetime", AsyncMock(side_effect=lambda bus, name, path: path))
+    monkeypatch.setattr(
+        service_scan, "is_idle", AsyncMock(side_effect=lambda bus, name: name == bus.idle_unit)
+    )
+    assert asyncio.run(service_scan.read_lifetimes({"app", "ann+app"})) == {
+        "app": "long_running",
+        "ann+app": "may_exit",
+    }
+    assert asyncio.run(service_scan.find_idle_units(["app", "ssh", "ann+app", "ann+ssh"])) == {
+        "ssh",
+        "ann+app",
+    }
+    assert open_systemd.call_count == 4, "the systemd of bob isn't opened"
