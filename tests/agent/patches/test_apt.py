@@ -38,13 +38,13 @@ def test_locked_command_is_repeated_once_the_lock_is_free(apt_host, lock_error, 
     assert os.lockf.call_args.args[1] == os.F_TEST
 
 
-@pytest.mark.slow
 def test_wait_for_a_lock_ends_after_an_hour(apt_host, lock_error, monkeypatch, clock):
+    monkeypatch.setattr(apt, "LOCK_RETRY_S", 70)
     monkeypatch.setattr(apt, "_is_locked", lambda path: True)
     apt_host.on("-y", lock_error, 100)
     with pytest.raises(ManagerFailed, match="Could not get lock"):
         Apt().upgrade(Plan(), False, download_only=False)
-    assert clock.elapsed_s == pytest.approx(3600, abs=1)
+    assert clock.elapsed_s == pytest.approx(3600, abs=70)
 
 
 def test_successful_upgrade_is_not_repeated_for_errors_that_a_script_printed(apt_host, lock_error):
@@ -175,3 +175,10 @@ def test_kernel_is_unclassified_unless_it_is_a_fix_or_a_fix_needs_it(apt_host):
     apt_host.on("--simulate", "Inst linux-image-a [1] (2 security)\nInst linux-image-b (2 stable)\n")
     assert Apt().plan(False).unjudged == ["linux-image-b"]
     assert Apt().plan(True).unjudged == []
+
+
+def test_source_is_listed_without_its_login_and_query(apt_host, tmp_path):
+    apt_host.on(
+        "indextargets", f"http://ann:secret@deb.test?key=secret stable Packages {tmp_path}/a_Packages\n"
+    )
+    assert list(Apt().lists()) == [MAIN]

@@ -139,3 +139,21 @@ def test_plan_notes_a_fixed_release_of_amazon_linux(dnf_host, tmp_path, monkeypa
     monkeypatch.setattr(dnf, "RELEASE_FILE", tmp_path / "releasever")
     dnf.RELEASE_FILE.write_text("2023.5\n")
     assert bool(Dnf().plan(False).note) is is_locked
+
+
+def test_excluded_repository_is_hidden_from_every_command_of_a_security_plan(dnf_host):
+    manager = Dnf()
+    manager.leave_out(["extra-el9"])
+    dnf_host.commands.clear()
+    manager.plan(True)
+    assert ["--disablerepo=extra-el9" in each for each in dnf_host.commands if each.startswith("dnf")] == [
+        True
+    ] * 3
+
+
+@pytest.mark.parametrize(
+    "line", [">>> Librepo error: timeout", ">>> Usable URL not found", "Failed to download"]
+)
+def test_skipped_repository_is_an_error_despite_exit_status_0(dnf_host, line):
+    dnf_host.on("makecache", f"{line}\nMetadata cache created.")
+    assert Dnf().refresh().error == f"dnf: {line}"

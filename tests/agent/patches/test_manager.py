@@ -3,15 +3,16 @@
 import os
 import signal
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from agent.core.lists.patches import Package
 from agent.patches.manager import Finished, ManagerFailed, by_priority, checked, error_line, run
 
-pytestmark = pytest.mark.real_time
 
-
+@pytest.mark.real_time
+@pytest.mark.main_path
 @pytest.mark.parametrize("show", [False, True])
 def test_program_has_no_input_and_returns_its_status_and_both_outputs(capsys, show):
     output = "/dev/null\nerror\n"
@@ -19,6 +20,8 @@ def test_program_has_no_input_and_returns_its_status_and_both_outputs(capsys, sh
     assert capsys.readouterr().out == (output if show else "")
 
 
+@pytest.mark.real_time
+@pytest.mark.main_path
 def test_program_runs_unattended_in_english_whatever_the_agent_has_inherited(monkeypatch):
     for name in ("PATH", "LC_ALL", "LANGUAGE", "DEBIAN_FRONTEND", "INHERITED"):
         monkeypatch.setenv(name, "/own")
@@ -35,6 +38,7 @@ def test_program_runs_unattended_in_english_whatever_the_agent_has_inherited(mon
     }
 
 
+@pytest.mark.real_time
 def test_daemon_that_keeps_the_output_open_is_not_awaited():
     pid = int(run(["sh", "-c", "sleep 60 & echo $!"]).output)
     try:
@@ -43,14 +47,16 @@ def test_daemon_that_keeps_the_output_open_is_not_awaited():
         os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.real_time
 def test_long_output_is_complete_and_a_program_that_closes_it_is_awaited():
     status, output = run(["sh", "-c", "seq 40000; exec >&- 2>&-; sleep 0.05; exit 4"])
     assert (status, len(output.split())) == (4, 40000)
 
 
-def test_missing_or_killed_program_is_a_failure(tmp_path):
+def test_missing_or_killed_program_is_a_failure(monkeypatch):
+    monkeypatch.setattr("subprocess.Popen", Mock(side_effect=FileNotFoundError(2, "No such file")))
     with pytest.raises(ManagerFailed, match="absent: No such file"):
-        run([str(tmp_path / "absent")])
+        run(["absent"])
     with pytest.raises(ManagerFailed, match="dpkg: exit -9"):
         checked("dpkg", Finished(-9, ""), ())
 
@@ -78,3 +84,12 @@ def test_fixes_come_first_and_new_packages_last():
         Package("a", None, "2", False),
     ]
     assert by_priority(reversed(ordered)) == ordered
+
+
+def test_output_of_an_ended_program_is_read_although_its_pipe_stays_open(monkeypatch):
+    reading, writing = os.pipe()
+    with os.fdopen(reading, "rb") as output, os.fdopen(writing, "wb", buffering=0) as daemon:
+        daemon.write(b"started\n")
+        process = Mock(stdout=output, returncode=3, poll=Mock(side_effect=[3, 3]))
+        monkeypatch.setattr("subprocess.Popen", Mock(return_value=process))
+        assert run(["installer"]) == (3, "started\n")

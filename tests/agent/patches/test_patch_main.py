@@ -220,3 +220,8 @@ def test_failed_kernel_removal_is_noted_and_the_upgrade_continues(kernel_host, s
     assert step("upgrade").note.startswith("old kernels were not removed: ")
     purges = [f"{PURGE} {image(6)}", f"{PURGE} {image(7)}"] if failing == "-y purge" else []
     assert kernel_host.changes == [*purges, INSTALL]
+
+
+def test_download_passes_on_the_warning_about_a_locked_release(dnf_host, step, monkeypatch):
+    monkeypatch.setattr("agent.patches.dnf.release_lock", lambda: "locked")
+    assert step("prepare").note == "locked"

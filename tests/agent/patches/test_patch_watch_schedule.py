@@ -405,3 +405,53 @@ def test_errors_of_the_package_manager_are_reported_without_stored_secrets(host,
 
     (host.folder / STATE_FILE).unlink()
     assert host.row(brief=True).reason == "401 for •••"
+
+
+def test_failed_reading_keeps_the_last_counts_and_is_reported_with_them(host):
+    host.ask()
+    host.stamp = "second"
+    host.results[PACKAGES] = TIMEOUT
+    report = host.ask()
+    assert astuple(host.watch.counts()) == (1, 1, False)
+    assert [gap.reason for gap in report.unread] == ["its packages can't be read: too slow"]
+
+
+@pytest.mark.parametrize(
+    ("state", "counts"),
+    [({"packages": None}, (None, None, False)), ({"packages": [], "is_partial": True}, (0, None, False))],
+)
+def test_unknown_count_is_not_gossiped_as_zero(host, state, counts):
+    host.set_state(**state)
+    host.ask()
+    assert astuple(host.watch.counts()) == counts
+
+
+def test_failed_scan_is_not_repeated_at_each_poll_for_a_process_that_has_exited(host):
+    host.results[UNITS] = StaleUnits({"web.service": 2**30})
+    host.ask()
+    host.results[UNITS] = TIMEOUT
+    assert host.run_until(120) == [(60, UNITS)]
+
+
+def test_changed_never_restart_discards_the_forecast(host):
+    host.ask(all=True)
+    host.watch.rescan_units()
+    assert host.row(all=True, brief=True).restart_forecast is None
+
+
+def test_packages_are_read_outside_the_unit_of_the_agent(host, monkeypatch):
+    patch_watch.scope_argv.return_value = ["own-scope"]
+    read = AsyncMock(side_effect=TIMEOUT)
+    monkeypatch.setattr(Reader, "run", read)
+    host.ask()
+    read.assert_any_await(str(host.folder), 300, ["own-scope"])
+
+
+@pytest.mark.parametrize("refresh", [False, True])
+def test_slow_reading_is_awaited_only_by_a_request_for_a_refresh(host, monkeypatch, refresh):
+    async def read_slowly(reader, request, *limits):
+        await asyncio.sleep(100)
+        return await host.read(reader, request)
+
+    monkeypatch.setattr(Reader, "run", read_slowly)
+    assert host.row(refresh=refresh).busy != refresh

@@ -66,6 +66,8 @@ def test_kernel_that_was_replaced_under_its_name_needs_a_reboot_unless_it_is_the
     [
         (("", 1), "needs-restarting asks for it"),
         (("Reboot is suggested", 1), "needs-restarting asks for it"),
+        (("  * glibc\nReboot is required", 1), "needs-restarting names glibc"),
+        (("Error: Failed to download metadata", 1), "kernel 6.1.0-10-amd64 is installed"),
         (("", 2), "kernel 6.1.0-10-amd64 is installed"),
         ((ManagerFailed(),), "kernel 6.1.0-10-amd64 is installed"),
     ],
@@ -114,3 +116,9 @@ def test_replaced_kernel_that_cannot_be_read_needs_a_reboot(root):
     (root / "boot/vmlinuz-6.1.0-10-amd64").unlink()
     (root / "boot/vmlinuz-6.1.0-9-amd64").mkdir()
     assert "was replaced" in find_reboot_reason(str(root))
+
+
+def test_newer_kernel_needs_no_reboot_if_needs_restarting_says_so(root, programs):
+    (root / "needs-restarting").touch(0o755)
+    programs.on("needs-restarting")
+    assert find_reboot_reason(str(root)) == ""
