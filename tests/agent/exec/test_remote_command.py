@@ -50,6 +50,7 @@ def is_running(pid: int) -> bool:
     return psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
 
 
+@pytest.mark.main_path
 def test_output_is_separated_and_exit_status_is_returned(tmp_path: Path) -> None:
     async def story() -> None:
         command = await start(tmp_path / "a", ["sh", "-c", 'echo "on $QD_NODE"; echo oh >&2; exit 3'])
@@ -72,6 +73,7 @@ def test_last_lines_of_a_command_are_kept(tmp_path: Path) -> None:
     run_async(story)
 
 
+@pytest.mark.main_path
 def test_program_has_its_surroundings_and_none_of_the_monitors(tmp_path: Path) -> None:
     async def story() -> None:
         script = "cat; umask; ls /proc/self/fd | wc -l; kill -PIPE $$"
@@ -93,6 +95,7 @@ def _plain(env: Mapping[str, str]) -> Any:
     return {name: value for name, value in env.items() if "\n" not in value}.items()
 
 
+@pytest.mark.main_path
 def test_missing_program_is_refused_with_reason_and_leaves_nothing(tmp_path: Path) -> None:
     async def story() -> None:
         for argv in (["no-such-program"], ["/etc"], ["uptime -p"], ["a\0b"]):
@@ -152,6 +155,7 @@ def _size(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
 
 
+@pytest.mark.main_path
 def test_next_agent_finds_the_command_and_reads_on_where_the_client_was(tmp_path: Path) -> None:
     async def story() -> None:
         go = tmp_path / "go"
