@@ -6,6 +6,7 @@ from discovery import wire
 from discovery.member import Vitals
 from discovery.swim import Swim
 from discovery.swim.load_reports import FRESH_S, REQUEST_FOR_S, REQUESTS_BURST, REQUESTS_PER_S
+from tests.discovery.swim.observer import ID, Observer, accusation, messages
 from tests.discovery.swim.test_core import IDS, START, addr, engine, run, sent, tell, update, with_members
 
 
@@ -106,3 +107,43 @@ def test_loads_gossiped_by_an_older_build_are_heard_and_not_passed_on() -> None:
     tell(swim, 1, wire.Load(IDS[2].id, 9, 9, Vitals(cpu=100)), now=START + 3)
     assert swim.members[IDS[2].id].vitals == Vitals(cpu=500)
     assert not [m for _, m in sent(run(swim, START + 10)) if isinstance(m, wire.Load)]
+
+
+def test_load_requests_repeat_for_old_figures_and_end_when_nobody_looks() -> None:
+    node = Observer(1)
+    effects = []
+    for _ in range(4):
+        effects += node.call(node.swim.request_loads)
+        effects += node.run(2)
+    assert sum(ping.looks for ping in messages(wire.Ping, effects)) == 2
+    assert not any(ping.looks for ping in messages(wire.Ping, node.run(10)))
+    assert not node.swim.pending_loads
+
+
+def test_load_known_only_from_a_probe_is_requested_for_its_history() -> None:
+    swim = with_members(1)
+    tell(swim, 1, wire.Ping(4, ID[0], 1, 1, 0, Vitals(cpu=1)))
+    swim.request_loads(START)
+    assert asked(swim) == [addr(1)]
+
+
+def test_load_of_a_suspected_or_removed_member_is_not_awaited() -> None:
+    swim = with_members(1, 2, 3)
+    tell(swim, 2, accusation(2), wire.Load(ID[3], 1, 1, Vitals(), b"\x01"))
+    swim.request_loads(START, newer_than=START)
+    swim.expel(ID[3], START)
+    assert swim.pending_loads == {ID[2]}
+    assert not swim.load_history
+
+
+def test_load_answers_replace_each_other_also_after_a_restart() -> None:
+    swim = with_members(1)
+    for incarnation in (1, 2):
+        other = engine(1, incarnation=incarnation)
+        tell(other, 0, update(0))
+        tell(swim, 1, update(1, incarnation=incarnation))
+        for cpu in (10, 20):
+            other.set_vitals(Vitals(cpu=cpu), START)
+            (answer,) = messages(wire.Load, tell(other, 0, wire.Ping(4, ID[1], 1, 1, looks=True)))
+            tell(swim, 1, answer)
+            assert swim.members[ID[1]].vitals == Vitals(cpu=cpu)
