@@ -11,6 +11,7 @@ import pytest
 
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.links import Login, dial
+from discovery.links.dialer import paused_timeout
 from tests.discovery.links.loopback_links import CLIENT, SERVER, STRANGER, bound, dial_as_client, listening
 from tests.raw_rpc import raw
 from tests.waiting import async_wait_until
@@ -169,5 +170,27 @@ def test_dial_uses_a_socket_that_is_connected_already() -> None:
             link = await dial_as_client(addr, sock=socket.create_connection(addr))
             assert await link.call(raw("echo"), 1) == 1
             await link.close()
+
+    asyncio.run(run())
+
+
+def test_dial_over_the_backbone_gives_the_other_end_no_rights_of_a_member() -> None:
+    async def run() -> None:
+        async with listening() as (_, addr):
+            link = await dial_as_client(addr, username="backbone")
+            assert (link.login.kind, link.login.role) == ("backbone", None)
+
+    asyncio.run(run())
+
+
+def test_timeout_after_a_pause_has_the_rest_of_its_time() -> None:
+    async def run() -> None:
+        began = time.monotonic()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(50) as limit:
+                with paused_timeout(limit):
+                    await asyncio.sleep(100)
+                await asyncio.sleep(100)
+        assert time.monotonic() - began == pytest.approx(150, abs=5)
 
     asyncio.run(run())

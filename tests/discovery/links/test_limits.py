@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import socket
 import time
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import asyncssh
 import pytest
@@ -185,17 +187,18 @@ def test_client_that_offers_key_after_key_is_sent_away() -> None:
 # --- members that break the rules of a link
 
 
-async def raw_login(addr: Addr) -> asyncssh.SSHClientConnection:
+async def raw_login(addr: Addr, username: str = "member", **options: Any) -> asyncssh.SSHClientConnection:
     return await asyncssh.connect(
         addr[0],
         addr[1],
         config=None,
         known_hosts=None,
         client_keys=[to_asyncssh_key(CLIENT)],
-        username="member",
+        username=username,
         agent_path=None,
         kex_algs=["curve25519-sha256"],
         encryption_algs=["aes256-gcm@openssh.com"],
+        **options,
     )
 
 
@@ -337,5 +340,62 @@ def test_member_that_hangs_up_after_its_key_was_accepted_is_no_refused_login() -
             (await asyncssh.connect(*addr, username="member", client_keys=keys, **options)).close()
             await async_wait_until(lambda: listener.counters["closed_early"] == 1)
             assert listener.counters["login"] == listener.counters["no_link"] == 0
+
+    asyncio.run(run())
+
+
+def test_pending_logins_are_limited_for_each_network_address_but_not_for_loopback() -> None:
+    async def run() -> None:
+        with contextlib.ExitStack() as stack:
+            async with listening(limits=Limits(max_unauthenticated_per_addr=1)) as (listener, _):
+                codes = []
+                for host in ("2001:db8::1", "2001:db8::2", "192.0.2.1", "127.0.0.1", "127.0.0.1"):
+                    near, far = socket.socketpair()
+                    stack.enter_context(far)
+                    codes.append(listener.accept_socket(near, (host, 1)))
+                assert codes == [None, "flood", None, None, None]
+            assert listener.counters == {"accepted": 5, "flood": 1} and listener.waiting == 0
+
+    asyncio.run(run())
+
+
+def test_login_on_an_overloaded_host_has_a_stretched_timeout() -> None:
+    async def run() -> None:
+        async with listening() as (listener, addr):
+            listener.stretched = lambda seconds: 4 * seconds
+            _, writer = await connect(addr)
+            await raw_login(addr)
+            await asyncio.sleep(15)
+            assert listener.waiting == 2
+            await asyncio.sleep(10)
+            assert listener.waiting == 0
+            writer.close()
+
+    asyncio.run(run())
+
+
+def test_connection_with_a_link_gets_no_second_one() -> None:
+    async def run() -> None:
+        async with listening() as (_, addr):
+            conn, _, _ = await raw_channel(addr)
+            with pytest.raises(asyncssh.ChannelOpenError):
+                await conn.open_session(subsystem="quarterdeck")
+
+    asyncio.run(run())
+
+
+def test_listener_with_failing_callbacks_keeps_serving() -> None:
+    async def run() -> None:
+        broken, limits = (
+            Mock(side_effect=RuntimeError),
+            Limits(loopback_handshakes_per_s=0.1, loopback_handshake_burst=1),
+        )
+        async with listening(on_link=broken, on_refused=broken, limits=limits) as (_, addr):
+            await dial_as_client(addr)
+            with pytest.raises(Unreachable):
+                await dial_as_client(addr)
+            await asyncio.sleep(10)
+            link = await dial_as_client(addr)
+            assert await link.call(raw("echo"), 1) == 1
 
     asyncio.run(run())

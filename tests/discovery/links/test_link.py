@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import signal
 import socket
 import struct
 import sys
 import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.links import Limits, Link, Listener
+from discovery.links.frames import Kind, encode
 from discovery.udp_mux import bind_pair
 from tests.discovery.links.loopback_links import (
     CLIENT,
@@ -27,7 +31,7 @@ from tests.discovery.links.loopback_links import (
     linked,
     listening,
 )
-from tests.raw_rpc import raw, raw_stream
+from tests.raw_rpc import raw, raw_stream, raw_tunnel
 from tests.waiting import async_wait_until
 
 VALUES = [None, True, 7, -1.5, "text ✓", b"\x00bytes", [1, [2]], {"k": {"n": None}}, 2**63]
@@ -437,3 +441,142 @@ def test_call_on_an_open_link_is_not_delayed_by_tcp() -> None:
             assert min(times) < 0.02  # each would take 40 ms if small packets waited for an acknowledgement
 
     asyncio.run(run())
+
+
+def unconnected(limits: Limits | None = None, **methods: Any) -> tuple[Link, Mock]:
+    """Returns a link and the fake channel that it writes to."""
+    wire = Mock(unsent=lambda: 0)
+    return Link(wire, Mock(), ("127.0.0.1", 1), methods, limits or Limits(), Counter(), dialled=True), wire
+
+
+@pytest.mark.parametrize("work", ["call", "stream", "tunnel", "served call"])
+def test_link_is_in_use_only_while_work_is_open(work: str) -> None:
+    async def run() -> None:
+        link, _ = unconnected(nap=lambda link, params: asyncio.sleep(2))
+
+        async def use() -> None:
+            if work == "call":
+                await link.call(raw("x"), None)
+            elif work == "stream":
+                await anext(link.stream(raw_stream("x"), None))
+            elif work == "tunnel":
+                asyncio.get_running_loop().call_soon(link.data_received, bytes(encode(Kind.RESULT, 1)))
+                with contextlib.closing(await link.tunnel(raw_tunnel("x"), None)):
+                    await asyncio.sleep(2)
+            else:
+                link.data_received(bytes(encode(Kind.CALL, 1, "nap")))
+
+        task = asyncio.create_task(use())
+        await asyncio.sleep(1)
+        assert link.in_use
+        task.cancel()
+        await asyncio.sleep(2)
+        assert not link.in_use
+
+    asyncio.run(run())
+
+
+def test_call_on_a_congested_link_is_not_sent_and_cannot_have_arrived() -> None:
+    async def run() -> None:
+        link, wire = unconnected()
+        link.pause_writing()
+        with pytest.raises(Unreachable, match="did not respond") as late:
+            await link.call(raw("x"), None)
+        asyncio.get_running_loop().call_later(1, link.abort)
+        with pytest.raises(Unreachable, match="is closed") as closed:
+            await link.call(raw("x"), None)
+        assert not late.value.maybe_arrived and not closed.value.maybe_arrived
+        wire.write.assert_not_called()
+
+    asyncio.run(run())
+
+
+def test_link_closed_while_congested_first_sends_the_waiting_answer() -> None:
+    async def run() -> None:
+        link, wire = unconnected(echo=echo)
+        link.pause_writing()
+        link.data_received(bytes(encode(Kind.CALL, 1, "echo")))
+        await asyncio.sleep(1)
+        wire.write.assert_not_called()
+        asyncio.get_running_loop().call_later(0.5, link.resume_writing)
+        await link.close()
+        assert [name for name, _, _ in wire.mock_calls] == ["write", "close", "abort"]
+
+    asyncio.run(run())
+
+
+def test_error_answer_is_a_proof_of_life() -> None:
+    link, _ = unconnected()
+    link.last_answer_at = before = time.monotonic() - 1
+    link.data_received(bytes(encode(Kind.ERROR, 1)))
+    assert link.last_answer_at > before
+
+
+def test_tunnels_beyond_the_limit_are_refused_without_a_request() -> None:
+    link, wire = unconnected(Limits(max_calls=0))
+    with pytest.raises(Refused, match="tunnels are already open"):
+        asyncio.run(link.tunnel(raw_tunnel("x"), None))
+    wire.write.assert_not_called()
+
+
+def test_close_callback_that_fails_does_not_stop_the_others() -> None:
+    link, _ = unconnected()
+    second = Mock()
+    link.on_close(Mock(side_effect=RuntimeError))
+    link.on_close(second)
+    link.on_lost("connection lost", broke=True)
+    link.abort()
+    second.assert_called_once()
+    assert (link.broken, link.close_reason) == (True, "connection lost")
+
+
+@pytest.mark.parametrize("ending", ["caller", "listener"])
+def test_served_call_is_completed_without_its_caller_but_ends_with_the_listener(ending: str) -> None:
+    finished = []
+
+    async def slow(link: Link, params) -> None:
+        await asyncio.sleep(20)
+        finished.append(params)
+
+    async def run() -> None:
+        async with linked({"slow": slow}) as (link, accepted, listener):
+            with pytest.raises(Unreachable):
+                await link.call(raw("slow"), 1)
+            if ending == "caller":
+                link.abort()
+            else:
+                await listener.close()
+            await asyncio.sleep(20)
+            assert bool(finished) == accepted.broken == (ending == "caller")
+            assert not link.broken
+
+    asyncio.run(run())
+
+
+def test_link_closed_with_a_refusal_tells_its_streams_the_reason() -> None:
+    async def run() -> None:
+        async with linked() as (link, accepted, _):
+            items = link.stream(raw_stream("seconds"), None)
+            await anext(items)
+            accepted.close_refused(Refused("revoked", "the key is revoked"))
+            assert accepted.closed
+            await asyncio.wait_for(link.wait_closed(), 60)
+            with pytest.raises(Refused, match="the key is revoked"):
+                await anext(items)
+
+    asyncio.run(run())
+
+
+def test_debug_log_has_outcomes_but_no_parameters_or_messages(caplog: pytest.LogCaptureFixture) -> None:
+    async def run() -> None:
+        link, _ = unconnected(
+            work=AsyncMock(side_effect=["hunter2", Refused("role", "hunter2"), Unreachable("hunter2")])
+        )
+        for call in range(3):
+            link.data_received(bytes(encode(Kind.CALL, call, "work", "hunter2")))
+        await asyncio.sleep(1)
+
+    with caplog.at_level(logging.DEBUG, "discovery.links.call_log"):
+        asyncio.run(run())
+    assert "hunter2" not in caplog.text
+    assert all(f": {outcome} in " in caplog.text for outcome in ("ok", "refused (role)", "Unreachable"))

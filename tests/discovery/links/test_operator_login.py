@@ -13,7 +13,7 @@ from discovery.identity import Identity
 from discovery.links import Limits, Link, Login, dial
 from discovery.links.ssh_channel import to_asyncssh_key
 from discovery.member import Addr
-from tests.discovery.links.loopback_links import SERVER, dial_as_client, listening
+from tests.discovery.links.loopback_links import CLIENT, SERVER, dial_as_client, listening
 from tests.raw_rpc import raw
 from tests.waiting import async_wait_until
 
@@ -126,5 +126,56 @@ def test_reason_is_told_to_whoever_has_the_key_and_to_nobody_else() -> None:
             await link.close()
             with pytest.raises(Refused):
                 await dial_as_client(addr, identity=OPS1)
+
+    asyncio.run(run())
+
+
+def test_accepted_key_with_a_wrong_signature_is_a_refused_login() -> None:
+    async def run() -> None:
+        async with listening(authorise=admit) as (listener, addr):
+            with pytest.raises(Refused):
+                await as_operator(addr, touched(OPS1, signature=touched(OPS1).sign(b"something else")))
+            await async_wait_until(lambda: listener.counters["login"] == 1)
+
+    asyncio.run(run())
+
+
+def test_key_that_is_never_touched_is_refused_as_not_signing() -> None:
+    async def run() -> None:
+        async with listening(authorise=admit, limits=Limits(touch_timeout_s=600)) as (_, addr):
+            with pytest.raises(Refused, match="it was not touched") as why:
+                await as_operator(addr, touched(OPS1, asyncio.Event()))
+            assert why.value.code == "signing"
+
+    asyncio.run(run())
+
+
+def test_key_that_signs_by_itself_asks_no_person() -> None:
+    async def run() -> None:
+        asked: list[str] = []
+        async with listening(authorise=admit) as (_, addr):
+            await as_operator(addr, touched(OPS1), on_person=asked.append)
+            await asyncio.sleep(5)
+        assert not asked
+
+    asyncio.run(run())
+
+
+def test_member_key_gets_no_time_for_a_touch() -> None:
+    async def run() -> None:
+        async with listening() as (_, addr), asyncio.timeout(30):
+            with pytest.raises(Unreachable):
+                await dial_as_client(addr, identity=[touched(CLIENT, asyncio.Event())])
+
+    asyncio.run(run())
+
+
+def test_expired_key_that_is_touched_late_still_gets_the_reason() -> None:
+    async def run() -> None:
+        touch = asyncio.Event()
+        asyncio.get_running_loop().call_later(30, touch.set)
+        async with listening(authorise=admit_ops1) as (_, addr):
+            with pytest.raises(Refused, match="key_expired"):
+                await as_operator(addr, touched(OPS2, touch))
 
     asyncio.run(run())

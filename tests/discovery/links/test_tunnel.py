@@ -8,6 +8,7 @@ import socket
 import time
 from collections import deque
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given
@@ -563,5 +564,37 @@ def test_connection_handed_to_a_listener_falls_under_its_limits() -> None:
         assert listener.accept_socket(late, ("192.0.2.7", 1)) == "closing"
         assert other.recv(1) == b""
         other.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(("error", "reported"), [(Unreachable("lost"), True), (OSError(), False)])
+def test_splice_with_steady_data_outlasts_its_idle_time_and_reports_a_lost_link(
+    error: Exception, reported: bool
+) -> None:
+    async def run() -> None:
+        source = Mock(read=AsyncMock(side_effect=[b"a", b"b", b"c", error]))
+        sink = Mock(read=asyncio.Event().wait, write=lambda data: asyncio.sleep(4))
+        failures: list[Exception] = []
+        await splice(source, sink, idle_s=5, failed=failures.append)
+        assert failures == [error] * reported
+        assert source.close.called and sink.close.called
+
+    asyncio.run(run())
+
+
+def test_tunnel_that_fails_gives_the_other_end_its_data_and_then_the_reason() -> None:
+    async def run() -> None:
+        send = Mock()
+        Tunnel(1, send, AsyncMock(), served=False, window=10).fail(Refused("revoked", "no more"))
+        other = Tunnel(1, Mock(), AsyncMock(), served=True, window=10)
+        other.accept()
+        other.data_received(b"last")
+        other.shut_received(send.call_args.args[2])
+        assert await other.read() == b"last"
+        with pytest.raises(Refused, match="no more"):
+            await other.read()
+        with pytest.raises(Refused, match="no more"):
+            await other.write(b"x")
 
     asyncio.run(run())
