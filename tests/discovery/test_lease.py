@@ -641,3 +641,130 @@ def test_a_holder_that_restarts_finds_its_own_live_claim_and_goes_on_above_it() 
     assert one.deadline() <= 0.2, "the others wait for it to expire: nobody is before it"
     one.wake(0.2)
     assert one.is_holder and one.epoch == 7
+
+
+def test_holder_that_hears_a_higher_claim_of_its_earlier_process_goes_above_it() -> None:
+    one = holding(1)
+    assert not one.merge_claim(note(1, 7), 0.0, B, 3.0)
+    assert one.is_holder and one.epoch == 8
+
+
+@pytest.mark.parametrize(("age_s", "released"), [(7.0, False), (0.0, True)])
+def test_restarted_holder_whose_claim_has_ended_ranks_last(age_s: float, released: bool) -> None:
+    one = lease(1)
+    one.merge_claim(note(1, 6, released=released), age_s, B, 0.0)
+    assert one.deadline() == 2 * CONFIG.rank_step_s
+    assert one.last_holder == (None if released else A)
+
+
+def test_epoch_from_disk_never_lowers_a_known_one() -> None:
+    one = lease(1)
+    one.raise_epoch(9, 0.0)
+    one.raise_epoch(3, 0.0)
+    one.merge_claim(note(2, 2), 50.0, B, 0.0)
+    run(one, 1.0)
+    assert one.epoch == 10
+
+
+# stand-ins
+
+HOSTS = {A: "compute", B: "compute"}
+
+
+def test_stand_in_claims_late_on_its_own_topic_and_releases_to_a_gateway() -> None:
+    one = lease(1, candidate=False, ids=HOSTS)
+    assert one.deadline() == CONFIG.stand_in_s
+    run(one, 3.0)
+    assert one.held_by_stand_in
+    assert [e.stand_in for e in one.drain() if isinstance(e, fx.SendClaim | fx.BroadcastClaim)] == [
+        True,
+        True,
+    ]
+    one.set_candidates({**HOSTS, D: "gateway"}, 3.1)
+    (release,) = reported(one, fx.SendClaim)
+    assert opened(release.body).released and release.nodes == (B, D)
+
+
+def test_resting_claim_is_broadcast_and_expires_again_once_it_is_renewed() -> None:
+    holder, other = (lease(index, candidate=False, ids=HOSTS) for index in (1, 2))
+    holder.allow_rest(True, 0.0)
+    run(holder, 100.0)
+    resting = reported(holder, fx.BroadcastClaim)[-1].body
+    assert opened(resting).renewal == 3
+    other.merge_claim(resting, 0.0, A, 1.0)
+    assert (other.deadline(), other.expires_in_s(100.0)) == (inf, CONFIG.ttl_s)
+    holder.allow_rest(False, 100.0)
+    run(holder, 100.0)
+    other.merge_claim(reported(holder, fx.SendClaim)[0].body, 0.0, A, 100.0)
+    assert other.deadline() == 100.0 + CONFIG.ttl_s
+
+
+def test_new_stand_in_gives_the_holder_a_ttl_to_send_a_renewal() -> None:
+    one = lease(2, candidate=False, ids={A: "compute"})
+    one.merge_claim(note(1, 1, tier=2), 0.0, A, 1.0)
+    one.set_candidates(HOSTS, 100.0)
+    one.set_candidates(HOSTS, 103.0)
+    assert (one.holder, one.deadline()) == (A, 100.0 + CONFIG.ttl_s)
+
+
+@pytest.mark.parametrize(("tier", "made_at", "holder"), [(2, 3.9, None), (2, 4.0, A), (0, 4.0, None)])
+def test_claim_of_a_former_candidate_counts_only_from_a_stand_in_that_goes_on(
+    tier: int, made_at: float, holder: int | None
+) -> None:
+    one = lease(4, candidate=False, ids=HOSTS)
+    one.set_candidates({B: "compute"}, 1.0)
+    one.merge_claim(note(1, 1, tier=tier), 0.0, A, made_at)
+    assert one.holder == holder
+
+
+# timing and reasons
+
+
+def test_new_candidate_counts_its_rank_and_its_time_to_publish_from_then() -> None:
+    one = lease(2, ids={A: "gateway"})
+    one.set_candidates(ALL, 50.0)
+    assert one.deadline() == 50.5
+    one.wake(50.5)
+    one.on_publish_result(False, 50.5)
+    assert one.is_holder
+
+
+@pytest.mark.parametrize("reason", ["released", "gone"])
+def test_vacant_lease_is_reported_with_its_reason(reason: str) -> None:
+    one = lease(3)
+    one.merge_claim(note(1, 4), 0.0, A, 0.1)
+    if reason == "released":
+        one.merge_claim(note(1, 4, 2, released=True), 0.0, A, 0.2)
+    else:
+        one.set_candidates({C: "console"}, 0.2)
+    assert reported(one, fx.LeaseChanged)[-1].reason == reason
+    assert one.expires_in_s(0.2) is None
+
+
+@pytest.mark.parametrize(("sender", "holder"), [(A, A), (D, B)])
+def test_holder_counts_as_active_only_by_a_direct_claim_and_an_old_copy_shortens_nothing(
+    sender: int, holder: int
+) -> None:
+    one = lease(3)
+    one.merge_claim(note(1, 1, 5), 0.0, sender, 1.0)
+    one.merge_claim(note(1, 1, 6), 5.0, D, 2.0)
+    assert one.expires_in_s(2.0) == 5.0
+    one.merge_claim(note(2, 2, 0), 0.0, B, 2.0)
+    assert one.holder == holder
+
+
+def test_competing_claims_in_a_burst_are_outbid_by_one_claim() -> None:
+    one = holding(1)
+    for epoch in (2, 4, 6):
+        one.merge_claim(note(2, epoch, 0), 0.0, B, 2.1)
+    run(one, 2.3)
+    assert reported(one, fx.PersistEpoch) == [fx.PersistEpoch(7)]
+
+
+def test_renewals_are_broadcast_briefly_for_a_new_competitor_and_long_for_a_repeated_one() -> None:
+    one, spans = holding(1), []
+    for now in (3.0, 63.5):
+        one.merge_claim(note(2, one.epoch + 1, 0), 0.0, B, now)
+        run(one, now + 60)
+        spans.append(len(reported(one, fx.BroadcastClaim)) * CONFIG.renew_s)
+    assert spans[0] == CONFIG.first_rebroadcast_s and spans[1] >= 60

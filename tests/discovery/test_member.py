@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 
 from discovery.errors import RemoteError
 from discovery.identity import Identity, verify
-from discovery.lifecycle import Cause, CauseCode, State
+from discovery.lifecycle import Cause, CauseCode, Evidence, State
 from discovery.member import (
     DROPPABLE,
     LONGEST,
@@ -206,3 +207,47 @@ def test_a_member_is_present_unless_leaving_or_dead(state: State) -> None:
     mine = record()
     row = Member(mine, seal_record(mine, ONE.sign), state, 0.0, 0.0, 0.0)
     assert row.present == (state not in (State.LEAVING, State.DEAD)) and row.id == ONE.id
+
+
+@pytest.mark.parametrize(
+    ("changes", "true"),
+    [
+        ({}, {"is_host"}),
+        ({"kind": "console"}, set()),
+        ({"workstation": True, "cordoned": True}, set()),
+        ({"cordoned": True}, {"is_host", "has_cordon", "takes_no_work"}),
+        ({"cordoned": True, "limit": 1}, {"is_host", "runs_no_programs", "takes_no_work"}),
+        (
+            {"cordoned": True, "workstation": True, "restriction": "monitor"},
+            {"runs_no_programs", "takes_no_work"},
+        ),
+        (
+            {"cordoned": True, "limit": 1, "limited_and_cordoned": True},
+            {"is_host", "runs_no_programs", "takes_no_work", "has_cordon"},
+        ),
+    ],
+)
+def test_record_tells_a_cordon_from_other_reasons_to_take_no_work(
+    changes: dict[str, Any], true: set[str]
+) -> None:
+    names = ("is_host", "has_cordon", "takes_no_work", "runs_no_programs")
+    assert {name for name in names if getattr(record(**changes), name)} == true
+
+
+def test_record_with_an_unknown_limit_has_the_lowest_role() -> None:
+    assert [record(limit=limit).max_role for limit in range(4)] == ["admin", "operate", "observe", "observe"]
+
+
+def test_member_has_a_new_change_key_for_each_visible_change_but_not_for_an_answer() -> None:
+    member = Member(record(), seal_record(record(), ONE.sign), State.ALIVE, 0.0, 0.0, 0.0)
+    visible: list[dict[str, Any]] = [
+        {"record": record(incarnation=99)},
+        {"record": record(version=99)},
+        {"state": State.DEAD},
+        {"evidence": Evidence.EXITED},
+        {"suspect_since": 0.0},
+        {"addr": ("10.0.0.1", 1)},
+    ]
+    for changes in visible:
+        assert dataclasses.replace(member, **changes).change_key != member.change_key, changes
+    assert dataclasses.replace(member, last_seen=5.0, rtt_s=0.1).change_key == member.change_key

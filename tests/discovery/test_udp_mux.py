@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import socket
 import time
@@ -333,3 +334,49 @@ def test_host_without_ipv6_is_bound_to_ipv4_alone(monkeypatch: pytest.MonkeyPatc
     for sock in bind_pair("::", 0):
         assert sock.family == socket.AF_INET
         sock.close()
+
+
+def test_port_kept_on_some_addresses_uses_the_socket_for_each_host_or_none() -> None:
+    async def run() -> None:
+        (first, first_tcp), (second, second_tcp) = bind_pair("127.0.0.1", 0), bind_pair("127.0.0.2", 0)
+        sources: dict[str, str] = {}
+        port = UdpMux(first, on_incompatible=lambda *_: None, source_for=sources.get)
+        pool, sealer = Listed(b"k" * 32), Sealer(Keyring([b"k" * 32]), "p", 1, 1, bytes(8))
+        with first_tcp, second_tcp, contextlib.closing(port):
+            port.attach(pool)
+            port.add_socket(second)
+            target = second.getsockname()
+            assert not port.may_reach(target)
+            port.send(sealer.seal(b"forbidden"), target)
+            sources["127.0.0.2"] = "127.0.0.2"
+            assert port.may_reach(target)
+            port.send(sealer.seal(b"allowed"), target)
+            await async_wait_until(lambda: bool(pool.taken))
+            assert (pool.taken, pool.came_from) == ([b"allowed"], [target])
+            port.remove_socket("127.0.0.2")
+            assert second.fileno() < 0
+
+    asyncio.run(run())
+
+
+def test_port_does_not_count_packets_of_a_known_pool_that_it_has_not_joined() -> None:
+    async def run() -> None:
+        with contextlib.closing(Place()) as place:
+            pool = Listed(b"k" * 32)
+            place.port.attach(pool)
+            place.port.is_expected = lambda packet: True
+            for key, name in ((b"o" * 32, "p"), (b"k" * 32, "other"), (b"k" * 32, "p")):
+                packet = Sealer(Keyring([key]), name, 1, 1, bytes(8)).seal(b"x")
+                send_raw(packet, place.addr)
+            await async_wait_until(lambda: bool(pool.taken))
+            assert not place.port.counters
+            send_raw(packet, place.addr)  # a replay still counts
+            await async_wait_until(lambda: bool(place.port.counters))
+
+    asyncio.run(run())
+
+
+def test_bind_of_a_port_in_use_says_so() -> None:
+    udp, tcp = bind_pair("127.0.0.1", 0)
+    with udp, tcp, pytest.raises(LocalError, match="already in use"):
+        bind_pair(*udp.getsockname())

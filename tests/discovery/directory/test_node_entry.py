@@ -10,6 +10,7 @@ import pytest
 from discovery import directory as d
 from discovery.directory import NodeEntry
 from discovery.errors import RemoteError
+from discovery.host_facts import HostFacts
 from discovery.identity import Identity, verify
 from discovery.lifecycle import Evidence, State
 from discovery.member import Member, Record, SignedRecord, Vitals, seal_record
@@ -111,3 +112,15 @@ def test_real_keys_prove_what_stands_in_for_them_here_does() -> None:
     assert one.rows == 0
     one.merge_rows("beta", [good], [], 0.0, full=False)
     assert one.find(node.id) is not None
+
+
+def test_entry_has_the_host_facts_a_load_as_sign_of_life_and_no_more_names_than_decode() -> None:
+    dead = member(
+        state=State.DEAD,
+        evidence=Evidence.SILENT,
+        evidence_by=tuple(range(12)),
+        vitals=Vitals(),
+        vitals_at=99.5,
+    )
+    (reported,) = d.decode_entries(d.encode_entries([d.entry_of(dead, 100.0, str, machine=HostFacts("web"))]))
+    assert (reported.machine, reported.seen_ms, len(reported.by)) == (HostFacts("web"), 500, 8)

@@ -151,3 +151,47 @@ def test_configured_pins_cost_the_others_no_room() -> None:
         one.merge_summary(summary(f"m{i}"), 0, 700.0 * i)
     one.merge_summary(summary("m0", key=pub("stranger"), epoch=9), 0, 1_400.0)
     assert set(one.impostors) == {"m0"}
+
+
+def test_pin_of_the_listed_key_keeps_the_mesh_and_makes_it_configured() -> None:
+    one = fed(entry())
+    one.pin("beta", pub("beta"))
+    assert (one.drain(), one.remembered) == ([], {})
+
+
+def test_pin_of_a_new_home_key_starts_its_order_again() -> None:
+    one = new_directory(home_pub=None)
+    for key, epoch in ((pub("first"), 9), (pub("second"), 1)):
+        one.pin("alpha", key)
+        one.merge_summary(summary("alpha", key, epoch=epoch), 0, 0.0)
+        assert one.home_order == (epoch, 0)
+
+
+def test_key_of_a_dropped_mesh_is_pinned_and_that_of_an_impostor_is_not() -> None:
+    one = fed()
+    one.merge_summary(summary(key=pub("stranger")), 0, 0.0)
+    one.drop("beta")
+    assert one.expires_in_s("beta", 0.0) is None
+    assert one.is_pinned(pub("beta")) and not one.is_pinned(pub("stranger"))
+
+
+def test_expired_summary_of_another_key_reports_no_impostor() -> None:
+    one = fed()
+    one.merge_summary(summary(key=pub("stranger")), 7.0, 0.0)
+    assert not one.impostors
+
+
+def test_new_impostor_beyond_the_limit_replaces_the_longest_silent() -> None:
+    one = fed(config=DirectoryConfig(max_impostors=2))
+    for name, now in (("a", 0.0), ("b", 1.0), ("a", 2.0), ("c", 100.0)):
+        one.merge_summary(summary(key=pub(name)), 0, now)
+    assert set(one.impostors["beta"]) == {pub("a"), pub("c")}
+
+
+def test_pin_of_a_listed_mesh_outlasts_the_limit() -> None:
+    one = fed(config=DirectoryConfig(max_pins=2))
+    one.merge_summary(summary("gamma"), 0, 0.0)
+    one.merge_summary(summary("gamma", pub("stranger")), 0, 0.0)
+    one.drop("gamma")
+    one.merge_summary(summary("delta"), 0, 0.0)
+    assert (set(one.remembered), one.impostors) == ({"beta", "delta"}, {})

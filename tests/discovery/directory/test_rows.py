@@ -9,6 +9,7 @@ import pytest
 
 from discovery import directory as d
 from discovery.directory import DirectoryConfig, NodeEntry
+from discovery.host_facts import HostFacts
 from discovery.lifecycle import Evidence, State
 from discovery.member import RECORD_CONTEXT, SignedRecord, Vitals
 from tests.discovery.directory.directories import (
@@ -241,3 +242,48 @@ def test_rows_beyond_the_limits_are_refused_and_counted() -> None:
     assert (one.rows, one.counters["rows_full"]) == (5, 3)
     one.merge_rows("beta", [entry("beta", ("new", i)) for i in range(3)], [], 1.0, full=True)
     assert set(beta(one).members) == {node_of(("new", i)) for i in range(3)}
+
+
+def test_row_that_changes_in_one_field_is_reported_and_passed_on_with_it() -> None:
+    fields: dict[str, Any] = {
+        "vitals": Vitals(cpu=1),
+        "vitals_age_ms": 9000,
+        "machine": HostFacts("a", "Debian 12"),
+    }
+    one = fed(entry(**fields))
+    for change in (
+        {"vitals": Vitals(cpu=2)},
+        {"vitals_age_ms": 8000},
+        {"seen_ms": 2000},
+        {"addr": ADDR},
+        {"machine": HostFacts("b", "Debian 12")},
+        {"machine": HostFacts("b", "Debian 13")},
+        {"state": State.DEAD, "since_ms": 1000},
+        {"evidence": Evidence.EXITED},
+        {"by": ["beta.a"]},
+    ):
+        fields.update(change)
+        one.merge_rows("beta", [entry(**fields)], [], 0.0, full=False)
+        assert one.drain(), change
+        assert d.entry_of(beta(one).members[node_of(1)], 0.0, str) == entry(**fields)
+
+
+def test_row_counts_uptime_from_the_last_report_and_a_suspicion_from_the_first() -> None:
+    one = fed(entry(machine=HostFacts(up_ms=9000), suspect=True), now=1.0)
+    row = beta(one).members[node_of(1)]
+    assert d.entry_of(row, 2.0, str).machine == HostFacts(up_ms=10_000)
+    one.merge_rows("beta", [entry(machine=HostFacts(up_ms=0), suspect=True)], [], 4.0, full=False)
+    assert (row.machine_at(5.0), row.suspect_since, beta(one).rows_at) == (HostFacts(up_ms=1000), 1.0, 4.0)
+
+
+def test_rows_that_are_cleared_are_reported_gone_and_count_as_unknown() -> None:
+    one = fed(entry())
+    one.clear_rows("beta")
+    assert one.drain() == [d.RowsChanged("beta", (), (node_of(1),))]
+    assert not beta(one).has_rows
+
+
+def test_record_with_the_signature_of_a_verified_one_is_refused() -> None:
+    for one in (new_directory(), fed(entry())):
+        assert one.verified_record(entry().record)
+        assert one.verified_record(SignedRecord(entry(version=2).record.blob, entry().record.sig)) is None

@@ -53,6 +53,9 @@ def test_a_mere_renewal_extends_life_and_is_not_passed_on() -> None:
         {"renewal": 1, "publisher": pub("other")},
         {"renewal": 1, "publisher_name": "beta.other"},
         {"renewal": 1, "cpu": 10},
+        {"renewal": 1, "mem": 10},
+        {"renewal": 1, "host": b"other"},
+        {"renewal": 1, "ttl_ms": 9000},
         {"version": 1, "counts": {State.ALIVE: 4}},
     ],
 )
@@ -292,3 +295,20 @@ def test_awakenings_of_many_meshes_fall_together() -> None:
         awakenings += 1
     assert awakenings == 2
     assert all(listing.expired for listing in one.meshes.values())
+
+
+def test_mesh_beyond_the_limit_replaces_the_first_expired_that_is_not_configured() -> None:
+    one = new_directory(config=DirectoryConfig(max_meshes=2), pins={"mine": pub("mine")})
+    for mesh, now in (("mine", 0.0), ("a", 1.0), ("b", 2.0), ("c", 20.0)):
+        assert one.merge_summary(summary(mesh), 0, now)
+    assert set(one.meshes) == {"mine", "b", "c"}
+
+
+def test_publisher_of_a_dropped_mesh_is_behind_only_below_the_newest_summary() -> None:
+    one = fed()
+    one.merge_summary(summary(epoch=7), 0, 1.0)
+    one.drop("beta")
+    one.merge_summary(summary(epoch=7), 0, 2.0)
+    assert kinds(one) == ["Dropped"]
+    one.merge_summary(summary(epoch=2), 0, 2.0)
+    assert one.drain() == [d.PublisherBehind("beta", node_of("beta gateway"), summary(epoch=7))]
