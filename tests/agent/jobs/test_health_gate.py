@@ -472,3 +472,8 @@ def test_daemon_has_to_listen_on_its_ports_again(systemd, monkeypatch):
     assert asyncio.run(gate.unmet_locally(state, 1)) == []
     ports.clear()
     assert unmet_text(asyncio.run(gate.unmet_locally(state, 1))) == "web not listening on port 80"
+
+
+def test_adopted_units_are_passed_on_so_that_no_patch_restarts_them():
+    services = Mock(adopted_units=lambda: ["db.service"])
+    assert HealthGate(services, None, None, str).adopted_units() == ["db.service"]

@@ -455,3 +455,11 @@ def test_slow_reading_is_awaited_only_by_a_request_for_a_refresh(host, monkeypat
 
     monkeypatch.setattr(Reader, "run", read_slowly)
     assert host.row(refresh=refresh).busy != refresh
+
+
+def test_simulated_machine_is_read_at_once_and_ignores_the_real_package_files(host, monkeypatch):
+    monkeypatch.setattr(
+        patch_watch, "machine", lambda: Mock(is_simulated=True, package_stamp=lambda: "first")
+    )
+    monkeypatch.setattr(patch_watch, "stamp_files", lambda folder: "real")
+    assert host.run_until(90) == [(0, PACKAGES), (0, UNITS)]
