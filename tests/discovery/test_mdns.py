@@ -6,6 +6,7 @@ import asyncio
 import socket
 import struct
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -223,3 +224,28 @@ def test_plan_never_tells_loopback_beside_a_real_address(addrs: list[Addr], repo
 def test_plan_for_loopback_stays_on_loopback() -> None:
     assert plan_advertising([(LOOPBACK, 1)]) == ([(LOOPBACK, 1)], [LOOPBACK])
     assert plan_advertising([])[0] == []
+
+
+def test_unannounced_node_on_one_interface_uses_no_other_and_registers_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    library, reader, report = Mock(return_value=AsyncMock()), Mock(), Mock()
+    library.return_value.zeroconf.engine.readers = [reader]
+    monkeypatch.setattr("zeroconf.asyncio.AsyncZeroconf", library)
+    monkeypatch.setattr("zeroconf.asyncio.AsyncServiceBrowser", Mock())
+    one = Mdns(
+        mesh="alpha",
+        node=A,
+        addrs=[("192.0.2.1", 1)],
+        on_found=report,
+        on_problem=report,
+        announce=False,
+        interface="wg0",
+    )
+    asyncio.run(one.start())
+    asyncio.run(one.update([("192.0.2.2", 1)]))
+    library.assert_called_once_with(interfaces=["192.0.2.1"])
+    reader.sock.setsockopt.assert_called_once_with(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"wg0")
+    library.return_value.async_register_service.assert_not_called()
+    library.return_value.async_update_service.assert_not_called()
+    report.assert_not_called()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from discovery.lifecycle import State
 from discovery.member import Member, placeholder_member
 from discovery.nat import is_across_nat, is_behind_nat, is_public, public_hosts
 
@@ -45,3 +46,15 @@ def test_public_hosts_that_answer_without_nat_come_first() -> None:
     silent, home = member("203.0.113.14"), member("10.0.0.2", "10.0.0.2", HOME)
     console = member("203.0.113.9", "203.0.113.9", kind="console")
     assert public_hosts([console, home, silent, cloud, rented]) == [rented, cloud, silent]
+
+
+def test_public_hosts_leave_out_dead_members_and_workstations() -> None:
+    dead, laptop = member("198.51.100.13"), member("198.51.100.14")
+    dead.state = State.DEAD
+    laptop.record = msgspec.structs.replace(laptop.record, workstation=True)
+    assert not public_hosts([dead, laptop])
+
+
+def test_nat_that_nobody_reports_is_across_and_needs_a_private_ipv4_address() -> None:
+    assert is_across_nat(member("10.0.0.2", "192.0.2.130"), member("10.0.0.1").record)
+    assert not is_behind_nat(member("fd00::2", "192.0.2.130"))

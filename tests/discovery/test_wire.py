@@ -182,3 +182,11 @@ def test_signed_statements_differ_in_every_part() -> None:
         wire.accuse_statement("a", 1, 2, 3, 4, [("10.0.0.1", 2)]),
     }
     assert len(statements) == 12
+
+
+def test_signed_statements_have_the_bytes_that_other_versions_verify() -> None:
+    three, four = (b"".join(n.to_bytes(8, "big") for n in range(1, last + 1)) for last in (3, 4))
+    assert wire.ack_statement("a", 1, 2, 3) == b"quarterdeck/ack/1\0a\0" + three
+    assert wire.hello_statement("a", 1, 2, 3) == b"quarterdeck/hello/1\0a\0" + three
+    assert wire.retract_statement("a", 1, 2, 3, 4) == b"quarterdeck/seen/1\0a\0" + four
+    assert wire.accuse_statement("a", 1, 2, 3, 4, []) == b"quarterdeck/accuse/1\0a\0" + four + b"\x90"

@@ -399,3 +399,15 @@ def test_listener_with_failing_callbacks_keeps_serving() -> None:
             assert await link.call(raw("echo"), 1) == 1
 
     asyncio.run(run())
+
+
+def test_listener_out_of_file_descriptors_pauses_and_accepts_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        async with listening() as (listener, addr):
+            with monkeypatch.context() as patch:
+                patch.setattr(asyncio.get_running_loop(), "sock_accept", Mock(side_effect=[OSError] * 50))
+                await asyncio.sleep(1)
+            assert listener.counters["accept_error"]
+            await dial_as_client(addr)
+
+    asyncio.run(run())

@@ -12,6 +12,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
+from math import inf
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -580,3 +581,21 @@ def test_debug_log_has_outcomes_but_no_parameters_or_messages(caplog: pytest.Log
         asyncio.run(run())
     assert "hunter2" not in caplog.text
     assert all(f": {outcome} in " in caplog.text for outcome in ("ok", "refused (role)", "Unreachable"))
+
+
+def test_watched_link_has_fast_keepalives_and_is_silent_since_the_last_packet(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def run() -> None:
+        async with linked() as (link, _, _):
+            sock = link._wire._conn.get_extra_info("socket")
+            for on, idle_s in ((True, 1), (False, 60)):
+                link.watch_host(on)
+                assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == idle_s
+            assert link.silent_s() < inf
+            monkeypatch.setattr(
+                "discovery.links.ssh_channel.last_received", Mock(side_effect=[(9000, 500), OSError])
+            )
+            assert [link.silent_s(), link.silent_s()] == [0.5, inf]
+
+    asyncio.run(run())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from discovery import wire
 from discovery.member import Vitals
 from discovery.swim import Swim
@@ -147,3 +149,12 @@ def test_load_answers_replace_each_other_also_after_a_restart() -> None:
             (answer,) = messages(wire.Load, tell(other, 0, wire.Ping(4, ID[1], 1, 1, looks=True)))
             tell(swim, 1, answer)
             assert swim.members[ID[1]].vitals == Vitals(cpu=cpu)
+
+
+def test_load_requests_beyond_the_burst_follow_in_later_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.swim.load_reports.REQUESTS_BURST", 1)
+    node = Observer(1, 2, 3)
+    first = messages(wire.Ping, node.call(node.swim.request_loads))
+    later = [ping for ping in messages(wire.Ping, node.run(3)) if ping.looks]
+    assert len(first) == 1
+    assert {ping.target for ping in first + later} == set(ID[1:4])

@@ -15,7 +15,7 @@ from discovery.swim import (
     Send,
     SendOverLink,
 )
-from tests.discovery.swim.observer import ID, SECOND_ADDR, Observer, ack, messages
+from tests.discovery.swim.observer import ID, SECOND_ADDR, Observer, accusation, ack, messages
 from tests.discovery.swim.test_core import START, addr, of, sent, update
 
 
@@ -217,3 +217,15 @@ def test_calm_node_probes_every_member_and_speeds_up_when_the_calm_ends() -> Non
     assert {ping.target for ping in messages(wire.Ping, node.run(61))} == {ID[1], ID[2], ID[3]}
     node.call(node.swim.set_calm, False)
     assert messages(wire.Ping, node.run(1.01))
+
+
+def test_overloaded_node_stretches_its_probes_threefold_at_most_and_gossips_less() -> None:
+    node = Observer(1, 2, 3, 4, 5)
+    for i in range(1, 6):
+        node.tell(1, accusation(i % 5 + 1, target=i), update(i, incarnation=2, version=0))
+    assert node.swim.slowness == 5
+    node.run(3)
+    assert len(messages(wire.Ping, node.run(9))) == 3
+    node.call(node.swim.broadcast_note, 1, "a", b"")
+    assert len(messages(wire.Note, node.run(0))) == 3
+    assert not messages(wire.Note, node.run(0.2))

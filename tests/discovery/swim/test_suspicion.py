@@ -417,3 +417,11 @@ def test_own_incarnation_rises_only_for_a_current_claim_about_this_node(
     node = Observer(1)
     node.tell(1, message)
     assert node.swim.local.record.incarnation == incarnation
+
+
+def test_suspect_in_a_calm_pool_counts_as_seen_one_calm_interval_before() -> None:
+    node = Observer(1, 2)
+    node.call(node.swim.set_calm, True)
+    node.member(1).last_seen -= 500
+    node.tell(2, accusation(2))
+    assert node.member(1).last_seen == node.now - 7
