@@ -427,3 +427,26 @@ def test_op_is_taken_from_whom_it_may_come_and_from_nobody_else(world: World, wh
         assert (code is None) is may, f"{verb} by {who.name}: {code}"
         if who.here is None:
             assert code == who.code, verb
+
+
+def test_guard_admits_exactly_the_listed_logins_to_each_method() -> None:
+    async def serve(link, params) -> dict:
+        return {}
+
+    async def admits(handler, kind, role) -> bool:
+        try:
+            await handler(Caller(login=Login(kind, None, None, "SHA256:x", role, "")), {})
+        except Refused:
+            return False
+        return True
+
+    async def scenario() -> None:
+        # The handler of `arrive` has a further check of its own.
+        expected = METHODS | {"arrive": {"member", "backbone"}}
+        methods = Guard(1, "web-1").protect(dict.fromkeys(RIGHTS_OF_METHODS, serve))
+        for name, handler in methods.items():
+            admitted = {who for who, kind, role in LOGINS if await admits(handler, kind, role)}
+            assert admitted == expected[name], name
+            assert await admits(handler, "op", "append") == (name in APPENDER), name
+
+    asyncio.run(scenario())

@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 
 from agent.chain.admin.secrets import Secret
+from agent.process.masking import mask_message
 from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import EARLY_S, SecretStore
 from discovery.errors import Refused
 from discovery.identity import Identity
+from tests.refusals import refusal_code
 
 ME = Identity.from_seed(bytes(32))
 
@@ -79,3 +81,30 @@ def test_value_that_the_disk_refuses_is_usable_and_written_later(tmp_path: Path)
     (tmp_path / "gone").mkdir()
     store.follow(secrets, {})
     assert files(tmp_path / "gone" / "secrets") == [digest_of(envelope)]
+
+
+def test_values_from_the_disk_and_from_a_member_are_masked(tmp_path: Path) -> None:
+    envelope = seal(b"value-on-disk", ME.pub)
+    (tmp_path / digest_of(envelope)).write_bytes(envelope)
+    stored(SecretStore(tmp_path, ME, holder=True), b"value-of-member")
+    assert "value" not in mask_message("got value-on-disk and value-of-member")
+
+
+def test_file_with_the_value_of_another_secret_is_not_used(tmp_path: Path) -> None:
+    (tmp_path / ("0" * 64)).write_bytes(seal(b"hunter2", ME.pub))
+    store = SecretStore(tmp_path, ME, holder=True)
+    store.follow({"db": Secret("0" * 64, "ops", 1, ())}, {})
+    assert store.secret("db") is None
+
+
+def test_limit_of_unnamed_values_does_not_block_a_new_contact(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("agent.secrets.secret_store.EARLY_MAX", 1)
+    store = SecretStore(tmp_path, ME, holder=True)
+    stored(store, b"unnamed")
+    envelope = seal(b"json://a.example", ME.pub)
+    assert refusal_code(store.put, envelope) == "busy"
+    contacts = {"phone": Secret(digest_of(envelope), "ops", 1, ())}
+    assert store.follow({}, contacts)
+    store.put(envelope)
+    assert not store.follow({}, contacts)
+    assert store.value(contacts["phone"]) == b"json://a.example"

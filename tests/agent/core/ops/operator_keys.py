@@ -11,11 +11,12 @@ import pytest
 from agent.core.ops.operators_file import match_operator, parse_operators
 from discovery.errors import Refused
 from discovery.identity import Identity
-from discovery.sshkey import blob_of, strings
+from discovery.sshkey import CERT_SUFFIX, USER_CERT, PublicKey, blob_of, strings
 from tests.needs import need
 
 KEY = Identity.from_seed(b"a" * 32).pub_openssh()
-OTHER = Identity.from_seed(b"b" * 32).pub_openssh()
+OTHER_IDENTITY = Identity.from_seed(b"b" * 32)
+OTHER = OTHER_IDENTITY.pub_openssh()
 NOW_MS = 1_800_000_000_000
 
 
@@ -67,3 +68,17 @@ def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 def trusts(ca: Authority, *options: str) -> str:
     return ",".join(("cert-authority", 'environment="QD_ROLE=operate"', *options)) + f" {ca.pub}"
+
+
+def certificate_of(
+    key: str, *, valid_s: tuple[int, int] = (0, 2**40), critical: bytes = b"", extensions: bytes = b""
+) -> bytes:
+    """Returns a user certificate for the principal `op`, signed by OTHER, without running ssh-keygen."""
+    plain = PublicKey.parse(blob_of(key))
+    kind = plain.type.removesuffix("@openssh.com") + CERT_SUFFIX
+    serial = bytes(8)
+    signed = strings(kind.encode(), b"nonce", *plain.parts) + serial + USER_CERT.to_bytes(4)
+    signed += strings(b"ops1-cert", strings(b"op"))
+    signed += b"".join(seconds.to_bytes(8) for seconds in valid_s)
+    signed += strings(critical, extensions, b"", blob_of(OTHER))
+    return signed + strings(strings(b"ssh-ed25519", OTHER_IDENTITY.sign(signed)))

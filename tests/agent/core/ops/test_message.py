@@ -20,8 +20,10 @@ from agent.core.ops.message import (
     peek_op,
     role_suffices,
 )
+from agent.core.ops.order_op import check_order
 from agent.core.quantities import DEADLINE_MAX_MS
 from discovery.errors import LocalError, Refused
+from tests.refusals import refusal_code
 
 TARGET = "0807060504030201"
 NONCE = "ab" * 16
@@ -317,3 +319,21 @@ def test_roles_include_lower_ones_but_observers_may_not_append_and_unknown_ones_
             assert role_suffices(have, need) == (i >= j and (have, need) != ("observe", "append"))
     assert not role_suffices("root", "observe")
     assert not role_suffices(None, "observe")
+
+
+@pytest.mark.parametrize(
+    ("verb", "args", "code"),
+    [
+        ("drain", {"deadline_ms": 5, "reason": "new disk"}, None),
+        ("kill", {}, "malformed"),
+        ("run", {"argv": ["uptime"]}, "malformed"),
+        ("explode", {}, "malformed"),
+        ("cordon", {"deadline_ms": 5}, "malformed"),
+        ("update", {"reason": "new disk"}, "malformed"),
+        ("update", {"for_ms": 5}, "malformed"),
+    ],
+)
+def test_order_needs_a_verb_that_can_wait_and_the_arguments_of_that_verb(verb, args, code) -> None:
+    order = {"node": TARGET, "name": "web3", "op": verb, "args": args, "within_ms": 1000}
+    message = altered(built(), op="order_node", args=order)
+    assert refusal_code(lambda: check_order(decode_op(message).args)) == code

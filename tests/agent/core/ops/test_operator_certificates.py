@@ -9,10 +9,20 @@ import pytest
 
 from agent.core.ops.operators_file import match_operator, parse_operators
 from discovery.errors import Refused
-from discovery.sshkey import blob_of, fingerprint
-from tests.agent.core.ops.operator_keys import NOW_MS, Authority, role_of, trusts
+from discovery.sshkey import blob_of, fingerprint, strings
+from tests.agent.core.ops.operator_keys import (
+    KEY,
+    NOW_MS,
+    OTHER,
+    SK_KEY,
+    Authority,
+    certificate_of,
+    role_of,
+    trusts,
+)
 from tests.agent.core.ops.operator_keys import ca as ca
 from tests.needs import need
+from tests.refusals import refusal_code
 
 
 def test_certificate_of_a_trusted_ca_has_the_role_of_its_line(ca: Authority) -> None:
@@ -148,3 +158,31 @@ def test_certificate_cut_short_or_made_longer_lets_nobody_in(ca: Authority) -> N
     for broken in [*(blob[:n] for n in range(len(blob))), blob + b"\0"]:
         with pytest.raises(Refused):
             match_operator(lines, broken, None, NOW_MS)
+
+
+def test_certificate_is_valid_from_its_first_second_until_before_its_last() -> None:
+    lines, _ = parse_operators(f"cert-authority {OTHER}")
+    certificate = certificate_of(KEY, valid_s=(1, 2))
+    codes = [refusal_code(match_operator, lines, certificate, None, ms) for ms in (999, 1000, 1999, 2000)]
+    assert codes == ["certificate", None, None, "key_expired"]
+
+
+@pytest.mark.parametrize("option", ["", ",no-touch-required"])
+@pytest.mark.parametrize("extensions", [b"", strings(b"no-touch-required", b"")], ids=["plain", "waiving"])
+def test_touch_is_waived_only_if_both_line_and_certificate_waive_it(option: str, extensions: bytes) -> None:
+    lines, _ = parse_operators(f"cert-authority,verify-required{option} {OTHER}")
+    operator = match_operator(lines, certificate_of(SK_KEY, extensions=extensions), None, NOW_MS)
+    assert operator.touch_required == (not option or not extensions)
+    assert operator.verify_required
+
+
+@pytest.mark.parametrize(
+    ("sources", "code"), [([b"bastion"], "certificate"), ([b"192.0.2.1", b"10.0.0.1"], "unknown_key")]
+)
+def test_certificate_with_an_unreadable_or_repeated_source_address_is_refused(sources, code) -> None:
+    lines, _ = parse_operators(f"cert-authority {OTHER}")
+    critical = b"".join(strings(b"source-address", strings(source)) for source in sources)
+    assert (
+        refusal_code(match_operator, lines, certificate_of(KEY, critical=critical), "10.0.0.1", NOW_MS)
+        == code
+    )

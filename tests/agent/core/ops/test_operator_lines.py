@@ -320,3 +320,14 @@ def test_address_that_another_node_judged_is_not_judged_again() -> None:
     with pytest.raises(Refused) as why:
         match_operator([line], blob_of(KEY), None, NOW_MS)
     assert why.value.code == "from_address"
+
+
+@pytest.mark.parametrize(
+    "options", ['cert-authority,principals="ops,oncall"', "verify-required", "no-touch-required"]
+)
+def test_portable_line_keeps_the_conditions_of_certificates_and_hardware_keys(options: str) -> None:
+    assert portable_line(f"{options} {SK_KEY}") == f"{options} {SK_KEY}"
+
+
+def test_later_expiry_time_does_not_extend_an_earlier_one() -> None:
+    assert role_of(f'expiry-time="20200101Z",expiry-time="20990101Z" {KEY}') == "key_expired"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.ops.operators_file import Operators
+from agent.core.ops.operators_file import FILE_MAX_BYTES, Operators
 from discovery.sshkey import blob_of
 from tests.agent.core.ops.operator_keys import KEY, NOW_MS, OTHER, Authority, trusts
 from tests.agent.core.ops.operator_keys import ca as ca
@@ -96,3 +96,14 @@ def test_name_is_known_whether_or_not_the_key_is_let_in(ca: Authority, file: Pat
     assert operators.name_of(blob_of(OTHER)) is None
     assert operators.name_of(blob_of(ca.issue())) == "the-ca"
     assert operators.name_of(b"junk") is None
+
+
+def test_file_that_returns_is_read_again_unless_it_is_too_large(file: Path) -> None:
+    operators = Operators(file)
+    text = operators.text
+    moved = file.rename(file.with_name("moved"))
+    assert (operators.missing, operators.text) == (True, "")
+    moved.rename(file)
+    assert (operators.missing, operators.text) == (False, text)
+    file.write_text(text + "#" * FILE_MAX_BYTES)
+    assert operators.lines == []

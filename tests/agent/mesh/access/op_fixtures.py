@@ -117,7 +117,7 @@ class Desk:
         self.operators = Operators(file)
         self.start()
 
-    def start(self) -> None:
+    def start(self, **options: Any) -> None:
         self.journal = Journal(self.place / "journal.db", NODE, now_ms=lambda: self.wall)
         events = SimpleNamespace(emit=lambda kind, **fields: self.events.append({"kind": kind, **fields}))
         self.context: Any = SimpleNamespace(id=NODE.id, mesh="alpha", journal=self.journal, events=events)
@@ -128,11 +128,12 @@ class Desk:
             verify_signature=verify,
             wall_ms=lambda: self.wall,
             monotonic=lambda: self.mono,
+            **options,
         )
 
-    def restart(self) -> None:
+    def restart(self, **options: Any) -> None:
         self.journal.close()
-        self.start()
+        self.start(**options)
 
     def op(self, verb: str = "kill", **changes: Any) -> bytes:
         self.ulids += 1

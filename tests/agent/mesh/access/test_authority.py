@@ -13,6 +13,8 @@ from agent.mesh.access.authority import Authority
 from discovery.errors import Refused
 from discovery.identity import Identity
 from discovery.sshkey import blob_of, fingerprint
+from tests.agent.core.ops.operator_keys import KEY, OTHER, certificate_of
+from tests.refusals import refusal_code
 
 NOW_MS = 1_700_000_000_000
 
@@ -162,3 +164,38 @@ def test_bytes_that_are_no_key_are_unknown(world: World) -> None:
     with pytest.raises(Refused) as caught:
         world.authority.judge(b"\xff" * 40, None, NOW_MS)
     assert caught.value.code == "unknown_key"
+
+
+@pytest.mark.parametrize("revoked", [KEY, OTHER], ids=["key", "authority"])
+def test_certificate_is_refused_once_its_key_or_its_authority_is_revoked(world: World, revoked: str) -> None:
+    certificate = certificate_of(KEY)
+    grant, _ = parse_grant(f"cert-authority,{ADMIN} {OTHER}")
+    roster = {grant.fingerprint: grant}
+    world.state = AdminState(roster=roster)
+    assert world.authority.judge(certificate, None, NOW_MS).role == "admin"
+    key = fingerprint(blob_of(revoked))
+    world.state = AdminState(roster=roster, cuts={key: Cut(key, BEGINNING, "ops1", None, BEGINNING)})
+    assert refusal_code(world.authority.judge, certificate, None, NOW_MS) == "revoked"
+    assert refusal_code(world.authority.judge_by_roster, certificate, NOW_MS) == "revoked"
+
+
+def test_rights_follow_each_change_of_the_file_the_roster_and_the_own_key(world: World) -> None:
+    def rights():
+        return world.authority.rights(world.key, "10.0.0.1", NOW_MS)
+
+    assert rights() == {"role": None, "mesh": None}
+    world.file(ADMIN)
+    assert rights() == {"role": "admin", "mesh": None}
+    world.roster(f'{OPERATE},from="10.0.0.1"')
+    assert rights() == {"role": "admin", "mesh": "operate"}
+    world.own_key = fingerprint(blob_of(world.key))
+    assert rights() == {"role": "operate", "mesh": "operate"}
+    world.roster(f'{OPERATE},from="10.9.9.9"')
+    assert rights() == {"role": None, "mesh": None}
+
+
+def test_revoked_key_of_the_file_is_no_longer_listed_as_accepted(world: World) -> None:
+    world.file(ADMIN)
+    assert world.authority.accepted().local
+    world.revoke()
+    assert world.authority.accepted().local == []

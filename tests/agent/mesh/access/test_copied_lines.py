@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.ops.operators_file import parse_operators
+from agent.chain.admin.admin_state import AdminState, Cut, genesis_roster
+from agent.chain.hlc import BEGINNING
+from agent.core.ops.operators_file import Operators, parse_operators
+from agent.mesh.access.authority import Authority
+from agent.mesh.access.copied_cleanup import CopiedLineCleanup
 from agent.mesh.access.copied_lines import (
     DISABLED_PREFIX,
     UNDECIDED_HEADER,
@@ -14,6 +21,8 @@ from agent.mesh.access.copied_lines import (
     disable_copied,
     find_copied,
 )
+from agent.mesh.admission.bootstrap import create_mesh
+from agent.process.home import Home
 from discovery.identity import Identity
 from discovery.sshkey import pub_fingerprint
 
@@ -95,3 +104,35 @@ def test_rewrite_disables_exactly_the_copied_lines_once_and_loses_no_text(words,
     again = find_copied(result, OWN_KEY, KNOWN)
     assert (again.copied, names(again.undecided)) == ([], names(found.undecided))
     assert disable_copied(result, again) == result
+
+
+def test_cleanup_waits_for_an_admin_of_the_mesh_and_then_disables_known_copies_with_a_backup(tmp_path):
+    home = Home.open(tmp_path)
+    create_mesh(home, "lab")
+    home.mesh_genesis_file("lab").write_text(text_of("founder"))
+    original = text_of("own HEADER founder host a b")
+    home.operators_file.write_text(original)
+    current_state = Mock()
+    emit = Mock()
+    authority = Authority(Operators(home.operators_file), current_state, lambda: OWN_KEY)
+    cleanup = CopiedLineCleanup(home, authority, lambda: {"id": pub_fingerprint(KEYS["host"].pub)}, emit)
+    revoked = pub_fingerprint(KEYS["a"].pub)
+
+    async def grant(line):
+        cuts = {revoked: Cut(revoked, BEGINNING, "ops", None, BEGINNING)}
+        current_state.return_value = AdminState(roster=genesis_roster(line), cuts=cuts)
+        cleanup.admin_changed(current_state())
+        await asyncio.sleep(1)
+
+    async def scenario():
+        running = asyncio.create_task(cleanup.run())
+        await grant(f'expiry-time="20200101Z",{ROWS["founder"]}')
+        assert cleanup.obstacle == "the mesh has no unexpired admin"
+        assert home.operators_file.read_text() == original
+        await grant(ROWS["founder"])
+        running.cancel()
+
+    asyncio.run(scenario())
+    assert (names(authority.file.lines), cleanup.obstacle) == ("own b", "")
+    assert [path.read_text() for path in home.config.glob("authorized_operators.*")] == [original]
+    assert len(emit.call_args.kwargs["keys"]) == 3

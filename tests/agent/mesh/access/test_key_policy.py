@@ -3,8 +3,8 @@
 import pytest
 
 from agent.core.ops.operators_file import parse_operators
-from agent.mesh.access.key_policy import AcceptedKeys
-from discovery.sshkey import blob_of
+from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys
+from discovery.sshkey import blob_of, fingerprint
 from tests.agent.core.ops.operator_keys import KEY, NOW_MS
 
 
@@ -18,3 +18,13 @@ def test_limits_of_the_hosts_line_apply_whichever_line_gives_the_role(mesh_role,
     keys = AcceptedKeys(roster=lines(mesh_role), local=lines(host_role, "restrict"))
     operator = keys.authorize(blob_of(KEY), None, NOW_MS)
     assert (operator.role, operator.without) == ("admin", {"pty", "agent-forwarding"})
+
+
+def test_highest_role_ignores_expired_lines_revoked_keys_and_other_keys():
+    key = fingerprint(blob_of(KEY))
+    file = [*lines("admin", 'expiry-time="20200101Z"'), *lines("operate")]
+    keys = accepted_keys(lines("observe"), file, (), None)
+    assert keys.highest_role(key, NOW_MS) == "operate"
+    assert keys.highest_role("SHA256:other", NOW_MS) is None
+    assert accepted_keys(lines("admin"), file, (), None).highest_role(key, NOW_MS) == "admin"
+    assert accepted_keys(lines("admin"), file, {key}, None).highest_role(key, NOW_MS) is None

@@ -12,7 +12,7 @@ from agent.mesh.access.nonces import (
     Nonces,
 )
 from discovery.identity import Identity
-from tests.agent.mesh.access.op_fixtures import OBSERVER, STRANGER, Desk
+from tests.agent.mesh.access.op_fixtures import OBSERVER, STRANGER, Carrier, Desk
 from tests.agent.mesh.access.op_fixtures import desk as desk
 
 
@@ -67,3 +67,11 @@ def test_nonces_are_bounded_and_a_flood_takes_only_its_own() -> None:
     now[0] = 121.0
     given_.append(nonces.issue("later"))
     assert len(nonces) == 1
+
+
+def test_nonce_survives_the_flood_of_another_login_and_is_spent_once(desk: Desk) -> None:
+    nonce = desk.control.challenge(Carrier())["nonce"]
+    for _ in range(NONCES_PER_HOLDER):
+        desk.control.challenge(Carrier(fingerprint="SHA256:other"))
+    assert desk.control.spend_nonce(nonce)
+    assert not desk.control.spend_nonce(nonce)

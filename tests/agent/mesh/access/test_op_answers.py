@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.core.ops.message import Op, decode_op
+from agent.mesh.access.nonces import REFUSALS_PER_MINUTE
 from agent.mesh.access.processor import ApplyResult
+from agent.mesh.access.unsigned import record_unsigned
 from discovery.errors import LocalError, Refused
 from discovery.lifecycle import State
 from tests.agent.mesh.access.op_fixtures import (
     ADMIN,
+    NEAR,
     OBSERVER,
     OPERATOR,
     RESULT_KEYS,
@@ -25,6 +30,8 @@ from tests.agent.mesh.access.op_fixtures import (
     sign,
 )
 from tests.agent.mesh.access.op_fixtures import desk as desk
+from tests.refusals import refusal_code
+from tests.stuck_writer import stuck_writer
 
 
 def test_op_that_passes_is_applied_answered_recorded_and_told(desk: Desk) -> None:
@@ -240,3 +247,110 @@ def garbage_desk(factory: pytest.TempPathFactory) -> Desk:
     if not _garbage:
         _garbage.append(Desk(factory.mktemp("garbage")))
     return _garbage[0]
+
+
+RUN = {"argv": ["echo", "a b"]}
+REPLICATED = SimpleNamespace(recorded="replicated")
+
+
+def test_op_is_committed_with_its_content_and_then_its_result(desk: Desk) -> None:
+    ledger = AsyncMock(**{"commit.return_value": REPLICATED})
+    desk.restart(ledger=ledger)
+    for verb, ends_process in (("cordon", False), ("kill", True)):
+        message = desk.op(verb)
+        answer = asyncio.run(desk.submit(message, content=b"content"))
+        assert answer["recorded"] == "replicated"
+        assert ledger.commit.await_args.args[1:] == (message, sign(message), "ops1", b"content")
+        ledger.result.assert_awaited_with(answer["op_id"], verb, "done", None, last=ends_process)
+
+
+@pytest.mark.parametrize("step", ["restriction", "check", "look", "commit"])
+def test_op_refused_by_any_step_is_not_applied(desk: Desk, step: str) -> None:
+    steps = {"restriction": Mock(), "check": Mock(), "look": AsyncMock(), "commit": AsyncMock()}
+    steps[step].side_effect = Refused(step, "no")
+    ledger = AsyncMock(commit=steps["commit"])
+    desk.node.check = steps["check"]
+    desk.node.look = steps["look"]
+    desk.restart(ledger=ledger, check=steps["restriction"])
+    assert asyncio.run(desk.submit(desk.op("drain")))["code"] == step
+    assert desk.node.applied == []
+    assert ledger.commit.called == (step == "commit")
+    ledger.result.assert_not_called()
+
+
+def test_processor_enforces_the_callers_address_and_the_hosts_max_role(desk: Desk) -> None:
+    assert asyncio.run(desk.submit(desk.op("drain"), NEAR, peer_addr="10.0.0.1"))["result"] == "done"
+    assert asyncio.run(desk.submit(desk.op("drain"), NEAR, peer_addr="192.0.2.1"))["code"] == "from_address"
+    desk.restart(max_role="observe")
+    assert asyncio.run(desk.submit(desk.op("drain"), ADMIN))["code"] == "max_role"
+
+
+@pytest.mark.parametrize(
+    ("verb", "code", "has_reserve", "result"),
+    [
+        ("drain", "journal_full", True, "done"),
+        ("drain", "journal_full", False, "refused"),
+        ("drain", "revoked", True, "refused"),
+        ("resume", "journal_full", True, "refused"),
+    ],
+)
+def test_disk_reserve_is_used_only_for_an_op_that_relieves_a_full_disk(desk, verb, code, has_reserve, result):
+    desk.restart(ledger=AsyncMock(**{"commit.side_effect": [Refused(code, "no"), REPLICATED]}))
+    desk.journal.release_reserve = AsyncMock(return_value=has_reserve)
+    assert asyncio.run(desk.submit(desk.op(verb)))["result"] == result
+
+
+def test_attended_op_is_audited_with_its_command_and_status_and_runs_once(desk: Desk) -> None:
+    message = desk.op("run", fields=RUN)
+    request = (message, sign(message, NEAR), Carrier(), "10.0.0.1")
+    op_id = asyncio.run(desk.control.begin_attended(*request)).op.op_id
+    assert desk.records("control.op")[0]["command"] == "echo 'a b'"
+    desk.control.finish_command(op_id, "done", "exit 3", None, 3, by="ops4", fingerprint="SHA256:x")
+    assert desk.records("control.result")[0]["status"] == desk.events[0]["status"] == 3
+    assert refusal_code(desk.control.begin_attended, *request) == "repeated"
+    assert desk.records("control.refused")[0]["code"] == "repeated"
+
+
+def test_attended_op_whose_caller_leaves_during_the_write_is_recorded_as_not_started(desk: Desk) -> None:
+    message = desk.op("run", fields=RUN)
+
+    async def scenario() -> None:
+        with stuck_writer():
+            beginning = desk.control.begin_attended(message, sign(message, ADMIN), Carrier(), "10.0.0.1")
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(beginning, 1)
+        await asyncio.sleep(10)
+
+    asyncio.run(scenario())
+    assert [record["code"] for record in desk.records("control.result")] == ["interrupted"]
+    assert [event["result"] for event in desk.events] == ["refused"]
+
+
+def test_refused_command_is_quoted_in_the_audit_only_for_a_known_key(desk: Desk) -> None:
+    for key in (OPERATOR, STRANGER):
+        asyncio.run(desk.submit(desk.op("run", fields=RUN), key))
+    commands = {record["code"]: record.get("command") for record in desk.records("control.refused")}
+    assert commands == {"role": "echo 'a b'", "unknown_key": None}
+
+
+def test_refusal_by_another_part_is_audited_with_its_signer_and_target(desk: Desk) -> None:
+    message = desk.op()
+    desk.control.record_refused_op(Refused("busy", "no"), message, sign(message), "put", "other")
+    (record,) = desk.records("control.refused")
+    assert (record["op"], record["target"], record["by"]) == ("put", "other", "ops1")
+
+
+def test_refused_logins_are_audited_without_a_limit_only_for_operators(desk: Desk) -> None:
+    for kind in ("op", "mesh") * 12:
+        desk.control.record_refused_login(Refused("role", "no"), "connect", "other", Carrier(kind), "ops1")
+    audited = [(record["carrier"], record["target"]) for record in desk.records("control.refused")]
+    assert audited.count(("op", "other")) == 12
+    assert audited.count(("mesh", "other")) == REFUSALS_PER_MINUTE
+
+
+def test_unsigned_action_is_audited_like_a_finished_op(desk: Desk) -> None:
+    record_unsigned(desk.context, "reach", "ops1", "db:5432")
+    (accepted,) = desk.records("control.op")
+    (result,) = desk.records("control.result")
+    assert (accepted["op"], accepted["operator"], accepted["command"]) == ("reach", "ops1", "db:5432")
+    assert (result["op_id"], result["result"]) == (accepted["op_id"], "done")

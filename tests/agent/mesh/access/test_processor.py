@@ -214,3 +214,26 @@ def test_op_signed_by_ssh_keygen_is_judged_as_it_should(
     answer = asyncio.run(control.submit(sent, Path(f"{file}.sig").read_text(), Carrier()))
     assert (answer["code"] or answer["result"]) == outcome
     desk.journal.close()
+
+
+@pytest.mark.parametrize(
+    ("max_role", "verb", "fields", "code"),
+    [
+        ("observe", "drain", {}, "max_role"),
+        ("observe", "append", {"chain": "log", "sha256": "0" * 64}, "max_role"),
+        ("observe", "invite", {"ttl_ms": 1000}, "passes"),
+        ("observe", "rotate_key", {}, "passes"),
+        ("operate", "drain", {}, "passes"),
+        ("operate", "run", {"argv": ["uptime"]}, "max_role"),
+    ],
+)
+def test_max_role_limits_an_admins_ops_on_the_host_but_not_on_the_mesh(max_role, verb, fields, code) -> None:
+    assert outcome(verb, ADMIN, ctx=context(max_role=max_role), fields=fields) == code
+
+
+def test_authorized_op_carries_the_role_of_its_signer() -> None:
+    for key, role in ((OPERATOR, "operate"), (ADMIN, "admin")):
+        authorized = authorize(
+            build_op("kill", **GOOD), Signer(key), peer_addr=None, now_ms=NOW, context=context()
+        )
+        assert authorized.op.signer_role == role

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from agent.chain.admin.admin_fold import AdminFold, checkpoint_key
@@ -12,10 +14,14 @@ from agent.chain.journal.journal import Journal
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.mesh.admission.genesis_file import (
     check_first_keys,
+    first_operators,
     load_genesis,
     restore_genesis,
+    save_revocation,
+    saved_revocations,
     trusted_first_keys,
 )
+from agent.mesh.admission.join_bundle import JoinBundles
 from agent.process.home import Home
 from discovery.errors import LocalError, Refused
 from tests.agent.chain.chain_records import (
@@ -146,3 +152,26 @@ def test_new_host_gets_a_saved_admin_only_in_a_rebuilt_mesh(signers, first_keys)
     state = first_state(without_redundant_admins(SAVED, signed.__contains__))
     assert list(state.roster) == list(map(fingerprint, first_keys))
     assert list(state.cuts) == [fingerprint(OPS1)]
+
+
+def test_saved_revocation_reaches_a_new_host_without_the_redundant_admin(home):
+    home.mesh_genesis_file("alpha").write_text(GENESIS)
+    revocation = SavedRevocation(fingerprint(OPS1), GRANT.position, "ops2", None)
+    save_revocation(home, "alpha", revocation, line(OPS2, "ops2"))
+    assert saved_revocations(home, "alpha") == {fingerprint(OPS1)}
+    assert fingerprint(OPS2) in first_operators(home, "alpha")
+    bundles = JoinBundles(Mock(home=home, mesh="alpha"), Mock(members={}), Mock(), list, lambda key: True)
+    state = first_state(bundles.bundle().genesis)
+    assert list(state.roster) == list(state.cuts) == [fingerprint(OPS1)]
+
+
+def test_admin_without_the_file_accepts_any_first_keys(home):
+    trusted = trusted_first_keys(home, "beta", fingerprint(OPS2))
+    check_first_keys(GENESIS, trusted, "beta", "web-1")
+
+
+def test_saved_revocation_keeps_the_earlier_grant_and_records_of_its_key():
+    revocation = SavedRevocation(fingerprint(OPS2), LATE_GRANT.position, "ops1", None)
+    signed_in_time = record(2, "rotate_key", {}, OPS2)
+    _, codes = folded(with_revocation(GENESIS, revocation, None), GRANT, signed_in_time)
+    assert codes == [None, None]

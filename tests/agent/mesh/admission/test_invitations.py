@@ -16,6 +16,7 @@ from agent.chain import Journal
 from agent.core.api.admission import JoinBundle, MeshPreview
 from agent.core.ops.operators_file import parse_operators
 from agent.mesh.admission.bootstrap import (
+    add_operator,
     create_mesh,
     has_same_mesh,
     join_mesh,
@@ -45,6 +46,7 @@ from agent.mesh.admission.keyring import (
 from agent.process.home import Home, read_identity, read_secret
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity
+from tests.refusals import refusal_code
 
 HOST = Identity.from_seed(bytes(32))
 NOW_MS = 1_800_000_000_000
@@ -525,3 +527,56 @@ def test_invitation_whose_author_is_revoked_during_the_write_gives_no_bundle(des
             await redeeming
 
     asyncio.run(scenario())
+
+
+def test_claimed_invitation_is_stored_with_its_author_and_mesh_key(desk: Desk) -> None:
+    desk.desk.reserve_token("one", 60_000, "ops1")
+    asyncio.run(desk.desk.claim_token("one", "this machine", AUTHOR))
+    desk.restart()
+    checked = []
+    desk.rules.withdrawal = checked.append
+    assert desk.desk.open_count == 1
+    assert (checked[0].author, checked[0].mesh_key) == (AUTHOR, b"mesh key")
+    _, event = desk.events[0]
+    assert (event["by"], event["operator"], event["op_id"]) == ("this machine", "ops1", "one")
+
+
+def test_bundle_of_another_mesh_with_the_same_name_replaces_no_key(homes: tuple[Home, Home]) -> None:
+    one, other = homes
+    create_mesh(other, "alpha")
+    before = glance(other)
+    assert refusal_code(join_mesh, other, "alpha", bundle(one), []) == "other_mesh"
+    assert glance(other) == before
+    other.mesh_identity_file("alpha").unlink()
+    assert refusal_code(has_same_mesh, other, glance(one)) == "other_mesh"
+
+
+def test_different_key_of_the_same_generation_is_refused(homes: tuple[Home, Home]) -> None:
+    one, _ = homes
+    preview = msgspec.structs.replace(glance(one), ring=(0, b"other"))
+    assert refusal_code(has_same_mesh, one, preview) == "other_key"
+
+
+def test_joining_again_keeps_the_first_operators_and_the_known_seeds(homes: tuple[Home, Home]) -> None:
+    one, other = homes
+    join_mesh(other, "alpha", bundle(one), [FROM], with_operator=False)
+    assert not other.operator_key_file.exists()
+    join_mesh(other, "alpha", msgspec.structs.replace(bundle(one), genesis=HOST.pub_openssh()), [])
+    assert other.mesh_genesis_file("alpha").read_text() == bundle(one).genesis
+    assert FROM in read_seeds(other, "alpha")
+
+
+def test_existing_mesh_without_its_genesis_does_not_get_the_own_key_as_first_operator(homes) -> None:
+    one, _ = homes
+    one.mesh_genesis_file("alpha").unlink()
+    assert create_mesh(one, "alpha").made == ()
+    with pytest.raises(LocalError, match="empty or missing"):
+        bundle(one)
+
+
+def test_operator_is_added_once_on_a_line_of_its_own(homes: tuple[Home, Home]) -> None:
+    one, _ = homes
+    one.operators_file.write_text(f"# {HOST.pub_openssh()}")
+    assert add_operator(one, HOST.pub_openssh(), "observe", "viewer")
+    assert not add_operator(one, HOST.pub_openssh(), "admin", "viewer")
+    assert [line.role for line in parse_operators(one.operators_file.read_text())[0]] == ["observe"]

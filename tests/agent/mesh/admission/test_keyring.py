@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 import agent.mesh.admission.key_rotation
-from agent.mesh.admission.key_rotation import KeyRotation
+from agent.mesh.admission.key_rotation import FILE_CHECK_S, KeyRotation
 from agent.mesh.admission.keyring import (
     OLD_KEYS_MAX,
     KeptKeys,
@@ -25,6 +25,7 @@ from agent.mesh.admission.keyring import (
     pack_ring,
     parse_key_file,
     received_keys,
+    start_lock_out,
     start_rotation,
     switch_ring,
     unpack_ring,
@@ -497,3 +498,72 @@ def test_nonsense_of_a_member_gets_our_ring_and_changes_nothing(tmp_path: Path, 
         assert answer["note"] == mesh.nodes[1].note() and isinstance(answer["ring"], bytes)
 
     rotating(tmp_path, test)
+
+
+def test_lock_out_overrides_a_running_rotation_and_retires_all_other_keys_in_a_second() -> None:
+    running = start_rotation(switched(60_000).ring, C, 60_000)
+    ring = switch_ring(start_lock_out(running, b"n" * 32, 8))
+    assert (ring.generation, ring.primary) == (8, b"n" * 32)
+    assert {key.raw: key.retire_ms for key in ring.old} == {B: 1000, C: 1000}
+
+
+def test_key_of_a_lock_out_counts_as_retired_only_once_it_opens_no_packet(tmp_path: Path) -> None:
+    async def test(mesh: Mesh) -> None:
+        node = mesh.nodes[1]
+        opener = Opener(node.keyring(), "p")
+        node.bind(SimpleNamespace(opener=opener, rotate=opener.rotate))
+        await node.rotate_for_lock_out(4, "ops1", "op")
+        assert not node.has_retired_keys_before(4)
+        mesh.run()
+        await mesh.until(lambda: mesh.settled(4), "it has switched")
+        assert not node.has_retired_keys_before(4)
+        assert node.has_retired_keys_before(2)
+        await asyncio.sleep(1.1)
+        assert node.has_retired_keys_before(4)
+        with pytest.raises(RemoteError):
+            opener.open(Sealer(Keyring([A]), "p", 2, 0, bytes(8)).seal(b""), 0.0)
+
+    rotating(tmp_path, test, 1)
+
+
+def test_member_with_the_old_key_gets_the_ring_unless_it_is_expelled_first(tmp_path: Path) -> None:
+    async def test(mesh: Mesh) -> None:
+        node = mesh.nodes[1]
+        opener = Opener(node.keyring(), "p")
+        node.bind(SimpleNamespace(opener=opener, rotate=opener.rotate))
+        await node.respond(2, {"ring": pack_ring(switched(), MESH.sign, NOW_MS)})
+        opener.open(Sealer(Keyring([A]), "p", 2, 0, bytes(8)).seal(b""), 0.0)
+        node.heard(3, mesh.nodes[3].note(), act=True)
+        del mesh.members[3]
+        await asyncio.sleep(1)
+        assert mesh.generations() == [2, 2, 0]
+
+    rotating(tmp_path, test)
+
+
+def test_older_ring_of_a_member_does_not_bring_back_its_key(tmp_path: Path) -> None:
+    async def test(mesh: Mesh) -> None:
+        for kept in (switched(), SETTLED):
+            await mesh.nodes[1].respond(2, {"ring": pack_ring(kept, MESH.sign, NOW_MS)})
+        assert mesh.nodes[1].ring.primary == B
+        assert mesh.reported[1] == [("switched", 2)]
+
+    rotating(tmp_path, test)
+
+
+@pytest.mark.parametrize(("primary", "is_replaced"), [(A, False), (C, True)], ids=["shared", "unrelated"])
+def test_newer_ring_in_the_file_is_announced_as_a_replacement_if_it_shares_no_key(
+    tmp_path, primary, is_replaced
+):
+    async def test(mesh: Mesh) -> None:
+        replaced = asyncio.Event()
+        mesh.nodes[1].replaced.subscribe(replaced.set)
+        mesh.run()
+        mesh.files[1].advance(KeptKeys(Ring(mesh="alpha", generation=4, primary=primary), {}), NOW_MS)
+        await asyncio.sleep(10 * FILE_CHECK_S)
+        assert (mesh.generations(), replaced.is_set()) == ([4], is_replaced)
+        mesh.files[1].path.write_text(format_key_file(SETTLED))
+        await asyncio.sleep(10 * FILE_CHECK_S)
+        assert mesh.generations() == [4], "a restored backup doesn't bring back its key"
+
+    rotating(tmp_path, test, 1)

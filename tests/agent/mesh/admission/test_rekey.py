@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
 import pytest
 
+from agent.chain.admin.admin_record import ADMIN, OP
 from agent.chain.journal.journal import STANDING, Journal
+from agent.chain.replication.feed_store import Draft, FeedStore
 from agent.context.node_folder import NodeFolder
+from agent.core.ops.operators_file import parse_operators
 from agent.core.settings.config import load
 from agent.mesh.admission.bootstrap import create_mesh
-from agent.mesh.admission.rekey import replace_node_key
-from agent.process.home import Home
+from agent.mesh.admission.key_replacement import former_operator_keys
+from agent.mesh.admission.rekey import replace_node_key, replace_shared_keys
+from agent.process.home import Home, make_identity, read_identity, write_private
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
+from tests.agent.chain.chain_records import MESH, NOW_MS, OPS1, OPS2, body_of, fingerprint, line, mesh_op
 
 
 def test_new_key_comes_with_the_cordon_and_only_while_the_node_is_stopped(tmp_path: Path) -> None:
@@ -68,3 +74,49 @@ def test_disk_that_was_copied_while_the_node_ran_gets_a_sound_journal(tmp_path: 
     with rekeyed.journal, rekeyed._lock:
         assert rekeyed.journal.problems == []
         assert rekeyed.journal.get(STANDING) == {"cordoned": True}
+
+
+async def store_op(home: Home, verb: str, args: dict) -> None:
+    """Writes an op of OPS1 to the admin chain of a stopped node."""
+    folder = home.node_dir(MESH, "web1")
+    node = make_identity(folder / "identity_ed25519", "web1")
+    body = body_of(mesh_op(verb, args, 1, node), OPS1)
+    store = FeedStore(folder / "chains.db", node, MESH)
+    await store.append_all(ADMIN, [Draft(OP, {**body, "hlc": [NOW_MS, 0]}, at_ms=NOW_MS)])
+    await store.close()
+
+
+@pytest.mark.parametrize(
+    ("first_keys", "op", "is_kept"),
+    [
+        ([OPS1], None, False),
+        ([OPS2], None, True),
+        ([OPS1], ("grant_operator", {"line": line(OPS2, "own")}), True),
+        ([OPS1, OPS2], ("revoke_operator", {"fingerprint": fingerprint(OPS2)}), False),
+    ],
+    ids=["unlisted", "first operator", "granted", "revoked"],
+)
+def test_clone_gets_a_new_client_key_and_a_new_operator_key_unless_its_mesh_lists_that(
+    tmp_path, first_keys, op, is_kept
+):
+    home = Home.open(tmp_path)
+    write_private(home.operator_key_file, OPS2.to_openssh())
+    create_mesh(home, MESH)
+    home.operators_file.write_text(f"{line(OPS1, 'ops1')}\n{line(OPS2, 'own', 'operate')}\n")
+    home.mesh_genesis_file(MESH).write_text("\n".join(line(key, "first") for key in first_keys))
+    if op is not None:
+        asyncio.run(store_op(home, *op))
+    client_key = read_identity(home.client_key_file, "key")
+
+    result = asyncio.run(replace_shared_keys(home))
+
+    own_key = read_identity(home.operator_key_file, "key")
+    assert read_identity(home.client_key_file, "key").pub != client_key.pub
+    assert (own_key.pub == OPS2.pub) == is_kept
+    assert result.listed_by == ([MESH] if is_kept else [])
+    assert list(former_operator_keys(home)) == ([] if is_kept else [fingerprint(OPS2)])
+    lines, _ = parse_operators(home.operators_file.read_text())
+    assert [(each.key.parts[0], each.role) for each in lines] == [
+        (OPS1.pub, "admin"),
+        (own_key.pub, "operate"),
+    ]
