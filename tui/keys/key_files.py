@@ -97,7 +97,7 @@ def load(path: Path) -> Any:
 
 def _import_private_key(path: Path, text: bytes) -> asyncssh.SSHKey:
     passphrase = None
-    for _ in range(1 + PASSPHRASE_TRIES):
+    for asked in range(1 + PASSPHRASE_TRIES):
         try:
             return asyncssh.import_private_key(text, passphrase)
         except (asyncssh.KeyEncryptionError, asyncssh.KeyImportError, ValueError) as error:
@@ -106,6 +106,8 @@ def _import_private_key(path: Path, text: bytes) -> asyncssh.SSHKey:
                 raise LocalError(
                     f"operator key {path}: {error}; use a private key in OpenSSH format"
                 ) from error
+            if asked == PASSPHRASE_TRIES:
+                break
             if passphrase is not None:
                 print("wrong passphrase", file=sys.stderr)
             passphrase = _ask_passphrase(path, error)
