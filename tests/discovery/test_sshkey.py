@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.errors import RemoteError
+from discovery.identity import Identity
 from discovery.sshkey import KEY_TYPES, Certificate, PublicKey, blob_of, strings
 from tests.needs import needs
 
@@ -33,3 +34,13 @@ def test_fingerprint_is_that_of_ssh_keygen(tmp_path: Path, args: tuple[str, str]
     key = PublicKey.parse(blob_of(file.with_suffix(".pub").read_text()))
     assert shown.split()[1] == key.fingerprint
     assert key.type in KEY_TYPES
+
+
+def test_valid_signature_with_another_algorithm_name_or_trailing_bytes_is_refused() -> None:
+    signer = Identity.from_seed(bytes(32))
+    key = PublicKey("ssh-ed25519", (signer.pub,))
+    raw = signer.sign(b"data")
+    assert key.verify(strings(b"ssh-ed25519", raw), b"data") is None
+    for signature in (strings(b"rsa-sha2-512", raw), strings(b"ssh-ed25519", raw, b"")):
+        with pytest.raises(RemoteError):
+            key.verify(signature, b"data")

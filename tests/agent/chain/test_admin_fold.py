@@ -654,3 +654,14 @@ def test_late_record_is_folded_from_a_checkpoint_and_not_from_the_beginning() ->
 
 def test_positions_are_ordered_by_time_then_counter_then_node() -> None:
     assert Position(1, 5, 9, 1) < Position(2, 0, 0, 1) < Position(2, 1, 0, 1) < Position(2, 1, 3, 1)
+
+
+def test_fork_in_the_trimmed_records_needs_a_refold_and_voids_the_checkpoint() -> None:
+    fold = folded([drain(number, number) for number in range(1, 5)], checkpoint_every=1)
+    fold.trim(2)
+    checkpoint = fold.checkpoint()
+    assert checkpoint.fits({}, {A.id: 3})
+    assert not checkpoint.fits({}, {A.id: 2})
+    fold.add_fork(A.id, 2)
+    assert fold.needs_refold
+    assert fold.checkpoint() is None

@@ -51,3 +51,16 @@ def test_mesh_has_contacts_from_the_first_that_gets_messages_until_the_last_is_r
 def test_contact_past_the_limit_is_void_but_one_can_still_be_replaced() -> None:
     state, codes = folded(*(add(f"c{number}") for number in range(CONTACTS_MAX + 1)), add("c0", "b"))
     assert codes[-3:] == [None, "too_many", None] and len(state.contacts) == CONTACTS_MAX
+
+
+def test_secret_past_the_limit_is_void_but_one_can_still_be_replaced(monkeypatch) -> None:
+    monkeypatch.setattr("agent.chain.admin.secrets.SECRETS_MAX", 2)
+    state, codes = folded(*(("set_secret", {"name": name, "sha256": "c" * 64}) for name in "abca"))
+    assert codes == [None, None, "too_many", None]
+    assert state.secrets["b"].keys == (fingerprint(OPS1),)
+
+
+def test_contact_keeps_its_report_and_its_choice_of_built_in_alerts() -> None:
+    state, _ = folded(add("mail", builtin=False, report={"schedule": "0 8 * * 1", "timezone": "UTC"}))
+    contact = state.contacts["mail"]
+    assert (contact.builtin, contact.report.schedule) == (False, "0 8 * * 1")

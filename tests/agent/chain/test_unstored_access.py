@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from agent.chain.admin.admin_record import ADMIN, OP
+from agent.chain.admin.admin_state import AdminState, genesis_roster
 from agent.chain.admin.unstored_access import UnstoredAccess
 from agent.chain.hlc import Stamp
 from agent.chain.replication.feed_store import FeedStore
@@ -63,3 +65,27 @@ def test_only_an_admins_revocation_applies_before_it_is_stored(tmp_path, signed,
             await store.close()
 
     asyncio.run(scenario())
+
+
+def test_lock_out_gets_the_reserve_only_from_a_current_admin_and_other_commands_never(tmp_path):
+    ops = [
+        ("lock_out", {"hosts": ["0" * 16]}),
+        ("finish_lock_out", {"lock_out": "0" * 26, "generation": 2}),
+        ("cordon", {}),
+    ]
+    made = [
+        (A, number, Stamp(NOW_MS, number), body_of(mesh_op(*op, number, A), OPS1), OP)
+        for number, op in enumerate(ops, 1)
+    ]
+    runs = asyncio.run(parcels_of(made, tmp_path))[A.pub]
+    empty_store = Mock(head_of=Mock(return_value=Mock(id=0)))
+
+    async def uses_reserve(role, cuts, chain=ADMIN):
+        state = AdminState(roster=genesis_roster(line(OPS1, "ops1", role)), cuts=cuts)
+        unstored = UnstoredAccess(empty_store, MESH, lambda: state, lambda: asyncio.sleep(0, True))
+        return [await unstored.handle_refusal(chain, [run]) for run in runs]
+
+    assert asyncio.run(uses_reserve("admin", {})) == [True, True, False]
+    assert not any(asyncio.run(uses_reserve("operate", {})))
+    assert not any(asyncio.run(uses_reserve("admin", {fingerprint(OPS1): Mock()})))
+    assert not any(asyncio.run(uses_reserve("admin", {}, "notes")))

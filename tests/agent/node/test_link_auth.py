@@ -17,9 +17,10 @@ from agent.chain.hlc import BEGINNING
 from agent.core.ops.operators_file import Operators
 from agent.core.rights import ANYBODY, CARRIERS, JOIN, KNOCK, READERS
 from agent.mesh.access.authority import Authority
+from agent.mesh.admission.key_replacement import replace_client_key
 from agent.mesh.network.ssh_join import SshJoin, derive_login_key
 from agent.node.link_auth import LinkAuth
-from agent.process.home import Home
+from agent.process.home import Home, write_private
 from agent.process.tasks import Tasks
 from discovery.errors import Refused
 from discovery.identity import Identity
@@ -27,8 +28,10 @@ from discovery.links import Link, dial
 from discovery.links.listener import _user_present
 from discovery.sshkey import blob_of, fingerprint, strings
 from discovery.topic import Topic
+from tests.agent.core.ops.operator_keys import SK_KEY
 from tests.discovery.links.loopback_links import listening
 from tests.raw_rpc import raw, raw_stream
+from tests.refusals import refusal_code
 from tests.waiting import async_wait_until
 
 KEY = Identity.from_seed(b"o" * 32)
@@ -50,7 +53,8 @@ class World:
         me: Any = SimpleNamespace(home=self.home, mesh="alpha", events=events, identity=KEY, id=KEY_ID)
         self.known: set[int] = set()
         ring: Any = SimpleNamespace(secrets=lambda: [b"new key".ljust(32), b"old key".ljust(32)])
-        nobody: Any = SimpleNamespace(ssh_hellos=Topic(), members={})
+        self.members: dict[int, Any] = {}
+        nobody: Any = SimpleNamespace(ssh_hellos=Topic(), members=self.members, admits_key=lambda *_: False)
         self.mesh_role: str | None = None
         """Role of the key as the identity of another mesh."""
         meshes = SimpleNamespace(role_of=lambda *_: self.mesh_role)
@@ -248,3 +252,34 @@ def test_who_holds_a_key_of_the_mesh_may_introduce_a_node_and_no_more(
     if login is not None:
         assert login.kind == KNOCK and login.node is None
         assert KNOCK not in ANYBODY | CARRIERS | READERS | {JOIN}
+
+
+PEER = ("192.0.2.7", 50_000)
+
+
+def test_link_of_the_client_key_ends_when_that_key_is_replaced_or_deleted(world: World) -> None:
+    async def run() -> None:
+        async with logged_in(world, "home") as (link, _):
+            replace_client_key(world.home)
+            await asyncio.wait_for(link.wait_closed(), 1)
+
+    write_private(world.home.client_key_file, KEY.to_openssh())
+    asyncio.run(run())
+    write_private(world.home.client_key_file, KEY.to_openssh())
+    assert world.logins.authorise(KEY.pub_openssh(), "home", PEER) is not None
+    world.home.client_key_file.unlink()
+    for key in (KEY.pub_openssh(), SK_KEY):
+        assert world.logins.authorise(key, "home", PEER) is None
+
+
+def test_key_that_only_shares_a_members_id_or_has_no_invitation_is_refused(world: World) -> None:
+    world.members[KEY_ID] = SimpleNamespace(id=KEY_ID, record=SimpleNamespace(pub=bytes(32)))
+    for username in ("member", "join"):
+        assert world.logins.authorise(KEY.pub_openssh(), username, PEER) is None
+
+
+def test_login_carries_the_limits_of_its_line_and_append_gets_no_console(world: World) -> None:
+    world.file(f'environment="QD_ROLE=append",verify-required,no-touch-required,no-pty {SK_KEY}\n')
+    login = world.logins.authorise(SK_KEY, "op", PEER)
+    assert (login.need_verified, login.without) == (True, {"pty"})
+    assert refusal_code(world.logins.receive, SimpleNamespace(login=login)) == "role"

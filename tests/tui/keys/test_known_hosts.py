@@ -61,3 +61,41 @@ def test_damaged_file_is_named_and_kept(tmp_path: Path) -> None:
     with pytest.raises(LocalError, match=r"hosts\.json: can't be read"):
         known.add(host("b"))
     assert known.path.read_text() == "[{"
+
+
+def test_mesh_stays_forgotten_until_one_of_its_hosts_answers(tmp_path: Path) -> None:
+    known = KnownHosts(Home.open(tmp_path))
+    for mesh in ("lab", "shop", "gone"):
+        known.add(host("a", mesh=mesh, listed=mesh != "gone"))
+    known.forget_mesh("lab")
+    assert (known.meshes(), known.forgotten_meshes(), known.of("gone")) == (["lab", "shop"], ["lab"], [])
+    known.update(host("a"), [row("a")])
+    assert known.forgotten_meshes() == []
+
+
+def test_replacing_retagging_and_dropping_change_only_the_named_host(tmp_path: Path) -> None:
+    known = KnownHosts(Home.open(tmp_path))
+    for each in (
+        host("a"),
+        host("b"),
+        host("c"),
+        host("a", tags=(("os", "x"), ("rack", "1"), ("zone", "n"))),
+    ):
+        known.add(each)
+    known.retag("id-a", {"rack": "2"}, ["zone"])
+    known.drop("id-c")
+    assert known.all() == [host("a", tags=(("os", "x"), ("rack", "2"))), host("b")]
+
+
+def test_running_host_updates_its_settings_and_an_offline_one_keeps_its_limit_and_key() -> None:
+    limited = host("b", max_role="observe", pub=b"b")
+    rows = [row("a", kind="gateway", tags={"rack": "1"}, behind_nat=True), row("b", state="dead")]
+    found = updated([host("a", login=LOGIN), limited], host("a", pub=b"a", through_ssh=True), rows)
+    settings = {"kind": "gateway", "tags": (("rack", "1"),), "behind_nat": True}
+    assert found == [host("a", login=LOGIN, pub=b"a", through_ssh=True, **settings), limited]
+
+
+def test_limit_of_hosts_never_drops_one_with_a_login(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tui.keys.known_hosts.WITHOUT_LOGIN_MAX", 1)
+    hosts = [host("a"), host("b"), host("c", login=LOGIN)]
+    assert updated(hosts, host("a"), [row(name) for name in "abc"]) == [hosts[0], hosts[2]]

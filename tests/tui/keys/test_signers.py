@@ -7,18 +7,29 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
+import asyncssh
 import pytest
 
-from agent.process.home import Home
+from agent.core.ops.message import decode_op, signed_ms
+from agent.process.event_log import wall_ms
+from agent.process.home import Home, write_private
 from discovery import sshsig
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity
+from discovery.links import key_line
 from discovery.rpc import Method
 from discovery.sshkey import blob_of, fingerprint
+from tests.agent.chain import chain_records
+from tests.agent.chain.chain_records import OPS1, OPS2, STRANGER
+from tests.agent.core.ops.operator_keys import certificate_of
 from tests.needs import need
-from tui.keys.signers import choose_signer, find_signer
+from tests.refusals import refusal_code
+from tui.exit_codes import Fail
+from tui.keys.signers import allowed_roles, choose_signer, find_signer, login_keys, sign_op
 
 NAMESPACE = "quarterdeck-op"
 
@@ -213,3 +224,86 @@ def test_key_that_waits_for_a_touch_is_named(home: Home, tmp_path: Path, monkeyp
 
     asyncio.run(run())
     assert reported == [str(tmp_path / "op")]
+
+
+FIRST, SECOND, THIRD = map(chain_records.fingerprint, (OPS1, OPS2, STRANGER))
+
+
+def fake_ssh_agent(monkeypatch: pytest.MonkeyPatch, *keys: Identity) -> None:
+    pairs = asyncssh.load_keypairs([asyncssh.import_private_key(key.to_openssh()) for key in keys])
+    monkeypatch.setattr("tui.keys.signers.agent_keys", AsyncMock(return_value=pairs))
+
+
+def test_key_is_taken_from_the_option_the_home_the_ssh_agent_or_the_default_file(home, tmp_path, monkeypatch):
+    fake_ssh_agent(monkeypatch)
+    assert refusal_code(find_signer, home, None) == refusal_code(login_keys, home, None) == "no_key"
+    write_private(tmp_path / ".ssh" / "id_ed25519", STRANGER.to_openssh())
+    assert signed_by(home, None) == THIRD
+    fake_ssh_agent(monkeypatch, OPS1, OPS2)
+    assert signed_by(home, None) == FIRST
+    write_private(home.operators_file, OPS2.pub_openssh().encode())
+    assert signed_by(home, None) == SECOND
+    write_private(home.operator_key_file, STRANGER.to_openssh())
+    assert asyncio.run(find_signer(home, None)).others == ()
+    assert [fingerprint(key.public_data) for key in asyncio.run(login_keys(home, None))] == [
+        THIRD,
+        SECOND,
+        FIRST,
+    ]
+    (tmp_path / "op.pub").write_text(OPS2.pub_openssh())
+    assert signed_by(home, tmp_path / "op") == SECOND
+
+
+@pytest.mark.parametrize(
+    ("first_role", "verb", "method", "chosen"),
+    [
+        ("admin", "drain", "known_keys", SECOND),
+        ("admin", "run", "known_keys", FIRST),
+        (None, "run", "known_keys", SECOND),
+        (None, "drain", "operators", SECOND),
+    ],
+)
+def test_sufficient_key_of_the_mesh_comes_before_one_of_the_host_and_then_any_known_key(
+    home, monkeypatch, first_role, verb, method, chosen
+):
+    fake_ssh_agent(monkeypatch, OPS1, OPS2)
+    roles = {FIRST: {"role": first_role, "mesh": None}, SECOND: {"role": "operate", "mesh": "operate"}}
+    signer = asyncio.run(find_signer(home, None))
+    assert asyncio.run(choose_signer(signer, FakeClient(roles, method), "0" * 16, verb)).fingerprint == chosen
+    best = asyncio.run(allowed_roles(signer, FakeClient(roles, "known_keys"), "0" * 16))
+    assert best == (first_role or "operate", "operate")
+
+
+def test_certificate_is_presented_with_its_key_from_a_file_or_the_ssh_agent(home, tmp_path, monkeypatch):
+    fake_ssh_agent(monkeypatch, OPS1)
+    certificate = key_line(certificate_of(OPS1.pub_openssh()))
+    write_private(tmp_path / "op", OPS1.to_openssh())
+    (tmp_path / "op-cert.pub").write_text(certificate)
+    for name in ("op", "op-cert.pub"):
+        assert asyncio.run(find_signer(home, tmp_path / name)).line == certificate
+
+
+@pytest.mark.parametrize("mode", [0o640, 0o604])
+def test_private_key_that_others_can_read_is_refused(home, mode):
+    write_private(home.operator_key_file, OPS1.to_openssh())
+    home.operator_key_file.chmod(mode)
+    with pytest.raises(Fail, match="chmod 600"):
+        signed_by(home, None)
+
+
+def test_op_is_dated_by_its_target_and_waiting_for_a_touch_does_not_time_out():
+    own_ms = wall_ms()
+    client = SimpleNamespace(
+        challenge=AsyncMock(return_value={"mesh": "lab", "nonce": "0" * 32, "wall_ms": own_ms + 900_000})
+    )
+    signer = SimpleNamespace(sign=lambda message, namespace: asyncio.sleep(30, "signature"))
+
+    async def scenario():
+        async with asyncio.timeout(5) as limit:
+            return await sign_op(client, signer, "cordon", "0" * 16, {}, limit=limit)
+
+    signed = asyncio.run(scenario())
+    message = decode_op(signed.message).message
+    times = (signed_ms(signed.op_id), message.issued_at_ms, message.expires_at_ms)
+    assert [round((at_ms - own_ms) / 1000) for at_ms in times] == [0, 900, 1020]
+    assert round(signed.skew_ms / 1000) == 900

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
 import agent.programs.handlers.node_handlers
-from agent.core.ops.message import RETRY_CODES, NoArgs, Op
+from agent.core.ops.message import RETRY_CODES, NoArgs, Op, decode_op
 from agent.jobs.job_handlers import JobHandlers
 from agent.process.shutdown import Shutdown
 from agent.programs.handlers.node_handlers import NodeHandlers
@@ -21,7 +22,10 @@ from agent.programs.loop import MeshLoop
 from agent.programs.reconciler.inputs import Admin, AdminOp, Alone, PlacementIntent, ReplicaUpdate, Started
 from agent.programs.reconciler.tuning import EngineConfig
 from discovery.errors import LocalError, Refused
+from discovery.identity import id_text
 from discovery.lifecycle import State
+from tests.agent.chain.chain_records import NODES, mesh_op, ulid
+from tests.refusals import refusal_code
 
 
 def op(verb: str, op_id: str, *chains: str) -> Op:
@@ -293,3 +297,54 @@ def test_drop_of_an_unknown_name_is_refused() -> None:
         assert refused.value.code == "unknown"
 
     run(meet)
+
+
+TARGET = id_text(NODES[0].id)
+OTHER = id_text(NODES[1].id)
+
+
+def handle(verb: str, **args: Any) -> tuple[str | None, list[Any]]:
+    """Runs the steps of an op. Returns the code of its refusal, and the calls that reached the parts of the node."""
+    parts = AsyncMock()
+    parts.reserve_token = Mock()
+    parts.check = Mock(side_effect=Refused("role", "this tag needs an admin"))
+    engine = Mock()
+    own = NodeHandlers(None, None, engine, invitations=parts, lock_outs=parts, keys=parts, tags=parts)
+    asked = decode_op(mesh_op(verb, args, 1, NODES[0]))
+
+    async def steps() -> None:
+        handlers = OpHandlers(Shutdown(), engine, Bench().handlers | own.handlers())
+        handlers.check(asked)
+        await handlers.look(asked, None)
+        await handlers.apply(asked, "ops1")
+
+    return refusal_code(steps), parts.method_calls
+
+
+@pytest.mark.parametrize(
+    ("verb", "args", "code"),
+    [
+        ("lock_out", {"hosts": [TARGET], "stolen": [OTHER]}, None),
+        ("lock_out", {"hosts": [OTHER]}, "malformed"),
+        ("lock_out", {"hosts": [TARGET, OTHER], "stolen": [OTHER]}, "malformed"),
+        (
+            "order",
+            {"node": OTHER, "name": "n", "op": "cordon", "args": {"x": 1}, "within_ms": 1},
+            "malformed",
+        ),
+        ("tag", {"add": {"role": "db"}}, "role"),
+        ("run", {"argv": ["uptime"]}, "unsupported"),
+    ],
+)
+def test_op_is_refused_by_the_check_of_its_verb(verb: str, args: dict, code: str | None) -> None:
+    assert handle(verb, **args)[0] == code
+
+
+def test_rotation_and_invitation_get_their_signed_durations() -> None:
+    assert handle("rotate_key", retire_ms=1000) == (None, [call.rotate(1000, "ops1", ulid(1))])
+    assert handle("invite", ttl_ms=2000) == (None, [call.reserve_token(ulid(1), 2000, "ops1")])
+
+
+def test_lock_out_replaces_the_key_only_after_its_confirmation() -> None:
+    _, calls = handle("finish_lock_out", lock_out=ulid(9), generation=4)
+    assert calls == [call.wait_until_confirmed(ulid(9), 4), call.rotate_for_lock_out(4, "ops1", ulid(1))]

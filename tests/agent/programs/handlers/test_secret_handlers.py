@@ -1,0 +1,76 @@
+"""A host stores a secret or contact only if it is the signed value, and usable."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from agent.chain.admin.admin_state import AdminState
+from agent.core.ops.message import decode_op
+from agent.core.ops.secret_args import CONTACTS_MAX
+from agent.programs.handlers.secret_handlers import SecretHandlers
+from agent.secrets.envelope import digest_of, seal
+from agent.secrets.secret_store import SecretStore
+from discovery.errors import Refused
+from tests.agent.chain.chain_records import NODES, mesh_op
+from tests.refusals import refusal_code
+
+HOST, OTHER_HOST = NODES[:2]
+
+
+async def check_contact(args, url):
+    if url == b"unreachable":
+        raise Refused("unreached", "no connection")
+
+
+async def add_contact(
+    folder, *, value=b"json://a.example", to=HOST, holder=True, contacts=0, too_old=None, **args
+):
+    """Runs the steps of the op in a mesh whose other hosts are away, and whose spec sends an alert to `phone`."""
+    store = SecretStore(folder, HOST, holder=holder)
+    context = SimpleNamespace(name="web-1", identity=HOST, place=SimpleNamespace(secrets=store))
+    chains = SimpleNamespace(
+        admin=SimpleNamespace(state=lambda: AdminState(contacts=dict.fromkeys(range(contacts)))),
+        spec=SimpleNamespace(alert=[SimpleNamespace(name="down", to=["phone"])]),
+    )
+    builds = Mock()
+    if too_old:
+        getattr(builds, f"refuse_without_{too_old}").side_effect = Refused("old_build", "too old")
+    sync = SimpleNamespace(spread=AsyncMock(return_value=False))
+    handler = SecretHandlers(context, chains, builds, sync, check_contact).handlers()["add_contact"]
+    envelope = seal(value, to.pub)
+    op = decode_op(
+        mesh_op(
+            "add_contact", {"name": "phone", "sha256": digest_of(envelope), "service": "json"} | args, 1, HOST
+        )
+    )
+    handler.check(op)
+    await handler.look(op, envelope)
+    assert "only web-1 has it so far" in await handler.apply(op, "ops1")
+
+
+@pytest.mark.parametrize(
+    ("case", "code"),
+    [
+        ({"too_old": "reports"}, None),
+        ({"too_old": "reports", "report": {"schedule": "0 8 * * 1", "timezone": "UTC"}}, "old_build"),
+        ({"too_old": "secrets"}, "old_build"),
+        ({"ping_ms": 5000, "name": "outside"}, None),
+        ({"ping_ms": 5000}, "in_use"),
+        ({"holder": False, "value": b"unreachable"}, "max_role"),
+        ({"contacts": CONTACTS_MAX}, "too_many"),
+        ({"sha256": "0" * 64}, "malformed"),
+        ({"to": OTHER_HOST}, "malformed"),
+        ({"value": b""}, "malformed"),
+        ({"value": b"a\0b"}, "malformed"),
+        ({"value": b"unreachable"}, "unreached"),
+    ],
+)
+def test_contact_is_stored_only_after_every_check(tmp_path, case, code):
+    folder = tmp_path / "secrets"
+    assert refusal_code(lambda: add_contact(folder, **case)) == code
+    assert folder.exists() == (code is None)
+
+
+def test_contact_that_the_disk_refuses_is_refused(tmp_path):
+    assert refusal_code(add_contact, tmp_path / "missing" / "secrets") == "disk"
