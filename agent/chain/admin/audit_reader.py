@@ -144,8 +144,9 @@ class AuditReader:
                     self._local_index.add_record(self._own, self._me, record)
             self._local_read = max(after, last)
             listed = self._local_index.entries()[-most:]
+        listed.reverse()  # a full page drops its last rows, which must be the oldest
         page = await self.page(listed, 0, shown, outcomes=self._local_index.outcome, with_bytes=with_bytes)
-        return page["rows"]
+        return page["rows"][::-1]
 
     def _row(self, entry: AuditEntry, outcomes: OutcomeLookup) -> AuditRecord | None:
         """Returns a row from its record, or None if that was deleted."""

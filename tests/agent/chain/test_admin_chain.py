@@ -451,3 +451,21 @@ def test_audit_after_a_pause_searches_only_new_records_unless_some_were_damaged(
         await store.close()
 
     asyncio.run(scenario())
+
+
+def test_local_rows_that_exceed_a_frame_are_the_newest_ones(tmp_path: Path) -> None:
+    async def scenario() -> list[int]:
+        store = await filled(tmp_path, [])
+        with Journal(tmp_path / "journal.db", READER) as journal:
+            for number in range(60):
+                body = {"op": "run", "op_id": str(number), "command": "x" * 4000}
+                journal.append("control.op", body, at_ms=NOW_MS + number)
+            journal.append("control.op", {"op": "drain", "op_id": "99"}, at_ms=NOW_MS + 99)
+            audit = AuditReader(chain_over(store), store, journal, own="node/x", me=READER.id)
+            rows = await audit.local_rows(100, lambda row: row)
+        await store.close()
+        return [int(row["op_id"]) for row in rows]
+
+    numbers = asyncio.run(scenario())
+    assert 0 < len(numbers) < 60
+    assert numbers == list(range(60 - len(numbers), 60))
