@@ -14,6 +14,7 @@ import pytest
 from agent.chain import Gated
 from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.admin.admin_record import OWN, RESULT, own_body, result_body
+from agent.chain.admin.admin_state import AdminState, Cut, parse_grant
 from agent.chain.admin.audit_rows import (
     ACCEPTED_KIND,
     ADMIN,
@@ -26,7 +27,8 @@ from agent.chain.admin.audit_rows import (
     row_of_record,
     without_bytes,
 )
-from agent.chain.hlc import Stamp
+from agent.chain.hlc import BEGINNING, Stamp
+from agent.chain.journal.effects import EFFECT_KIND
 from agent.chain.record import DISPATCHED, Disposition, Record
 from agent.core.ops.message import NAMESPACE
 from discovery import sshsig
@@ -79,7 +81,7 @@ def rows(judged: Any, journals: dict[str, list[Record]], *, with_bytes: bool = F
     for text, records in journals.items():
         for record in records:
             index.add_record(text, int(text, 16), record)
-            if record.kind in (ACCEPTED_KIND, REFUSED_KIND):
+            if record.kind in (ACCEPTED_KIND, REFUSED_KIND, EFFECT_KIND):
                 kept[text, int(text, 16), record.id] = record
     found = [
         row_of_event(kept[entry[2:5]], entry.verdict, index.outcome)
@@ -482,3 +484,51 @@ def test_qd_operators_lists_grants_and_revokes(qd: Any, tmp_path: Path) -> None:
     (tmp_path / "id").write_text("-----BEGIN OPENSSH PRIVATE KEY-----\n")
     status, _, printed = qd("operators", "grant", str(tmp_path / "id"), "--role", "admin", "--yes", *home)
     assert status == 2 and ".pub" in printed
+
+
+def test_row_of_a_command_has_its_command_line_and_status_and_an_effect_is_listed_once() -> None:
+    effect = {"op": "undo", "op_id": ulid(1), "command": "restore"}
+    journal = [
+        kept(1, ACCEPTED_KIND, {"op": "run", "op_id": ulid(1), "command": "uptime"}),
+        kept(2, "control.result", {"op_id": ulid(1), "result": "done", "reason": "exit 3", "status": 3}),
+        kept(3, EFFECT_KIND, effect),
+        kept(4, EFFECT_KIND, effect | {"result": "failed"}),
+        kept(5, REFUSED_KIND, {"op": "run", "code": "role", "command": "id"}),
+    ]
+    found = [(row["result"], row["reason"], row.get("status")) for row in rows([], {id_text(B.id): journal})]
+    assert found == [
+        ("done", "uptime: exit 3", 3),
+        ("failed", "restore", None),
+        ("refused", "role; command: id", None),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("verb", "args", "result", "subject"),
+    [
+        ("job", {"batches": [["0" * 16]], "until_ms": 1}, "accepted", "reboot, on 1 host"),
+        ("silence", {"locator": "fleet a", "for_ms": 1, "reason": "move"}, "done", "fleet a"),
+        ("remove_secret", {"name": "db"}, "done", "db"),
+        ("revoke_operator", {"fingerprint": fingerprint(OPS2)}, "done", fingerprint(OPS2)),
+        (
+            "grant_operator",
+            {"line": line(OPS2, "ops2")},
+            "done",
+            f"role admin for ops2 ({fingerprint(OPS2)})",
+        ),
+    ],
+)
+def test_row_of_an_op_on_the_mesh_has_its_subject_and_reason(verb, args, result, subject) -> None:
+    signed = event(A, 1, Stamp(NOW_MS, 0), body_of(mesh_op(verb, args, 1, A), OPS1))
+    row = row_of_event(signed, None, lambda node, op_id: ("done", None, None, None))
+    assert (row["result"], row["subject"], row["reason"]) == (result, subject, args.get("reason"))
+    assert without_bytes(row).keys() == row.keys() - {"message", "signature"}
+
+
+def test_revoked_key_of_the_genesis_is_listed_once_and_keeps_its_granters() -> None:
+    grant, _ = parse_grant(line(OPS2, "ops2"), granted_by=("SHA256:x",))
+    key = grant.fingerprint
+    cut = Cut(key, BEGINNING, "ops1", None, BEGINNING, held=grant)
+    for cuts, role in (({}, "admin"), ({key: cut}, None)):
+        (row,) = operator_rows(AdminState(roster={key: grant}, cuts=cuts), {})
+        assert (row["role"], row["granted_by"]) == (role, ["SHA256:x"])

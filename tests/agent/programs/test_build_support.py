@@ -7,18 +7,22 @@ import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
+from agent.core.restrictions import Effect
 from agent.programs.build_support import BuildSupport, reads_spec
 from agent.spec.compat import unsupported_keys
 from agent.spec.compat_0_4 import COLUMNS, VALUES
 from agent.spec.parser import read_spec
 from discovery.errors import Refused, Unreachable
+from discovery.identity import id_text
 from discovery.sshkey import blob_of
 from discovery.sshsig import SignerKey
 from tests.agent.mesh.federation.fanouts import FanoutOver
 from tests.needs import need
+from tests.refusals import refusal_code
 
 PLAIN = '[[daemon]]\nname = "web"\ncommand = ["web"]\non = "kind=compute,tag.zone=a"\n[[chain]]\nname = "c"\n'
 
@@ -183,3 +187,29 @@ def test_alert_on_a_compose_project_is_refused_while_a_host_runs_0_5() -> None:
         support.refuse_misread(spec)
     host.level = 6
     support.refuse_misread(spec)
+
+
+@pytest.mark.parametrize(
+    ("max_role", "restriction", "code"),
+    [("admin", "", None), ("operate", "", "max_role"), ("admin", "console", "console")],
+)
+def test_job_is_refused_for_a_limited_node_whether_local_present_or_away(max_role, restriction, code) -> None:
+    known = SimpleNamespace(
+        id=1, record=SimpleNamespace(name="web", max_role=max_role, restriction=restriction)
+    )
+    support = BuildSupport(
+        SimpleNamespace(local=known, members={2: known}), None, SimpleNamespace(entry={3: known}.get)
+    )
+    for node in (1, 2, 3):
+        assert refusal_code(support.refuse_limited, node, "admin", "a job", Effect.RUN_PROGRAMS) == code
+
+
+@pytest.mark.parametrize(("waiting", "code"), [("k3f9", None), ("other", "too_late"), (None, "no_answer")])
+def test_spec_is_confirmed_only_if_every_host_still_waits_for_that(waiting, code) -> None:
+    member = SimpleNamespace(id=2)
+    given = [(member, {"rows": [{"id": waiting, "op": "apply"}]})] if waiting else []
+    responses = SimpleNamespace(given=given, missing=SimpleNamespace(old=set()))
+    fanout = SimpleNamespace(live_members=lambda: [member], ask=AsyncMock(return_value=responses))
+    assert (
+        refusal_code(BuildSupport(None, fanout, None).refuse_unanswered, "k3f9", {id_text(2): "web"}) == code
+    )

@@ -35,3 +35,20 @@ def test_concurrent_changes_cannot_match_a_selector_together() -> None:
     with pytest.raises(Refused, match="needs role admin"):
         asyncio.run(tags.change(second))
     assert local.record.tags == {"role": "db"}
+
+
+def test_admins_change_is_stored_and_outlasts_a_restart_unless_the_configured_value_changes() -> None:
+    def start(configured, stored):
+        journal = SimpleNamespace(get=lambda *_: stored, set_durably=AsyncMock())
+        swim = Mock(local=SimpleNamespace(record=record(tags=configured)))
+        context = Mock(settings=SimpleNamespace(tag=configured), journal=journal)
+        return NodeTags(context, Mock(swim=swim), lambda: SPEC, on_change), journal, swim
+
+    on_change = Mock()
+    tags, journal, _ = start({"zone": "b", "old": "1"}, {})
+    asyncio.run(tags.change(Op(Mock(), "tag", Tags({"role": "db", "zone": "a"}, ["old"]), "admin")))
+    on_change.assert_called_once()
+    _, stored = journal.set_durably.await_args.args
+    for configured, expected in (("b", "a"), ("c", "c")):
+        _, _, swim = start({"zone": configured, "old": "1"}, stored)
+        assert swim.update_self.call_args.kwargs["tags"] == {"role": "db", "zone": expected}

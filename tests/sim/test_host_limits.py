@@ -1,0 +1,95 @@
+"""A node that is assembled from its real parts passes its limits to the checks of methods and signed ops."""
+
+import contextlib
+import hashlib
+from unittest.mock import Mock
+
+import pytest
+
+from agent.core.ops.message import NAMESPACE, build_op
+from agent.mesh.admission.bootstrap import add_operator, create_mesh
+from agent.process.home import Home, write_private
+from agent.secrets.envelope import digest_of, seal
+from discovery import sshsig
+from discovery.errors import Refused
+from discovery.links import Login
+from tests.agent.chain.chain_records import OPS1, STRANGER, ulid
+from tests.sim.access.node import RunningNode
+from tests.sim.access.world import open_world
+
+ADDR = ("192.0.2.1", 7420)
+
+
+class Client:
+    """Calls the methods of a node as an admin."""
+
+    def __init__(self, loop, parts):
+        self.parts = parts
+        self._loop = loop
+        self._methods = parts.api.methods.table()
+        self._link = Mock(login=Login("op", None, None, "SHA256:x", "admin", ""), addr=ADDR)
+        self._sent = 0
+
+    def call(self, method, **params):
+        return self._loop.run_until_complete(self._methods[method](self._link, params))
+
+    def send(self, verb, signer=OPS1, content=None, **args):
+        """Returns the code with which an op is refused, or None."""
+        hello = self.call("hello")
+        self._sent += 1
+        message = build_op(
+            verb,
+            mesh="lab",
+            target=hello["id"],
+            op_id=ulid(self._sent),
+            nonce=hello["nonce"],
+            now_ms=hello["wall_ms"],
+            fields=args,
+        )
+        signature = sshsig.sign(message, signer, NAMESPACE)
+        return self.call("op", target=hello["id"], message=message, signature=signature, content=content)[
+            "code"
+        ]
+
+
+@contextlib.contextmanager
+def running_node(folder, max_role="admin", console=False):
+    """OPS1 is the admin of its mesh, and STRANGER an admin of only this host."""
+    with open_world(folder, 0) as world:
+        home = Home.open(folder / "home")
+        write_private(home.operator_key_file, OPS1.to_openssh())
+        create_mesh(home, "lab")
+        add_operator(home, STRANGER.pub_openssh(), "admin", "local")
+        (home.config / "config.toml").write_text(f'max_role = "{max_role}"\n')
+        node = RunningNode(world.network, home, "lab", "web-1", ADDR, join=[], console=console)
+        world.loop.run_until_complete(node.start())
+        try:
+            yield Client(world.loop, node.parts)
+        finally:
+            world.loop.run_until_complete(node.stop())
+
+
+@pytest.mark.parametrize(
+    ("limit", "code"), [({"max_role": "observe"}, "max_role"), ({"console": True}, "console")]
+)
+def test_limited_node_refuses_an_admins_method_op_and_secret_and_audits_that(tmp_path, limit, code):
+    with running_node(tmp_path, **limit) as client:
+        with pytest.raises(Refused) as refused:
+            client.call("sshd")
+        assert refused.value.code == code
+        assert client.send("stop", name="web") == code
+        assert client.send("set_secret", name="db", sha256="0" * 64) == "max_role"
+        assert ("connect", code) in [(row["op"], row["code"]) for row in client.call("audit")["rows"]]
+
+
+def test_chains_get_no_secret_value_no_record_of_a_local_key_and_no_unchecked_op(tmp_path):
+    with running_node(tmp_path) as client:
+        identity = client.parts.base.context.identity
+        envelope = seal(b"hunter2", identity.pub)
+        assert client.send("set_secret", content=envelope, name="db", sha256=digest_of(envelope)) is None
+        assert client.parts.base.context.place.secrets.secret("db") == b"hunter2"
+        stored = client.parts.workload.chains.store.tail("admin", identity.pub, 10)
+        assert {each.record.body.get("content") for each in stored} == {None}
+        digest = hashlib.sha256(b"line").hexdigest()
+        assert client.send("append", STRANGER, b"line", chain="log", sha256=digest) == "here_alone"
+        assert client.send("forget", node=client.call("hello")["id"], name="web-1", incarnation=1) == "alive"
