@@ -1,5 +1,6 @@
-"""A node that is assembled from its real parts passes its limits to the checks of methods and signed ops."""
+"""A node that is assembled from its real parts enforces its own limits and follows its admin chain."""
 
+import asyncio
 import contextlib
 import hashlib
 from unittest.mock import Mock
@@ -13,7 +14,7 @@ from agent.secrets.envelope import digest_of, seal
 from discovery import sshsig
 from discovery.errors import Refused
 from discovery.links import Login
-from tests.agent.chain.chain_records import OPS1, STRANGER, ulid
+from tests.agent.chain.chain_records import OPS1, OPS2, STRANGER, fingerprint, line, ulid
 from tests.sim.access.node import RunningNode
 from tests.sim.access.world import open_world
 
@@ -32,6 +33,9 @@ class Client:
 
     def call(self, method, **params):
         return self._loop.run_until_complete(self._methods[method](self._link, params))
+
+    def wait(self, seconds):
+        self._loop.run_until_complete(asyncio.sleep(seconds))
 
     def send(self, verb, signer=OPS1, content=None, **args):
         """Returns the code with which an op is refused, or None."""
@@ -93,3 +97,33 @@ def test_chains_get_no_secret_value_no_record_of_a_local_key_and_no_unchecked_op
         digest = hashlib.sha256(b"line").hexdigest()
         assert client.send("append", STRANGER, b"line", chain="log", sha256=digest) == "here_alone"
         assert client.send("forget", node=client.call("hello")["id"], name="web-1", incarnation=1) == "alive"
+
+
+def test_spec_ends_when_nobody_confirms_it_or_its_signer_is_revoked(tmp_path):
+    def apply(chain, **args):
+        content = f'[[chain]]\nname = "{chain}"\nreplicas = 1\n'.encode()
+        assert client.send("apply", OPS2, content, sha256=hashlib.sha256(content).hexdigest(), **args) is None
+
+    with running_node(tmp_path) as client:
+        chains = client.parts.workload.chains
+        client.send("grant_operator", line=line(OPS2, "ops2"))
+        apply("first")
+        apply("second", confirm={"id": "k3f9", "within_ms": 5000})
+        assert chains.spec.chain[0].name == "second"
+        client.wait(6)
+        assert chains.spec.chain[0].name == "first"
+        assert chains.admin.state().specs[-1].undone
+        client.send("revoke_operator", fingerprint=fingerprint(OPS2), last=[0, 0, "0" * 16, 0])
+        assert not chains.spec.chain
+
+
+def test_unfinished_lock_out_and_a_member_with_other_first_operators_are_problems(tmp_path):
+    with running_node(tmp_path) as client:
+        chains = client.parts.workload.chains
+        own_roster = chains.note()[0]
+        chains.heard(7, [[own_roster[0], b"other"]])
+        assert "started with different operators" in chains.problems()[0]
+        chains.heard(7, [own_roster])
+        assert chains.problems() == []
+        client.send("lock_out", hosts=[client.call("hello")["id"]])
+        assert "a lock-out was interrupted" in chains.problems()[0]

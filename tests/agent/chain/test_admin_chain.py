@@ -469,3 +469,19 @@ def test_local_rows_that_exceed_a_frame_are_the_newest_ones(tmp_path: Path) -> N
     numbers = asyncio.run(scenario())
     assert 0 < len(numbers) < 60
     assert numbers == list(range(60 - len(numbers), 60))
+
+
+def test_listed_op_becomes_void_when_a_revocation_reaches_back(tmp_path: Path) -> None:
+    args = {"fingerprint": fingerprint(OPS2), "last": [0, 0, "0" * 16, 0]}
+    revocation = (C, 1, Stamp(NOW_MS + 9, 0), body_of(mesh_op("revoke_operator", args, 1, C), OPS1), OP)
+
+    async def scenario() -> None:
+        store = await filled(tmp_path, drains(1, B, OPS2))
+        with Journal(tmp_path / "journal.db", READER) as journal:
+            audit = AuditReader(chain_over(store), store, journal, own="node/x", me=READER.id)
+            assert (await audit.entries())[0].verdict is None
+            await store.take(ADMIN, (await parcels_of([revocation], tmp_path))[C.pub], durable=False)
+            assert (await audit.entries())[0].verdict.code == "revoked"
+        await store.close()
+
+    run(scenario)
