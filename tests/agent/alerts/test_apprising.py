@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import io
 import json
+import logging
 import subprocess
 import sys
+import time
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
+import msgspec
 import pytest
+import requests
 
 from agent.alerts import apprising
+from agent.alerts.deliver.sessions import STORE_MAX_CHARS, STORE_PREFIX
+from agent.alerts.records.send_attempt import TEST_ID, SendFailure, SendRequest
 
 TEXT = "web-1: degraded: <lost+found> & more *x* @everyone"
 KEY, UUID = "a" * 20, "aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee"
@@ -236,3 +244,224 @@ def test_incident_counts_as_closed_only_after_a_successful_response(monkeypatch,
         request_timeout=30,
     )
     assert apprising.close_by_alias(service, "opsgenie", "note") == is_closed
+
+
+TOPIC = "ntfy://127.0.0.1/ann"
+TOPICS = f"{TOPIC}/bob?mode=private"
+PAGER = f"goalerts://127.0.0.1/{UUID}"
+CHAT = f"mmost://127.0.0.1/{KEY}"
+
+
+class SendingProcess:
+    """Runs `apprising.main` in this process, and answers its HTTP requests."""
+
+    def __init__(self):
+        self.sys = SimpleNamespace()
+        self.signal = Mock()
+        self.outcomes = []
+        """For each next request: an HTTP status, an exception, or None to hang until the alarm."""
+        self.bodies = []
+
+    def respond(self, request):
+        self.bodies.append(json.loads(request.body or "{}"))
+        outcome = self.outcomes.pop(0) if self.outcomes else 200
+        if outcome is None:
+            self.signal.alarm.assert_called_with(apprising.ALL_TARGETS_S)
+            _, handler = self.signal.signal.call_args.args
+            handler()
+        if isinstance(outcome, Exception):
+            raise outcome
+        response = requests.Response()
+        response.status_code = outcome or 200
+        response.raw = io.BytesIO(b"{}")
+        return response
+
+    def run(self, url, **fields):
+        """Returns the failure that the agent would read, or None."""
+        given = {"title": "my_app", "body": TEXT, "type": "failure", "id": "k3f9a2", **fields}
+        self.sys.stdin = io.BytesIO(msgspec.json.encode(SendRequest(url, as_json=True, **given)))
+        self.sys.stderr = io.StringIO()
+        try:
+            status = apprising.main()
+        except SystemExit as error:
+            status = error.code
+        lines = self.sys.stderr.getvalue().splitlines()
+        return msgspec.json.decode(lines[-1], type=SendFailure) if status else None
+
+
+@pytest.fixture
+def process(monkeypatch):
+    process = SendingProcess()
+    monkeypatch.setattr(
+        requests.Session, "send", lambda session, request, **options: process.respond(request)
+    )
+    monkeypatch.setattr(apprising, "sys", process.sys)
+    monkeypatch.setattr(apprising, "signal", process.signal)
+    monkeypatch.setattr(apprising, "os", SimpleNamespace(_exit=sys.exit))
+    monkeypatch.setattr(apprising, "trust_host_and_mozilla", Mock())
+    logger = logging.getLogger("apprise")
+    for name in ("handlers", "propagate", "level"):
+        monkeypatch.setattr(logger, name, getattr(logger, name))
+    return process
+
+
+@pytest.mark.parametrize(
+    ("query", "text"), [("", "my\\_app\r\n\\*x\\* @\u200ball"), ("?format=text", "my_app\r\n*x* @all")]
+)
+def test_markdown_chat_gets_no_markup_or_mention_unless_the_url_sets_a_format(process, query, text):
+    assert process.run(CHAT + query, body="*x* @all") is None
+    assert [(body["text"], body["username"]) for body in process.bodies] == [(text, "Quarterdeck")]
+
+
+@pytest.mark.parametrize(("query", "is_cut"), [("", True), ("?overflow=upstream", False)])
+def test_long_text_is_cut_unless_the_url_handles_overflow(process, query, is_cut):
+    process.run(CHAT + query, body="x" * 20_000)
+    assert [body["text"].endswith(apprising.CUT) for body in process.bodies] == [is_cut]
+
+
+def test_incident_is_opened_and_closed_under_the_id_of_its_alert(process):
+    for kind in ("failure", "info", "success"):
+        assert process.run(PAGER, type=kind) is None
+    assert [body["dedup"] for body in process.bodies] == ["k3f9a2"] * 3
+    assert [body.get("action") for body in process.bodies] == [None, None, "close"]
+
+
+@pytest.mark.parametrize(("severity", "kind"), [("warning", "warning"), ("critical", "failure")])
+def test_incident_of_an_event_has_the_type_of_its_severity(process, monkeypatch, severity, kind):
+    notify = Mock()
+    monkeypatch.setattr("apprise.Apprise.notify", notify)
+    process.run(PAGER, type="info", severity=severity)
+    assert notify.call_args.kwargs["notify_type"] == kind
+    assert notify.call_args.kwargs["body_format"] == "text"
+
+
+def test_incident_that_only_its_alias_can_close_is_not_left_to_apprise(process, monkeypatch):
+    monkeypatch.setattr(apprising, "CLOSED_BY_ALIAS", ("goalerts",))
+    monkeypatch.setattr(apprising, "close_by_alias", Mock(return_value=False))
+    assert process.run(PAGER, type="success") == SendFailure("the service rejected it")
+    assert process.bodies == []
+
+
+@pytest.mark.parametrize(
+    ("query", "statuses", "is_sent"),
+    [("", [200, 200], True), ("", [200, 500], False), ("", [500], False), ("?action=trigger", [200], True)],
+)
+def test_trial_incident_is_closed_after_a_pause_if_it_was_opened_and_can_be_closed(
+    process, query, statuses, is_sent
+):
+    process.outcomes = list(statuses)
+    began_s = time.monotonic()
+    assert (process.run(PAGER + query, id=TEST_ID) is None) == is_sent
+    assert [body.get("action") for body in process.bodies] == [None, "close"][: len(statuses)]
+    assert time.monotonic() - began_s >= 4.9 * (len(statuses) - 1)
+
+
+@pytest.mark.parametrize("action", ["send", "ping"])
+@pytest.mark.parametrize(
+    ("outcome", "failure"),
+    [
+        (200, None),
+        (400, SendFailure("answered 400", 400)),
+        (429, SendFailure("answered 429", 429)),
+        (
+            requests.ConnectTimeout(),
+            SendFailure("no connection in time", unreached=True, never_connected=True),
+        ),
+    ],
+)
+def test_sending_process_makes_one_request_and_reports_its_outcome(process, action, outcome, failure):
+    process.outcomes = [outcome]
+    assert process.run(TOPIC if action == "send" else "http://127.0.0.1/ping", action=action) == failure
+    assert len(process.bodies) == 1
+    apprising.trust_host_and_mozilla.assert_called_once()
+
+
+def test_sending_process_with_a_bug_quotes_no_url(process):
+    process.outcomes = [KeyError("secret")]
+    assert process.run("http://127.0.0.1/secret", action="ping") == SendFailure(
+        "sending failed with KeyError"
+    )
+
+
+@pytest.mark.parametrize(
+    ("problem", "failure"), [("", None), ("no chat", SendFailure("no chat", bad_url=True))]
+)
+def test_url_check_sends_nothing(process, monkeypatch, problem, failure):
+    monkeypatch.setattr(apprising, "url_problem", lambda url: problem)
+    assert process.run(TOPIC, action="check") == failure
+    assert process.bodies == []
+
+
+@pytest.mark.parametrize(
+    ("method", "error"), [("connect", None), ("connect", requests.ConnectTimeout()), ("sendto", None)]
+)
+def test_connection_probe_exits_before_any_data_is_sent(process, monkeypatch, method, error):
+    socket_type = type("Socket", (), {"connect": Mock(side_effect=error), "sendto": Mock()})
+
+    def send(session, request, **options):
+        getattr(socket_type(), method)("address")
+        return process.respond(request)
+
+    monkeypatch.setattr(apprising, "socket", SimpleNamespace(socket=socket_type))
+    monkeypatch.setattr(requests.Session, "send", send)
+    assert bool(process.run(TOPIC, action="connect")) == bool(error)
+    assert process.bodies == []
+
+
+@pytest.mark.parametrize("outcome", [500, 429, None])
+def test_target_that_fails_or_hangs_is_the_only_one_to_get_the_retry(process, outcome):
+    process.outcomes = [200, outcome]
+    failure = process.run(TOPICS)
+    assert process.run(TOPICS, done=failure.done) is None
+    _, failed, retried = (body["topic"] for body in process.bodies)
+    assert retried == failed
+    assert failure.left_out == {"ann": "target 1", "bob": "target 2"}[failed]
+    assert not failure.is_final
+
+
+@pytest.mark.parametrize(
+    ("outcome", "failure", "count"), [(429, SendFailure("answered 429", 429), 1), (None, None, 2)]
+)
+def test_first_target_ends_the_attempt_if_it_is_busy_but_not_if_it_is_slow(process, outcome, failure, count):
+    process.outcomes = [outcome]
+    assert process.run(TOPICS) == failure
+    assert len(process.bodies) == count
+
+
+@pytest.mark.parametrize(
+    ("statuses", "chars", "is_kept"),
+    [
+        ([], STORE_MAX_CHARS, True),
+        ([], STORE_MAX_CHARS + 1, False),
+        ([429], 1, True),
+        ([500, 500], 1, True),
+        ([requests.ConnectTimeout()] * 2, 1, True),
+        ([200, 403], 1, True),
+        ([403, 403], 1, False),
+    ],
+)
+def test_session_is_returned_unless_it_is_rejected_or_too_large(
+    process, monkeypatch, statuses, chars, is_kept
+):
+    store = Mock(dump=lambda: "s" * chars)
+    monkeypatch.setattr("agent.alerts.deliver.apprise_store.AppriseStore", {"saved": store}.get)
+    process.outcomes = list(statuses)
+    process.run(TOPICS, store="saved")
+    assert (STORE_PREFIX + store.dump() in process.sys.stderr.getvalue().splitlines()) == is_kept
+    assert store.end_session.called != is_kept
+
+
+@pytest.mark.parametrize(("query", "is_used"), [("", True), ("?store=no", False)])
+def test_store_is_used_from_the_first_message_unless_the_url_forbids_it(process, monkeypatch, query, is_used):
+    install = Mock()
+    monkeypatch.setattr("agent.alerts.deliver.apprise_store.AppriseStore.install", install)
+    assert process.run(TOPIC + query, store="") is None
+    assert install.called == is_used
+
+
+@pytest.mark.parametrize(("scheme", "key"), [("discord", "thread"), ("json", "thread_id")])
+def test_thread_parameter_is_renamed_only_for_a_chat_webhook(monkeypatch, scheme, key):
+    monkeypatch.setattr(apprising, "service_of", lambda url, asset: SimpleNamespace(url=url))
+    assert apprising._configured_service(f"{scheme}://127.0.0.1/a?wait=1&thread_id=7").url.endswith(
+        f"?wait=1&{key}=7"
+    )

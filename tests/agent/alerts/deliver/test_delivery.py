@@ -497,3 +497,54 @@ def test_plan_wakes_for_a_reminder_and_shows_it_as_in_flight():
     mesh.now_s += 60
     mesh.delivery.plan(["host down"], mesh.now)
     assert list(mesh.delivery.holds.values()) == [holds.IN_FLIGHT]
+
+
+def test_summary_goes_before_a_firing_alert_and_is_not_limited_to_thirty(delivery):
+    summary = [notice(str(number), began_ms=2, over_ms=3)._replace(is_summary=True) for number in range(31)]
+    [message] = delivery.schedule([notice("x"), *summary], at(0))
+    assert (message.is_summary, len(message.notices)) == (True, 31)
+
+
+def test_batch_has_at_most_thirty_alerts_and_none_of_another_batch(delivery):
+    due = [notice(f"{number:02}", batch_key="blog" if number == 1 else "shop") for number in range(33)]
+    [message] = delivery.schedule(due, at(0))
+    assert [each.alert.batch_key for each in message.notices] == ["shop"] * 30
+
+
+def test_partial_retry_survives_a_delivery_to_another_receiver(delivery):
+    partial, whole = delivery.schedule([notice("x"), notice("x", receiver=Receiver("b"))], at(0))
+    delivery.failed(partial, PARTIAL, at(0))
+    delivery.accepted(whole, at(0))
+    assert len(delivery.plan(["host down"], at(5)).messages) == 1
+
+
+def test_partial_retry_is_not_sent_to_a_replaced_url(delivery):
+    [message] = delivery.schedule([notice("x", receiver=Receiver("a", "json://127.0.0.1/old"))], at(0))
+    delivery.failed(message, PARTIAL, at(0))
+    assert delivery.plan(["host down"], at(5)).messages == []
+
+
+def test_partial_retries_past_thirty_drop_the_oldest(delivery):
+    for number in range(31):
+        [message] = delivery.schedule([notice(str(number))], at(number))
+        delivery.failed(message, PARTIAL, at(number))
+    [retry] = delivery.plan(["host down"], at(60)).messages
+    assert retry.notices[0].alert.id == "1"
+
+
+@pytest.mark.parametrize(("status", "count"), [(400, 1), (413, 1), (422, 1), (403, 2)])
+def test_retry_is_split_only_if_the_content_may_have_been_rejected(delivery, status, count):
+    due = [notice(name, batch_key="shop") for name in "xy"]
+    [message] = delivery.schedule(due, at(0))
+    delivery.failed(message, SendFailure("rejected", status), at(0))
+    [retry] = delivery.schedule(due, at(1))
+    assert len(retry.notices) == count
+
+
+def test_attempt_that_fails_after_its_alert_resolved_keeps_the_resolution_and_pauses():
+    mesh = Mesh(HOST)
+    due = notice("x", cause=DEAD, doubtful=True)
+    [message] = mesh.delivery.schedule([due], at(0))
+    mesh.known_alerts.put(replace(due.alert, over_ms=5))
+    assert [alert.over_ms for alert in mesh.delivery.failed(message, BROKEN, at(60))] == [5]
+    assert mesh.delivery.schedule([due], at(60)) == []

@@ -6,6 +6,7 @@ import asyncio
 import json
 import socket
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -195,3 +196,31 @@ async def test_probe_is_long_only_if_the_uplink_may_have_been_down(
 def test_mesh_is_not_probed_for_a_confirmed_resolved_or_partly_delivered_alert(queue, fields):
     alert = replace(DOWN, **{"cause": MESH_LOST, "doubtful": True, **fields})
     assert Message(queue, (Notice(alert, "firing", Receiver("a")),)).missed_meshes == set()
+
+
+@pytest.mark.parametrize(("program", "seconds"), [(("page",), 2), ((), 1)])
+@virtual_time
+async def test_only_programs_are_limited_to_sixteen_at_once(tmp_path, monkeypatch, program, seconds):
+    monkeypatch.setattr("agent.alerts.deliver.notifiers.notify", lambda *_: asyncio.sleep(1))
+    contacts = Receivers(tmp_path)
+    message = Message("a", (Notice(DOWN, "firing", Receiver("a", program=program)),))
+    began_s = time.monotonic()
+    await asyncio.gather(*(dispatch(contacts, message, None, None, None) for _ in range(17)))
+    assert round(time.monotonic() - began_s) == seconds
+
+
+@virtual_time
+async def test_host_that_responds_withdraws_a_digest_although_its_mesh_stays_lost(tmp_path, cluster):
+    notice = Notice(replace(DOWN, cause=MESH_LOST, doubtful=True), "firing", Receiver("a"))
+    peers = SimpleNamespace(find=AsyncMock(side_effect=[False, True]))
+    meshes = SimpleNamespace(find=AsyncMock(return_value=False))
+    message = Message("a", (notice,), is_retry=True, missed_nodes={"n1"})
+    assert not await dispatch(Receivers(tmp_path), message, None, peers, meshes)
+    assert cluster.arrived == []
+
+
+def test_bug_while_sending_is_a_failure_of_one_receiver(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        "agent.alerts.deliver.notifiers.notify", AsyncMock(side_effect=[KeyError("secret"), None])
+    )
+    assert reported(tmp_path, "a", "b") == {"a": "KeyError"}

@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from agent.alerts.deliver.messages import alert_title, as_reminder, make_digest, make_notification
+from agent.alerts.deliver.summary import make_summary
 from agent.alerts.records.alert_record import Alert
-from agent.core.lists.problem import CUT_OFF, DEAD, REPORT
+from agent.core.lists.problem import CUT_OFF, DEAD, MESH_LOST, REPORT
 from discovery.wording import span_text
 
 URL = "postgres://app:hunter2@db/shop"
@@ -159,3 +160,21 @@ def test_escalation_names_every_escalated_alert_however_long_the_message(count, 
     assert line in notification.text.splitlines()
     assert line in notification.fields["text"].splitlines()
     assert len(notification.text) <= 1900
+
+
+def test_summary_is_information_about_resolved_alerts():
+    summary = make_summary([replace(ALERT, over_ms=3000)], "alpha", 5000)
+    assert (summary.type, summary.fields["state"]) == ("info", "over")
+    assert (summary.fields["title"], summary.fields["text"]) == (summary.title, summary.text)
+
+
+@pytest.mark.parametrize(("over_ms", "has_advice"), [(None, True), (3000, False)])
+def test_digest_says_how_to_forget_a_mesh_only_while_it_is_lost(over_ms, has_advice):
+    due = [(ALERT, "firing"), (replace(ALERT, cause=MESH_LOST, over_ms=over_ms), "firing")]
+    assert ("qd meshes forget" in make_digest(due, "alpha", 5000).text) == has_advice
+
+
+def test_batch_of_escalated_meshes_has_their_count_and_the_shortest_wait():
+    due = [(replace(ALERT, subject=name, cause=MESH_LOST, batch_key=MESH_LOST), "firing") for name in "abcd"]
+    text = make_digest(due, "alpha", 5000, {"x": 900_000, "y": 600_000}).text
+    assert "not acknowledged for 10 min (qd ack x y)\n4 meshes: a, b, c, d" in text

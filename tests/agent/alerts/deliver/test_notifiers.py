@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import json
 import socket
 from unittest.mock import AsyncMock, Mock
 
@@ -184,3 +185,61 @@ async def test_sending_process_gets_the_severity_and_the_host(monkeypatch):
     await attempt(CHAT, replace(NOTIFICATION, severity="warning", fields={"id": "x", "node": "db-1"}))
     [request] = send.call_args.args
     assert (request.severity, request.host) == ("warning", "db-1")
+
+
+@pytest.mark.parametrize(
+    ("error", "actions"), [(None, ["connect", "send"]), (ReceiverProblem("outdated"), ["connect"])]
+)
+@virtual_time
+async def test_chat_notification_can_be_withdrawn_once_the_service_is_reachable(monkeypatch, error, actions):
+    send = AsyncMock()
+    monkeypatch.setattr(notifiers, "_by_apprise", send)
+    await attempt(CHAT, connected=AsyncMock(side_effect=error))
+    requests = [call.args[0] for call in send.call_args_list]
+    assert [each.action for each in requests] == actions
+    assert (requests[-1].title, requests[-1].body, requests[-1].type) == ("title", "text", "success")
+
+
+@pytest.mark.parametrize(("status", "failure"), [(0, None), (1, SendFailure("page exited with 1"))])
+@virtual_time
+async def test_program_reads_the_fields_as_one_line_of_json(monkeypatch, status, failure):
+    run = AsyncMock(return_value=(status, ""))
+    monkeypatch.setattr(notifiers, "run_to_end", run)
+    monkeypatch.setattr(notifiers, "status_of", int)
+    assert await attempt(Receiver("run", program=("page", "ann"))) == failure
+    run.assert_awaited_once_with(
+        notifiers.Program(("page", "ann")), 60, given=b'{"id":"x"}\n', errors_only=True
+    )
+
+
+@virtual_time
+async def test_error_of_a_program_is_masked_and_shortened(monkeypatch):
+    line = "no postgres://app:hunter2@db " + "x " * 200
+    monkeypatch.setattr(notifiers, "_process", AsyncMock(return_value=(1, [line])))
+    failure = await attempt(Receiver("run", program=("page",)))
+    assert "hunter2" not in failure.reason
+    assert 200 < len(failure.reason) < 230
+
+
+@virtual_time
+async def test_webhook_that_closes_without_a_response_has_failed_but_was_reached(monkeypatch):
+    reader = asyncio.StreamReader()
+    reader.feed_eof()
+    writer = Mock(wait_closed=asyncio.Future)
+    monkeypatch.setattr(asyncio, "open_connection", AsyncMock(return_value=(reader, writer)))
+    assert await attempt(WEBHOOK) == SendFailure("closed the connection without a response")
+    body = json.loads(writer.write.call_args.args[0].partition(b"\r\n\r\n")[2])
+    assert body == {
+        "version": "1.0",
+        "title": "title",
+        "message": "text",
+        "attachments": [],
+        "type": "success",
+    }
+
+
+@virtual_time
+async def test_webhook_with_an_invalid_port_fails_without_quoting_it():
+    failure = await attempt(Receiver("a", "json://127.0.0.1:hunter2/hook"))
+    assert failure.reason
+    assert "hunter2" not in failure.reason

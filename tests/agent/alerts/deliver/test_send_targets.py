@@ -138,3 +138,41 @@ def test_email_is_retried_only_for_the_recipient_with_a_temporary_error(monkeypa
         smtplib.SMTP.sendmail(None, "qd", names, "text")
     assert sendmail.call_args.args[2] == ["cat"]
     assert smtplib.SMTP.sendmail is sendmail
+
+
+@pytest.mark.parametrize(("code", "is_final"), [(550, True), (451, False)])
+def test_email_with_one_mail_per_recipient_skips_the_delivered_and_names_the_refused(
+    monkeypatch, code, is_final
+):
+    sendmail = Mock(side_effect=[{}, smtplib.SMTPRecipientsRefused({"copy": (code, b"")})])
+    monkeypatch.setattr(smtplib.SMTP, "sendmail", sendmail)
+    service = SimpleNamespace(smtp_host="", targets=[("", "ann")])
+    first = SendTargets()
+    with first.following(service):
+        smtplib.SMTP.sendmail(None, "qd", ["ann"], "text")
+    retry = SendTargets(first.with_targets(SendFailure("failed")).done)
+    with retry.following(service):
+        smtplib.SMTP.sendmail(None, "qd", ["ann"], "text")
+        with pytest.raises(smtplib.SMTPRecipientsRefused):
+            smtplib.SMTP.sendmail(None, "qd", ["copy"], "text")
+    failure = retry.with_targets(SendFailure("failed"))
+    assert (failure.left_out, failure.is_final) == ("copy", is_final)
+
+
+def test_email_that_all_recipients_refuse_is_no_partial_delivery(monkeypatch):
+    monkeypatch.setattr(smtplib.SMTP, "sendmail", Mock(return_value={"ann": (550, b"")}))
+    targets = SendTargets()
+    service = SimpleNamespace(smtp_host="", targets=[("", "ann")])
+    with targets.following(service), pytest.raises(smtplib.SMTPRecipientsRefused):
+        smtplib.SMTP.sendmail(None, "qd", ["ann"], "text")
+    assert targets.with_targets(SendFailure("failed")) == SendFailure("failed")
+
+
+@pytest.mark.parametrize(("key", "per_message"), [("icon", True), (object(), False)])
+def test_delivered_icon_or_text_marker_is_no_partial_delivery(key, per_message):
+    service = Mock(spec=["targets", "__len__"], targets=["ann", "bob"], __len__=lambda self: 2)
+    targets = SendTargets()
+    with targets.following(service):
+        assert not service.is_delivered(key, per_message)
+        service.mark_delivered(key, per_message)
+    assert targets.with_targets(SendFailure("failed")).done == ()

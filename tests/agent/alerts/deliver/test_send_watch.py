@@ -158,3 +158,13 @@ def test_handled_error_takes_precedence_over_the_first_warning(error, failure):
     except OSError:
         watch.emit(logging.makeLogRecord({"levelno": logging.DEBUG}))
     assert watch.failure("unknown") == failure
+
+
+def test_untrusted_certificate_and_refused_recipient_are_reported_without_the_url():
+    untrusted = ssl.SSLCertVerificationError()
+    untrusted.verify_message = "not valid for secret."
+    refused = smtplib.SMTPRecipientsRefused({"secret": (550, b"no user secret")})
+    assert [failure_of_error(error, "mailtos://127.0.0.1/secret") for error in (untrusted, refused)] == [
+        SendFailure("its certificate is not trusted: not valid for …"),
+        SendFailure("the mail server answered 550: no user …"),
+    ]

@@ -5,11 +5,15 @@ import json
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
+import msgspec
 import pytest
 
 from agent.alerts.deliver import notifiers
-from agent.alerts.deliver.sessions import STORES_MAX, Sessions
+from agent.alerts.deliver.sessions import STORE_PREFIX, STORES_MAX, Sessions
+from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.route.receivers import Receiver, ReceiverProblem
+from tests.agent.alerts.deliver.test_notifiers import CHAT, attempt
+from tests.agent.alerts.virtual_time import virtual_time
 
 
 class Homeserver(HTTPServer):
@@ -100,3 +104,66 @@ def test_store_is_lent_once_and_the_oldest_is_dropped():
     for number in range(STORES_MAX + 1):
         sessions.put(f"url {number}", f"store {number}")
     assert [sessions.take(url) for url in ("url 0", "url 1", "url 1")] == ["", "store 1", ""]
+
+
+LOGGED_OUT = SendFailure("answered 401", 401)
+
+
+@pytest.mark.parametrize(
+    ("store", "failure", "is_retried"),
+    [
+        ("token", LOGGED_OUT, True),
+        ("", LOGGED_OUT, False),
+        ("token", SendFailure("answered 403", 403), False),
+        ("token", SendFailure("answered 401", 401, done=("ann",)), False),
+    ],
+)
+@virtual_time
+async def test_message_is_repeated_at_once_only_if_a_stored_login_reached_nobody(
+    monkeypatch, store, failure, is_retried
+):
+    results = iter([(0, [STORE_PREFIX + store]), (1, [msgspec.json.encode(failure).decode()]), (0, [])])
+    stores = []
+
+    async def process(argv, given, timeout_s):
+        request = json.loads(given)
+        assert request["as_json"]
+        stores.append(request["store"])
+        return next(results)
+
+    monkeypatch.setattr(notifiers, "_sessions", Sessions())
+    monkeypatch.setattr(notifiers, "_process", process)
+    assert await attempt(CHAT) is None
+    assert await attempt(CHAT) == (None if is_retried else failure)
+    assert stores == ["", store] + [""] * is_retried
+
+
+def test_store_passes_only_valid_persistent_entries_to_the_next_process():
+    from agent.alerts.deliver.apprise_store import AppriseStore
+
+    store = AppriseStore("")
+    assert store.dump() == ""
+    store.set("token", "t")
+    store.set("temporary", "t", persistent=False)
+    store.set("expired", "t", expires=-1)
+    assert list(json.loads(store.dump())) == ["token"]
+    assert AppriseStore(store.dump()).get("token") == "t"
+
+
+def test_service_is_freed_to_log_out_only_when_its_session_ends(monkeypatch):
+    from agent.alerts.deliver import apprise_store
+
+    modes_when_freed = []
+
+    class Service:
+        def __del__(self):
+            modes_when_freed.append(self.store.mode)
+
+    monkeypatch.setattr(apprise_store, "NotifyBase", Service)
+    monkeypatch.setattr("gc.collect", lambda: 0)  # A full collection is slow in a test process.
+    store = apprise_store.AppriseStore("")
+    store.install()
+    mode = Service().store.mode
+    assert (mode, modes_when_freed) == ("auto", [])
+    store.end_session()
+    assert modes_when_freed == ["memory"]
