@@ -38,3 +38,14 @@ def test_silent_hosts_postpone_a_report_but_workstations_and_unknown_clocks_do_n
     found = SimpleNamespace(responses=[({"node_id": "9"}, {CLOCK: None})], missing=Unanswered())
     sources = ReportSources("lab", SimpleNamespace(ask=AsyncMock(return_value=found)), None)
     assert asyncio.run(sources.is_in_doubt(fleet_of({}, dead, dead))) != workstation
+
+
+def test_report_does_not_get_the_error_of_a_contact():
+    gap = {"subject": "mail", "kind": "contact", "mesh": "alpha", "lost": True, "reason": "bad token xyz"}
+
+    async def gather(spec, query):
+        return Listing([gap] if spec.name == "unwatched" else [])
+
+    found = asyncio.run(ReportSources("alpha", SimpleNamespace(gather=gather), None).lists(0))
+    [row] = found.lists["unwatched"].rows
+    assert "xyz" not in str(row)

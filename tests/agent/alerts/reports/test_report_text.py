@@ -129,6 +129,7 @@ def test_jobs_that_end_in_the_period_add_up_and_their_changes_are_not_counted_tw
         job | {"hosts": [{"node": "web-1", "upgraded": count, "began_at_ms": end_ms - 5, "took_ms": 5}]}
         for count, end_ms in ends.items()
     ]
+    jobs[1]["hosts"].insert(0, {"node": "web-2", "began_at_ms": NOW_MS})
     lines = report_lines(jobs=Listing(jobs), changes=Listing([upgrade("web-1", "sudo")] * 2))
     assert "- web-1: 6 packages (sudo)" in lines
 

@@ -7,14 +7,19 @@ from unittest.mock import AsyncMock
 import pytest
 
 from agent.alerts.records.send_attempt import SendFailure
-from agent.chain.admin.admin_state import Acked
+from agent.chain.admin.admin_state import Acked, Silence
+from agent.core.lists.listing import Listing
 from agent.jobs.job_state import Turns
 from agent.spec.builtin_alerts import BUILTIN
+from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.identity import id_text
-from discovery.lifecycle import State
+from discovery.lifecycle import Cause, CauseCode, State
 from tests.agent.alerts.fake_cluster import contact
 from tests.agent.alerts.one_sender import NO_ROUTE, rule
+from tests.agent.alerts.route.test_timetable import route
+from tests.agent.alerts.test_check_matches import check, on
 from tests.agent.alerts.test_disk_alerts import disk
+from tests.agent.alerts.test_ends_and_holds import unit
 from tests.agent.alerts.virtual_time import virtual_time
 from tests.virtual_clock import freeze
 from tests.waiting import async_wait_until
@@ -285,3 +290,137 @@ async def test_notification_has_the_severity_of_its_rule(cluster):
     cluster.rows["disks"] = [disk(2)]
     [(_, notification)] = await cluster.notifications()
     assert (notification.severity, notification.fields["node"]) == ("warning", "n2")
+
+
+WINDOW = '[[silence]]\non = "node=n1"\nschedule = "0 0 * * *"\nfor = "1m"\ntimezone = "UTC"\n'
+URL = "json://127.0.0.1/n1"
+
+
+@pytest.mark.parametrize("first_spec", [DISK, DISK + WINDOW], ids=["added later", "from the start"])
+@virtual_time
+async def test_window_of_the_spec_mutes_until_its_end(cluster, first_spec):
+    [host] = await cluster.start(first_spec, size=1)
+    if WINDOW not in first_spec:
+        cluster.apply(DISK + WINDOW)
+    cluster.rows["disks"] = [disk(1)]
+    assert await cluster.routes(49) == []
+    assert [row["reason"] for row in await host.alert_rows()] == ["its host is in a maintenance window"]
+    assert await cluster.routes(2) == ["n1 to a"]
+
+
+@virtual_time
+async def test_escalated_notification_says_how_to_acknowledge_it(cluster):
+    cluster.rows["disks"] = [disk(1)]
+    await cluster.start(DISK + route([URL], alerts=["disk"], after="10s"), size=1)
+    assert ["Escalated" in each.text for _, each in await cluster.notifications(10)] == [False, True]
+
+
+@virtual_time
+async def test_alert_that_resolved_before_the_hours_arrives_as_a_summary(cluster):
+    cluster.rows["disks"] = [disk(1)]
+    await cluster.start(
+        rule("disk", "disks state:full", "")
+        + route([URL], alerts=["disk"], hours="00:01-01:00", timezone="UTC"),
+        size=1,
+    )
+    cluster.rows["disks"] = [disk(1, state="ok")]
+    [(_, summary)] = await cluster.notifications(51)
+    assert summary.title == "summary: 1 alert resolved outside your hours"
+
+
+@virtual_time
+async def test_failed_service_is_sent_with_its_log_line_and_the_checks_on_its_ports(cluster):
+    cluster.rows["services"] = [unit(ports=[443])]
+    cluster.rows["checks"] = [check("up", hosts=on(2))]
+    await cluster.start(rule("service", "daemons state:failed"), size=2)
+    [(_, notification)] = await cluster.notifications(0)
+    assert "Affected checks: shop\nFrom its log: no such table" in notification.text
+
+
+@virtual_time
+async def test_check_of_a_host_that_has_its_turn_in_a_job_is_muted(cluster):
+    cluster.turns = Turns(muted=frozenset({id_text(1)}))
+    cluster.rows["checks"] = [check("down", hosts=on(1))]
+    [host] = await cluster.start(rule("check", "checks state:down"), size=1)
+    assert [row["state"] for row in await host.alert_rows()] == ["silenced"]
+
+
+@virtual_time
+async def test_notifier_with_a_wrong_clock_records_no_duration(cluster):
+    [host] = await cluster.start(DISK, size=1)
+    host.publish(causes=[Cause(CauseCode.CLOCK)])
+    cluster.rows["disks"] = [disk(1)]
+    await asyncio.sleep(12)
+    assert [alert.is_untimed for alert in host.alerts.known_alerts.all_firing()] == [True]
+
+
+@virtual_time
+async def test_notifier_fetches_the_records_of_a_host_that_was_unreachable(cluster):
+    first, second = await cluster.start(HOST, size=2)
+    await second.die()
+    await asyncio.sleep(1)
+    first.chain.sync = AsyncMock()
+    second.publish(state=State.ALIVE)
+    await asyncio.sleep(1)
+    first.chain.sync.assert_awaited_once()
+
+
+@virtual_time
+async def test_notifier_that_was_frozen_delays_its_resolutions(cluster):
+    cluster.rows["disks"] = [disk(1)]
+    await cluster.start(DISK, size=1)
+    assert await cluster.routes(1) == ["n1 to a"]
+    cluster.rows["disks"] = [disk(1, state="ok")]
+    freeze(20)
+    assert await cluster.routes(9) == []
+    assert await cluster.routes(2) == ["n1 to a"]
+
+
+@virtual_time
+async def test_bug_while_formatting_blocks_no_later_attempt(cluster, monkeypatch):
+    cluster.rows["disks"] = [disk(1)]
+    with monkeypatch.context() as patch:
+        patch.setattr("agent.alerts.wiring.alert_loop.make_digest", None)
+        [host] = await cluster.start(DISK, size=1)
+    assert host.events == ["alert.firing", "alert.failed"]
+    assert await cluster.routes(10) == ["n1 to a"]
+
+
+@virtual_time
+async def test_rule_that_this_version_cannot_read_is_reported_as_a_failure(cluster):
+    [host] = await cluster.start(DISK, size=1)
+    host.alerts.apply_spec(FleetSpec(alert=[AlertSpec(name="new", when='fleet cpu>"', to=["a"])]))
+    [failure] = host.reported_failures
+    assert "can't read `when`" in str(failure).replace("\\", "")
+
+
+@virtual_time
+async def test_silence_from_before_the_election_mutes(cluster):
+    cluster.administer(silences={"n1": Silence("n1", 2**50, "ann", 0)})
+    cluster.rows["disks"] = [disk(1)]
+    await cluster.start(DISK, size=1)
+    assert await cluster.routes(0) == []
+
+
+@virtual_time
+async def test_row_missing_from_the_brief_list_is_a_recovery_if_the_whole_list_has_it(cluster, monkeypatch):
+    monkeypatch.setattr(
+        "agent.alerts.collect.remote_rows.whole_list", AsyncMock(return_value=Listing([disk(1, state="ok")]))
+    )
+    cluster.rows["disks"] = [disk(1)]
+    await cluster.start(DISK, size=1)
+    cluster.rows["disks"] = []
+    assert (await cluster.titles())[1:] == ["n1 to a: over: disk: /srv on n1"]
+
+
+@virtual_time
+async def test_rows_polled_for_a_replaced_rule_fire_nothing(cluster, monkeypatch):
+    [host] = await cluster.start(DISK, size=1)
+
+    async def whole_list(*_):
+        cluster.apply(rule("disk", "disks state:missing"))
+
+    monkeypatch.setattr("agent.alerts.collect.remote_rows.RemoteRows.whole_list", whole_list)
+    cluster.rows["disks"] = [disk(1)]
+    await asyncio.sleep(12)
+    assert host.events == []

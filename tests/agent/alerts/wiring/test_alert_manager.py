@@ -21,9 +21,10 @@ from agent.chain.journal.postmortem import Postmortem
 from agent.chain.record import RECORD_MAX_BYTES
 from agent.chain.replication.feed_server import ALERTS
 from agent.process.event_log import wall_ms
-from agent.spec.spec_file import FleetSpec
+from agent.spec.spec_file import AlertSpec, FleetSpec
 from discovery.errors import Refused
-from tests.agent.alerts.fake_cluster import Host
+from discovery.levels import MESH_WATCH
+from tests.agent.alerts.fake_cluster import Host, contact
 from tests.agent.alerts.one_sender import rule
 from tests.agent.alerts.virtual_time import virtual_time
 
@@ -229,3 +230,36 @@ def test_event_names_the_alert(cluster, reason, shown):
     host.context.events.emit.assert_called_once_with(
         "alert.failed", reason=shown, alert="disk", alert_id="x", subject="s"
     )
+
+
+@pytest.mark.parametrize(("level", "receivers"), [(MESH_WATCH - 1, []), (MESH_WATCH, ["a"])])
+@virtual_time
+async def test_rule_from_before_its_name_was_built_in_gains_no_receivers(cluster, level, receivers):
+    cluster.administer(contacts={"a": contact("a", builtin=True)})
+    alerts = Host(cluster, 1).alerts
+    alerts._chains.spec_record = SimpleNamespace(level=level)
+    alerts.apply_spec(FleetSpec(alert=[AlertSpec(name="mesh down", when="meshes expired:yes")]))
+    assert alerts.receivers("mesh down") == receivers
+    assert alerts.spec["out of memory"].since_ms == cluster.state.contacts["a"].at_ms
+
+
+@virtual_time
+async def test_stored_alerts_are_read_with_the_first_rule_and_followed_after_the_last(cluster):
+    host = Host(cluster, 1)
+    cluster.hosts.append(host)
+    await host.chain.commit(ALERTS, "alerts", {"alerts": [msgspec.to_builtins(ALERT)]}, 0)
+    cluster.apply(DISK)
+    assert host.alerts.firing() == 1
+    cluster.apply("")
+    await host.chain.commit(ALERTS, "alerts", {"alerts": [msgspec.to_builtins(replace(ALERT, over_ms=5))]}, 0)
+    host.alerts.chain_changed()
+    assert host.alerts.known_alerts.all_firing() == []
+
+
+@virtual_time
+async def test_bug_while_writing_a_record_is_not_taken_for_success(cluster):
+    host = Host(cluster, 1)
+    asyncio.get_running_loop().set_exception_handler(Mock())
+    host.chain.commit = AsyncMock(side_effect=KeyError)
+    with pytest.raises(KeyError):
+        await host.alerts.commit([ALERT])

@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from agent.alerts.records import holds
-from agent.alerts.records.alert_record import Alert
+from agent.alerts.records.alert_record import Alert, Scope
 from agent.alerts.silence.alert_silence import alert_locator
 from agent.alerts.wiring.alert_methods import AlertMethods, alert_row, with_operator
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.core.lists.alerts import ALERTS
+from agent.core.lists.contacts import GAP
 from agent.core.lists.listing import Query
 from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Responses
@@ -294,3 +295,121 @@ async def test_invalid_spec_is_refused(cluster, method):
     with pytest.raises(Refused) as refusal:
         await Host(cluster, 1).methods.methods()[method](OPERATOR_LINK, {"content": b"["})
     assert refusal.value.code == "bad_spec"
+
+
+@virtual_time
+async def test_alert_requested_by_id_is_the_only_row_and_is_explained_by_its_notifier(cluster):
+    cluster.rows["disks"] = [disk(1), disk(2)]
+    _, standby = await cluster.start(DISK, size=2)
+    for seconds, decision in ((0, "held"), (20, "sent")):
+        await asyncio.sleep(seconds)
+        listed, _ = await standby.alert_rows()
+        assert "decisions" not in listed
+        [row] = (await standby.methods.alerts(Query(name=listed["id"]))).rows
+        assert row["id"] == listed["id"]
+        assert [(each["to"], each["decision"]) for each in row["decisions"]] == [("a", decision)]
+    cluster.silent.add("n1")
+    [row] = (await standby.methods.own_alerts(MEMBER_LINK, {"mesh": True, "id": listed["id"]}))["rows"]
+    assert "decisions" not in row
+
+
+@virtual_time
+async def test_rules_with_different_notifiers_each_show_the_state_at_their_own(cluster):
+    first, second, third = await cluster.start(rule("one", "disks") + rule("two", "disks", "b"))
+    second.write_contact("b")
+    second.alerts.contacts_changed()
+    cluster.failures = dict.fromkeys("ab", NO_ROUTE)
+    cluster.rows["disks"] = [disk(1)]
+    await asyncio.sleep(15)
+    for host in (first, third):
+        assert sorted(row["not_sent"] for row in await host.alert_rows()) == ["a: no route", "b: no route"]
+    assert "not sent to a: no route" in first.alerts.doctor_checks()[0]["text"]
+
+
+@virtual_time
+async def test_alert_that_resolved_before_its_only_route_was_due_says_so(cluster):
+    cluster.rows["disks"] = [disk(1)]
+    [host] = await cluster.start(
+        rule("disk", "disks state:full", "") + route(["json://127.0.0.1/n1"], alerts=["disk"], after="1h"),
+        size=1,
+    )
+    assert {row["name"]: row["reason"] for row in await host.alert_rows()}["disk"] == holds.NOT_ESCALATED.why
+    cluster.rows["disks"] = [disk(1, state="ok")]
+    await asyncio.sleep(12)
+    assert [row["reason"] for row in await host.alert_rows()] == [holds.WAS_NOT_ROUTED.why]
+
+
+def configured(cluster, spec, **contacts):
+    """Returns a host that has the spec and the contacts, and doesn't evaluate alerts yet."""
+    cluster.hosts.append(Host(cluster, 1))
+    cluster.administer(contacts=contacts)
+    cluster.apply(spec)
+    return cluster.hosts[0]
+
+
+@virtual_time
+async def test_row_without_a_notifier_has_the_severity_of_its_check(cluster):
+    host = configured(cluster, SHOP + 'severity = "warning"\n', a=contact("a", True))
+    host.alerts.known_alerts.put(replace(ALERT, name="check failed", scopes=[Scope("shop")]))
+    assert [(row["severity"], row["builtin"]) for row in await host.alert_rows()] == [("warning", True)]
+
+
+@virtual_time
+async def test_test_notification_has_the_severity_of_its_rule_and_runs_its_program(cluster):
+    host = configured(
+        cluster, rule("disk", "disks", severity="warning") + 'run = ["page", "secret"]', a=contact("a")
+    )
+    assert (await host.alerts.send_test("disk"))["sent"] == ["a", "page"]
+    assert [(each.severity, each.fields["id"]) for _, each in cluster.arrived] == [("warning", "test")] * 2
+
+
+@virtual_time
+async def test_route_to_a_ping_contact_fails_the_doctor_and_adds_no_receiver(cluster):
+    host = configured(
+        cluster, route("bp"), a=contact("a", True), b=contact("b"), p=contact("p", ping_ms=60_000)
+    )
+    assert host.alerts.receivers("disk full") == ["a", "b"]
+    assert [(row["what"], row["ok"]) for row in await host.contact_methods.doctor_checks()] == [
+        ("routes", False),
+        ("contacts", None),
+    ]
+    declared = (await host.methods.rules(OPERATOR_LINK, {}))["rules"]
+    assert {to for each in declared for to in each["to"]} == {"a"}
+
+
+@virtual_time
+async def test_preview_names_the_contacts_that_lose_a_builtin_alert(cluster):
+    host = configured(cluster, "", a=contact("a", True), b=contact("b", True), c=contact("c"))
+    preview = await host.methods.unsendable(OPERATOR_LINK, {"content": rule("disk full", "disks").encode()})
+    [warning] = preview["left_out"]
+    assert "leaves out b;" in warning
+
+
+@virtual_time
+async def test_watch_frame_gets_the_alert_count_the_silences_and_the_gap(cluster):
+    host = configured(cluster, DISK, a=contact("a"))
+    host.alerts.known_alerts.put(ALERT)
+    cluster.administer(silences={"n9": Silence("n9", 2**50, "ann", 0, "moving")})
+
+    async def frames(link, request):
+        yield {"full": True}
+
+    [frame] = [
+        each async for each in AlertMethods(host.context, host.alerts, None, frames).watch(OPERATOR_LINK, {})
+    ]
+    assert (frame["full"], frame["alerts"], frame[GAP]["code"]) == (True, 1, "one_sender")
+    assert frame["silences"] == [{"about": "n9", "by": "ann", "reason": "moving", "until_ms": 2**50}]
+
+
+@virtual_time
+async def test_old_host_that_sends_all_alerts_adds_only_the_requested_one(cluster):
+    own, other = (Host(cluster, number) for number in (1, 2))
+    other.publish(mesh="beta")
+    rows = [alert_row(replace(ALERT, id=name), "beta", [], AdminState(), 9) for name in "xy"]
+    fanout = SimpleNamespace(
+        ask=AsyncMock(return_value=Responses([(other, {"rows": rows})])),
+        live_nodes=AsyncMock(return_value=[other]),
+    )
+    listing = await AlertMethods(own.context, own.alerts, fanout, None).alerts(Query(mesh="beta", name="y"))
+    assert [row["id"] for row in listing.rows] == ["y"]
+    assert fanout.ask.call_args.args[2] == {"mesh": True, "id": "y"}

@@ -6,8 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from agent.alerts.wiring.contact_methods import NOT_HELD
-from agent.core.lists.contacts import CLOCK
+from agent.core.lists.contacts import CLOCK, GAP
 from agent.core.lists.listing import Listing, Note, Query
+from agent.core.ops.secret_args import ReportTimes
+from discovery.errors import Refused
 from tests.agent.alerts.fake_cluster import OPERATOR_LINK, Host, contact
 from tests.agent.alerts.one_sender import NO_ROUTE
 from tests.agent.alerts.virtual_time import virtual_time
@@ -90,3 +92,25 @@ async def test_contacts_are_tested_from_the_host_that_would_notify(
         {"name": "a", "node": sender, "error": None},
         {"name": "b", "node": sender, "error": "no route"},
     ]
+
+
+@virtual_time
+async def test_contact_is_listed_with_its_settings_and_the_alerting_gap(hosts):
+    hosts[0].secrets.contacts = {"c": contact("c", True, ping_ms=5, report=ReportTimes("0 8 * * *", "UTC"))}
+    listing = await hosts[0].contact_methods.contacts(Query())
+    expected = {
+        "service": "json",
+        "builtin": True,
+        "ping_ms": 5,
+        "report": "0 8 * * *",
+        "report_timezone": "UTC",
+        "by": "ops",
+    }
+    assert {key: listing.rows[0][key] for key in expected} == expected
+    assert listing.more[GAP]["code"] == "no_contact"
+
+
+@virtual_time
+async def test_contact_test_without_contacts_says_how_to_add_one(cluster):
+    with pytest.raises(Refused, match="qd contacts add"):
+        await Host(cluster, 1).contact_methods.test(OPERATOR_LINK, {})

@@ -1,13 +1,16 @@
 """Tests the checks before a contact is stored."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 from msgspec.structs import replace
 
 from agent.alerts.records.send_attempt import SendFailure
+from agent.alerts.route.receivers import Receiver
 from agent.alerts.wiring.new_contact import check_new_contact
 from agent.core.ops.secret_args import AddContact, ReportTimes
 from discovery.errors import Refused
-from tests.agent.alerts.fake_cluster import contact
+from tests.agent.alerts.fake_cluster import Cluster, Host, contact
 from tests.agent.alerts.virtual_time import virtual_time
 
 URL = b"json://127.0.0.1/n1"
@@ -25,6 +28,7 @@ NEW = AddContact("b", "b", "json")
         (replace(NEW, report=DAILY, service="pagerduty"), URL, None, "malformed"),
         (replace(NEW, report=DAILY, ping_ms=60_000), b"http://127.0.0.1/n1", None, "malformed"),
         (replace(NEW, report=replace(DAILY, schedule="sometimes")), URL, None, "malformed"),
+        (replace(NEW, report=replace(DAILY, schedule="0," * 600 + "1 8 * * *")), URL, None, "malformed"),
         (replace(NEW, report=replace(DAILY, timezone="Mars")), URL, None, "malformed"),
     ],
 )
@@ -44,3 +48,21 @@ async def test_contact_is_tested_only_on_request(cluster, wants_test):
     await check_new_contact(host.context, replace(NEW, test=wants_test, report=DAILY), URL)
     assert bool(cluster.arrived) == wants_test
     assert bool(host.alerts.contacts.result_of(contact("b")).sent_at_ms) == wants_test
+
+
+@pytest.mark.parametrize(
+    ("fields", "url", "action"),
+    [({"test": False}, b"ntfy://127.0.0.1/a", "check"), ({"ping_ms": 60_000}, b"http://127.0.0.1/a", "ping")],
+)
+@virtual_time
+async def test_new_url_is_validated_or_pinged_and_other_contacts_keep_their_results(
+    tmp_path, monkeypatch, fields, url, action
+):
+    send = AsyncMock()
+    monkeypatch.setattr("agent.alerts.deliver.notifiers._by_apprise", send)
+    host = Host(Cluster(tmp_path), 1)
+    host.secrets.contacts = {"a": contact("a")}
+    host.alerts.contacts.record(Receiver("a", contact="a"), None)
+    await check_new_contact(host.context, replace(NEW, **fields), url)
+    assert [call.args[0].action for call in send.call_args_list] == [action]
+    assert host.alerts.contacts.result_of(contact("a")).sent_at_ms
