@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from agent.alerts.collect.alert_details import DetailSources, with_details
 from agent.alerts.records.alert_record import Alert
+from agent.core.lists.disks import DISKS
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD
 from agent.process.event_log import wall_ms
@@ -224,3 +225,33 @@ async def test_change_after_the_first_failed_probe_is_not_the_cause(failures, li
     alert = replace(SERVICE, cause="", subject="shop", state="down", began_ms=down_ms, details=[])
     found = await with_details(alert, sources(checks=checks, changes=changes))
     assert found.details == [f"Changed: {line} before" for line in lines]
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_quoted"), [({}, False), ({"name": "db"}, True), ({"node_id": "3"}, True)]
+)
+@virtual_time
+async def test_log_is_not_fetched_for_a_container_whose_host_quotes_it(fields, is_quoted):
+    row = {"name": "api", "kind": "container", "engine": "podman", "node_id": N2, **fields}
+    alert = await with_details(SERVICE, sources("no table", services=[row]))
+    assert ("From its log: no table" in alert.details) == is_quoted
+
+
+@virtual_time
+async def test_slow_list_of_services_delays_no_log_line_and_cancels_no_shared_request():
+    async def gather(spec, query):
+        await asyncio.sleep({"services": 60, "failures": 2}.get(spec.name, 0))
+        return Listing([KILL | {"reason": "k" * 2000}] if spec.name == "failures" else [])
+
+    kill, log, _ = (await with_details(SERVICE, sources("no table")._replace(gather=gather))).details
+    assert (len(kill), log) == (240, "From its log: no table")
+
+
+@virtual_time
+async def test_full_share_names_the_other_hosts_that_have_it():
+    disks = [
+        disk(node, device=device, share=True)
+        for node, device in ((2, "nas:/a"), (3, "nas:/a"), (4, "nas:/b"))
+    ]
+    alert = replace(SERVICE, cause="", state="full", row=DISKS.problems(disks[0])[0].group)
+    assert (await with_details(alert, sources(disks=disks))).details == ["Also on n3", "own"]

@@ -97,3 +97,10 @@ def test_placeholder_of_an_unlisted_mesh_never_fires() -> None:
     mesh = Mesh(rule("own", "meshes"))
     show(mesh, "shop", expired=False).is_listed = False
     assert mesh.titles(3) == []
+
+
+def test_mesh_behind_a_local_fault_matches_only_a_user_rule() -> None:
+    mesh = watcher(rule("own", "meshes expired:yes", to="b"))
+    show(mesh, "shop").is_local_fault = True
+    assert mesh.titles(2) == ["b: own: shop"]
+    assert list(mesh.tracker.waiting(mesh.now)) == []

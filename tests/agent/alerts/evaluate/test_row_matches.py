@@ -450,3 +450,8 @@ def test_duration_is_never_negative(over_ms, text) -> None:
 def test_resolution_text_fits_what_has_changed(view, fields, text) -> None:
     problem = Problem("api", None, None, state="alive", end=("fine", "!"))
     assert end_text(resolved(**fields), view, problem).startswith(text)
+
+
+def test_resolution_of_a_paused_check_says_how_to_resume_it() -> None:
+    problem = Problem("api", None, None, state="disabled", check="shop")
+    assert end_text(resolved(removed=True), "checks", problem).endswith("until `qd checks resume shop`")

@@ -118,3 +118,55 @@ def test_health_is_unknown_just_after_an_agent_restart(condition, agent_s, field
     row = DaemonRow({"name": "api", "state": "running", "agent_age_ms": agent_s * 1000, **fields}, 0)
     assert view.may_not_know_yet("rule", row, make_sink(True), NOW) == is_unknown
     assert not view.may_not_know_yet("rule", row, make_sink(False), NOW)
+
+
+@pytest.mark.parametrize(
+    ("when", "expected"), [("fleet disk>90", ["clear"]), ("fleet disk>91", ["add_match"])]
+)
+def test_day_near_a_threshold_continues_with_new_rules_unless_the_condition_changed(when, expected):
+    row = NodeRow({"id": "1", "state": "alive", "disk": 0.88}, 0)
+    previous = view_of("fleet disk>90")
+    previous.put(row, make_sink(True), NOW)
+    view = view_of(when)
+    sink = make_sink(True)
+    view.take_over(previous, sink, NOW)
+    view.recheck(sink, Now(86_400, 0))
+    assert actions(sink) == expected
+
+
+def test_grace_period_continues_with_new_rules():
+    previous = view_of("daemons")
+    sink = make_sink()
+    previous.put_all([service(wait_s=5)], sink, NOW)
+    view = view_of("daemons")
+    view.take_over(previous, sink, NOW)
+    view.put_all([service(wait_s=5)], sink, Now(5, 0))
+    assert actions(sink) == ["add_match"]
+
+
+@pytest.mark.parametrize(
+    ("when", "is_firing", "expected"),
+    [("daemons name:db", False, ["clear"]), ("daemons name:db", True, []), ("daemons name:api", False, [])],
+)
+def test_new_condition_clears_only_a_pending_match_that_it_excludes(when, is_firing, expected):
+    row = DaemonRow({"name": "api", "state": "failed"}, 0)
+    previous = view_of("daemons")
+    for rows in ([row], []):
+        previous.put_all(rows, make_sink(), NOW)
+        previous.retain([row.id])
+    sink = make_sink(is_firing, rows=[("rule", row.id)])
+    view_of(when).take_over(previous, sink, NOW)
+    assert actions(sink) == expected
+
+
+@pytest.mark.parametrize(
+    ("when", "is_unknown"), [("daemons failing:yes", False), ("daemons trouble:yes", True)]
+)
+def test_failure_seen_since_an_agent_restart_is_remembered_for_the_same_condition(when, is_unknown):
+    previous = view_of("daemons failing:yes")
+    sink = make_sink(True)
+    previous.put(DaemonRow({"name": "api", "state": "failed"}, 0), sink, NOW)
+    view = view_of(when)
+    view.take_over(previous, sink, NOW)
+    row = DaemonRow({"name": "api", "state": "running", "agent_age_ms": 1000}, 0)
+    assert view.may_not_know_yet("rule", row, sink, NOW) == is_unknown

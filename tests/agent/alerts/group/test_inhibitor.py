@@ -260,3 +260,8 @@ def test_start_after_the_death_proves_a_restart_if_the_earlier_start_is_unknown(
     inhibitor, peers = make_blame("alive")
     peers.starts[2] = ALERT.began_ms + 1
     assert inhibitor.has_happened(replace(ALERT, cause=DEAD, node_id=N2, doubtful=True))
+
+
+def test_row_with_its_own_firing_alert_joins_no_group():
+    inhibitor, _ = make_blame(firing=ALERT)
+    assert inhibitor.place(OWN, CHECK._replace(group="share"), NOW)[0] == OWN

@@ -13,6 +13,7 @@ from agent.alerts.records.alert_record import (
     POSITIONS_KEPT_MS,
     Alert,
     KnownAlerts,
+    Scope,
     causes_of,
     merge_records,
     new_alert_id,
@@ -169,3 +170,26 @@ def test_closed_alert_is_kept_for_a_day_after_it_resolved(age_ms, is_kept) -> No
 )
 def test_deduplication_key_follows_the_root_cause(cause, causes, key) -> None:
     assert causes_of(replace(BEGUN, node_id="2", daemons=["api"], cause=cause, causes=causes)) == {key}
+
+
+@pytest.mark.parametrize(
+    ("field", "one", "other", "merged"),
+    [
+        ("deferred", ["b"], ["a"], ["a", "b"]),
+        ("addressed", ["b"], ["a"], ["a", "b"]),
+        ("addressed", None, [], []),
+        ("reasons", {"a": "x"}, {"b": "y"}, {"a": "x", "b": "y"}),
+        ("was_routed", False, True, True),
+        ("scopes", [], [Scope("shop")], [Scope("shop")]),
+        ("unmuted_ms", 3, 5, 5),
+    ],
+)
+def test_routing_state_of_either_record_survives_a_merge(field, one, other, merged) -> None:
+    for records in permutations(replace(BEGUN, **{field: value}) for value in (one, other)):
+        assert getattr(merge_records(*records), field) == merged
+
+
+def test_merged_reasons_prefer_the_newer_record_and_stay_within_the_limit() -> None:
+    older = replace(BEGUN, reasons=dict.fromkeys(map(str, range(64)), "old"))
+    reasons = merge_records(replace(BEGUN, reasons={"0": "new", "a": "new"}), older).reasons
+    assert (reasons["0"], len(reasons)) == ("new", 64)

@@ -15,6 +15,7 @@ from agent.alerts.records.send_attempt import SendFailure, retry_after_s, withou
         ("-3", 0),
         ("1e99", 86400),
         ("Thu, 01 Jan 1970 00:02:00 GMT", 20),
+        ("Thu, 01 Jan 99999 00:00:00 GMT", None),
         ("nan", None),
         ("soon", None),
         ("", None),

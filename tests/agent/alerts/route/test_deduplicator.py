@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.alerts.evaluate.matchers import FAILURES_RANK
-from agent.alerts.records.holds import COVERED, OTHER_ALERT_DUE, SERVICE_ALERT_DUE
+from agent.alerts.records.holds import COVERED, DEPENDENCY_ALERT_DUE, OTHER_ALERT_DUE, SERVICE_ALERT_DUE
 from agent.alerts.route.deadlines import Deadlines
 from agent.alerts.route.deduplicator import Deduplicator
 from agent.alerts.route.notices import Notice
@@ -18,6 +18,7 @@ from agent.core.lists.problem import CUT_OFF, DEAD, PAUSED, Problem, death
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import Mesh, receivers_for, rule
 from tests.agent.alerts.route.test_routing_pass import NEW, NOW, SENT, SPEC
+from tests.agent.alerts.route.test_timetable import route
 
 RECEIVER = Receiver("a", "json://127.0.0.1/a")
 PROGRAM = Receiver("run", program=("page",))
@@ -236,3 +237,148 @@ def test_recovery_is_left_only_to_a_duplicate_that_will_send_it(fields):
     assert deduplicator(replace(other, **fields), alert).is_resolved_with_duplicate(alert, RECEIVER) == (
         not fields
     )
+
+
+SEVERITIES = SPEC + rule("mild", "disks", severity="warning") + rule("host", "fleet state:dead")
+
+
+@pytest.mark.parametrize(
+    ("dependency", "fields", "hold"),
+    [
+        ({}, {}, COVERED),
+        ({"causes": ["other"]}, {}, None),
+        ({"began_ms": 600_000}, {}, COVERED),
+        ({"began_ms": 599_999}, {}, None),
+        ({}, {"began_ms": 599_999}, None),
+        ({"over_ms": 910_001}, {}, COVERED),
+        ({"over_ms": 910_000}, {}, None),
+        ({"is_event": True}, {}, None),
+        (UNSENT, {}, DEPENDENCY_ALERT_DUE),
+        (UNSENT, {"owed_ms": 910_000}, None),
+        (UNSENT | {"name": "mild"}, {}, None),
+        (UNSENT | {"name": "other"}, {}, None),
+        (UNSENT | {"over_ms": 990_000}, {}, None),
+        (UNSENT | {"owed": False}, {}, None),
+        (UNSENT | {"quiet": True}, {}, None),
+        (UNSENT | {"id": "acked"}, {}, None),
+    ],
+)
+def test_container_is_held_only_for_a_dependency_that_failed_with_it_and_notifies(dependency, fields, hold):
+    found = deduplicator(replace(SENT, **dependency), match={"depends_on": ("c",)}, spec=SEVERITIES)
+    alert = replace(NEW, **{"causes": [], "owed_ms": 910_001, **fields})
+    assert kind_of(found.hold_for(alert, RECEIVER)) == hold
+
+
+@pytest.mark.parametrize(
+    ("cause", "wait", "hold"),
+    [("c", "90s", DEPENDENCY_ALERT_DUE), ("c", "91s", None), ("other", "90s", None)],
+)
+def test_container_waits_for_a_pending_dependency_that_fires_in_time(cause, wait, hold):
+    tracker = Mesh(SPEC + rule("slow", "daemons", **{"for": wait})).tracker
+    tracker.timers.add_match(NEW.key, Problem("s", None, None, depends_on=("c",)), NOW)
+    tracker.timers.add_match(("slow", "db"), Problem("db", None, None, causes=(cause,)), NOW)
+    found = Deduplicator(tracker, Router(tracker, receivers_for), Deadlines(NOW), ())
+    assert found.hold_for(replace(NEW, causes=[], owed_ms=NOW.ms), RECEIVER) == hold
+
+
+def test_container_past_its_deadline_still_waits_for_a_dependency_in_flight():
+    dependency = replace(SENT, **UNSENT)
+    found = deduplicator(
+        dependency, in_flight=[Notice(dependency, "firing", RECEIVER)], match={"depends_on": ("c",)}
+    )
+    assert kind_of(found.hold_for(replace(NEW, causes=[]), RECEIVER)) == OTHER_ALERT_DUE
+
+
+EARLY = {"began_ms": 719_999, "notified": {"a": 730_000}}
+
+
+@pytest.mark.parametrize(
+    ("sent", "new", "is_covered"),
+    [
+        (EARLY, {}, False),
+        (EARLY | {"began_ms": 720_000}, {}, True),
+        (EARLY | {"worse_ms": 720_000}, {}, True),
+        (EARLY | {"notified": {"a": 900_000}}, {}, True),
+        (EARLY, {"began_ms": 720_000, "worse_ms": 900_000}, False),
+        (EARLY, {"cause": PAUSED}, True),
+        (EARLY, {"state": EXPIRING}, True),
+        (EARLY, {"is_event": True}, True),
+        ({"worse_ms": 900_000}, {}, True),
+        ({"worse_ms": 900_001}, {}, False),
+        ({"id": "acked"}, {}, True),
+        ({"id": "acked", "worse_ms": 900_000}, {}, False),
+        ({"name": "mild"}, {"name": "mild"}, True),
+        ({"name": "mild"}, {"is_event": True}, True),
+        ({"name": "mild"}, {"cause": DEAD}, True),
+        ({"name": "mild"}, {"cause": DEAD, "name": "host"}, False),
+        ({"name": "mild"}, {"cause": DEAD, "name": "host", "over_ms": 990_000}, True),
+        ({}, {"began_ms": 1, "over_ms": 830_000}, True),
+        ({}, {"began_ms": 1, "over_ms": 829_999}, False),
+    ],
+)
+def test_sent_alert_covers_another_only_if_it_is_as_recent_and_as_urgent(sent, new, is_covered):
+    found = deduplicator(replace(SENT, **sent), spec=SEVERITIES)
+    assert bool(found.hold_for(replace(NEW, **new), RECEIVER)) == is_covered
+
+
+def test_alert_that_is_slow_to_detect_is_covered_for_its_whole_lag():
+    found = deduplicator(replace(SENT, **EARLY), match={"lag_ms": 170_000})
+    assert kind_of(found.hold_for(NEW, RECEIVER)) == COVERED
+
+
+def test_warning_in_flight_holds_neither_a_critical_alert_nor_its_worsening():
+    notice = Notice(replace(SENT, name="mild", checks=["s"], began_ms=NOW.ms, **UNSENT), "firing", RECEIVER)
+    found = deduplicator(notice.alert, in_flight=[notice], spec=SEVERITIES)
+    assert found.hold_for(replace(NEW, state=DOWN, began_ms=NOW.ms), RECEIVER) is None
+    assert not found.is_worsening_reported(NEW, RECEIVER, [notice])
+
+
+@pytest.mark.parametrize(
+    ("fields", "hold"),
+    [
+        ({}, None),
+        ({"began_ms": 900_000, "over_ms": 910_000}, OTHER_ALERT_DUE),
+        ({"deferred": []}, OTHER_ALERT_DUE),
+        ({"over_ms": None}, OTHER_ALERT_DUE),
+    ],
+)
+def test_later_occurrence_of_a_cause_joins_a_summary_but_a_duplicate_does_not(fields, hold):
+    found = deduplicator()
+    found.claim_causes(replace(NEW, id="x", over_ms=910_000), RECEIVER)
+    alert = replace(NEW, **{"began_ms": 950_000, "over_ms": 960_000, "deferred": ["a"], **fields})
+    assert kind_of(found.hold_for(alert, RECEIVER)) == hold
+
+
+@pytest.mark.parametrize(("serving_ms", "hold"), [(9_999, COVERED), (10_000, None)])
+def test_service_that_serves_again_stops_covering_its_check_although_its_alert_fires(serving_ms, hold):
+    match = Problem("s", None, None, serving_ms=serving_ms, read_s=NOW.s - 5)
+    found = deduplicator(replace(SENT, checks=["s"]), match_of=lambda alert: match)
+    assert kind_of(found.hold_for(replace(NEW, state=DOWN, causes=[]), RECEIVER)) == hold
+
+
+@pytest.mark.parametrize(
+    ("sent", "new", "is_linked"),
+    [
+        ({}, {}, True),
+        ({}, {"told_ms": 1}, False),
+        ({}, {"covered": ["b"]}, False),
+        ({"name": "late"}, {}, False),
+        ({"name": "mild"}, {"cause": PAUSED}, True),
+        ({"name": "host"}, {}, False),
+        ({"causes": ["db"]}, {}, True),
+        ({"causes": ["db"], "notified": {}}, {}, False),
+        ({"causes": [], "checks": ["s"]}, {"state": DOWN}, True),
+        ({"causes": [], "checks": ["s"]}, {}, False),
+        ({"causes": [], "checks": ["s"], "over_ms": 910_000}, {"state": DOWN}, False),
+    ],
+)
+def test_alert_escalates_with_its_replacement_only_if_both_have_the_same_delay(sent, new, is_linked):
+    url = "json://127.0.0.1/boss"
+    routes = (
+        route([url], alerts=[name], after=after)
+        for name, after in {"one": "1m", "two": "1m", "late": "2m"}.items()
+    )
+    spec = SEVERITIES + rule("late", "disks") + "".join(routes)
+    found = deduplicator(replace(SENT, **sent), match={"depends_on": ("db",)}, spec=spec)
+    [boss] = receivers_for(SimpleNamespace(to=[url], run=[]))
+    assert bool(found.escalates_with(replace(NEW, **{"covered": ["a"], **new}), boss)) == is_linked

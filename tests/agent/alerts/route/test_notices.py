@@ -68,3 +68,15 @@ def test_delivered_recovery_lists_the_notified_receivers_that_lack_it(ended, lef
     alert = replace(ALERT, notified={"a": 2, "b": 2}, ended=ended)
     found = after_delivery(alert, NOTICE._replace(kind="over"), map(Receiver, "abc"), "n2", 9)
     assert found == replace(alert, ended=["a", *ended], left=left, word=word, by="n2")
+
+
+def test_first_delivery_keeps_what_routing_has_recorded_for_other_receivers():
+    notes = {"deferred": ["b"], "addressed": ["a", "b"], "reasons": {"b": "held"}}
+    delivered = after_delivery(replace(ALERT, **notes), NOTICE, [], "n1", 9)
+    assert {key: getattr(delivered, key) for key in notes} == notes
+
+
+def test_later_delivery_keeps_the_stored_text_and_lists_no_more_receivers_than_fit():
+    alert = replace(ALERT, text="first", notified={"b": 2})
+    delivered = after_delivery(alert, NOTICE, [Receiver(str(number)) for number in range(70)], "n1", 9)
+    assert (delivered.text, len(delivered.left)) == ("first", 64)

@@ -8,7 +8,8 @@ import pytest
 from agent.alerts.records.send_attempt import SendFailure
 from agent.alerts.route.contact_results import ContactResult
 from agent.alerts.route.receivers import Receiver, ReceiverProblem, Receivers
-from agent.spec.alert_rules import ReceiverNeeds
+from agent.alerts.wiring.alert_manager import AlertManager
+from agent.spec.alert_rules import AlertRule, ReceiverNeeds
 from tests.agent.alerts.fake_cluster import Host, contact
 
 URL = "json://127.0.0.1/secret"
@@ -81,3 +82,29 @@ def test_results_keep_the_start_of_a_failure_and_are_dropped_with_their_contact(
     del host.secrets.contacts["a"]
     contacts.record(Receiver("b", contact="b"), None)
     assert contacts.result_of(contact("a")) == ContactResult()
+
+
+@pytest.mark.parametrize(
+    ("settings", "usable"),
+    [
+        ({}, [True, True]),
+        ({"max_role": "operate"}, [False, False]),
+        ({"restriction": "console"}, [True, False]),
+    ],
+)
+def test_settings_of_a_node_limit_its_urls_and_programs(cluster, settings, usable):
+    context = Host(cluster, 1).context
+    vars(context.settings).update(settings)
+    contacts = AlertManager(context, None, None, None, None, None, AsyncMock()).contacts
+    rule = AlertRule(name="x", when="fleet", to=[URL], run=["page"])
+    assert [not each.problem for each in contacts.receivers_for(rule)] == usable
+    assert [
+        not contacts.missing(needs) for needs in (ReceiverNeeds(), ReceiverNeeds(program="page"))
+    ] == usable
+
+
+def test_contact_that_is_replaced_has_only_its_new_url(cluster):
+    host = Host(cluster, 1)
+    for path in ("old", "new"):
+        host.secrets.contacts = {"a": contact(path)}
+        assert host.alerts.contacts.urls("a") == [f"json://127.0.0.1/{path}/n1"]

@@ -1,5 +1,7 @@
 """Tests when one alert inhibits or duplicates another for a receiver."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -170,6 +172,7 @@ def test_common_cause_is_reported_by_the_first_rule_and_then_by_the_oldest_alert
         ({"over_ms": 950_000}, True),
         ({"over_ms": 950_000, "covered": ["a"]}, False),
         ({"over_ms": 950_000, "doubtful": True}, False),
+        ({"over_ms": 950_000, "not_to": "a"}, False),
     ],
 )
 def test_record_decides_whether_a_notification_is_due(fields, is_sent):
@@ -276,3 +279,89 @@ def test_recoveries_wait_for_a_related_alert_that_the_receiver_knows(over_ms, fi
         replace(alert, id="z", row="q", **firing),
     )
     assert (found.holds.get("x") == holds.GROUP_WAIT) == is_held
+
+
+@pytest.mark.parametrize(
+    ("fields", "notices"),
+    [
+        ({"addressed": []}, []),
+        ({"addressed": ["a"]}, ["late"]),
+        ({"addressed": [], "is_event": True}, ["late"]),
+        ({"addressed": [], "is_failed_run": True}, ["late"]),
+        ({"deferred": ["a"]}, ["summary"]),
+        ({"deferred": ["a"], "notified": {"b": 950_000}}, []),
+        ({"deferred": ["a"], "notified": {"b": 950_001}}, ["summary"]),
+        ({"deferred": ["a"], "notified": {"run": 950_000}}, ["summary"]),
+        ({"deferred": ["a"], "notified": {"b": 950_000}, "is_event": True}, ["late"]),
+        ({"deferred": ["a"], "covered": ["b"]}, []),
+        ({"deferred": ["a", "b"], "covered": ["b"]}, ["summary"]),
+    ],
+)
+def test_resolved_alert_reaches_only_a_receiver_that_still_needs_it(fields, notices):
+    found = routed(replace(NEW, over_ms=950_000, **fields))
+    assert ["summary" if each.is_summary else "late" for each in found.notices] == notices
+
+
+def test_incident_service_gets_a_deferred_alert_instead_of_a_summary():
+    found = routed(
+        replace(NEW, over_ms=950_000, deferred=["a"]),
+        receivers=lambda rule: [Receiver("a", "pagerduty://k@k")],
+    )
+    assert [each.is_summary for each in found.notices] == [False]
+
+
+@pytest.mark.parametrize("deferred", [[], ["a"]])
+def test_alert_of_a_removed_rule_is_not_sent_to_a_receiver_that_never_got_it(deferred):
+    alert = replace(SENT, name="old", over_ms=NOW.ms, notified={"b": NOW.ms + 1}, deferred=deferred)
+    assert routed(alert, former={"old": Mesh(SPEC).rules[0]}).notices == []
+
+
+@pytest.mark.parametrize(("hours", "is_closed"), [(24, False), (25, True)])
+def test_deferred_resolution_of_a_removed_rule_stays_open_for_a_day(hours, is_closed):
+    found = routed(replace(SENT, name="old", over_ms=NOW.ms - hours * 3_600_000, deferred=["a"]))
+    assert any(each.is_closed for each in found.changed) == is_closed
+
+
+@pytest.mark.parametrize(
+    ("fields", "overrides", "addressed"),
+    [
+        ({}, {"may_send_firing": lambda alert: False}, ["a", "z"]),
+        ({"id": "acked"}, {}, ["z"]),
+        ({"id": "acked", "worse_ms": 1}, {}, ["a", "z"]),
+        ({}, {"is_host_forgotten": lambda alert: True}, ["z"]),
+        ({}, {"spec_changes": SimpleNamespace(settled_ms=lambda alert: NOW.ms + 1)}, ["z"]),
+    ],
+)
+def test_held_alert_is_addressed_to_its_receiver_unless_it_is_handled_or_unconfirmed(
+    fields, overrides, addressed
+):
+    [alert] = routed(replace(NEW, quiet=True, addressed=["z"], **fields), **overrides).changed
+    assert alert.addressed == addressed
+
+
+def test_new_spec_holds_no_resolution():
+    changes = SimpleNamespace(settled_ms=lambda alert: NOW.ms + 1)
+    assert routed(replace(SENT, over_ms=990_000), spec_changes=changes).notices
+
+
+@pytest.mark.parametrize(("is_event", "owed_ms"), [(True, NOW.ms), (False, 5)])
+def test_only_an_event_becomes_due_anew_when_it_is_unmuted(is_event, owed_ms):
+    [alert] = routed(replace(NEW, is_event=is_event, over_ms=950_000, quiet=True, owed_ms=5)).changed
+    assert alert.owed_ms == owed_ms
+
+
+def test_common_cause_is_reported_by_a_critical_rule_before_an_earlier_warning():
+    rules = Mesh(rule("one", "disks", severity="warning") + rule("two", "disks")).tracker.rules
+    found = routed(NEW, replace(NEW, id="x", name="one"), rules=rules)
+    assert [each.alert.name for each in found.notices] == ["two"]
+
+
+def test_acked_alert_whose_worsening_another_has_reported_gets_no_reminder():
+    other = replace(SENT, worse_ms=950_000, notified={"a": 950_000})
+    found = routed(other, replace(SENT, id="acked", name="two", worse_ms=950_000))
+    assert found.holds["acked"].why == "acked by ann"
+
+
+def test_lost_host_that_an_outage_may_cover_is_routed_again_soon():
+    found = routed(replace(NEW, over_ms=950_000), inhibitor=SimpleNamespace(may_be_outage=lambda *_: True))
+    assert (found.holds, found.next_s) == ({"y": holds.OUTAGE_ALERT_DUE}, NOW.s + 12)

@@ -3,12 +3,18 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
+from agent.alerts.records.alert_record import Alert, Scope
+from agent.alerts.route.receivers import Receiver
+from agent.alerts.route.router import Router
+from agent.alerts.route.scopes import scopes_of, with_scopes
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.spec.builtin_alerts import routed_rules
 from agent.spec.parser import read_spec
 from agent.views.alerts import AlertRow
-from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, rule
+from discovery.identity import id_text
+from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, receivers_for, rule
 from tests.agent.alerts.test_check_matches import check, on
 from tests.agent.alerts.test_ends_and_holds import unit
 
@@ -214,3 +220,117 @@ def test_row_says_who_will_be_notified_and_when():
     }
     detail = AlertRow({"id": "x", "name": alert.name, "state": "firing", **fields}, 0).detail(0)
     assert detail.startswith("escalates to b at ") and "; will notify a at " in detail
+
+
+HOUR_MS = 3_600_000
+NOON_MS = EVENING_MS - 6 * HOUR_MS
+ALERT = Alert(id="x", name="disk full", row="r", subject="s", began_ms=1, owed_ms=NOON_MS)
+RECEIVER = Receiver("b", "json://127.0.0.1/b")
+
+
+def router_of(*tables, receivers=receivers_for):
+    tracker = Mesh("".join(tables), contacts="ab").tracker
+    tracker.set_admin_state(AdminState(acks={"acked": Acked("ann", NOON_MS + 1)}))
+    return Router(tracker, receivers)
+
+
+@pytest.mark.parametrize(("ahead_ms", "wait_ms"), [(120_000, 180_000), (120_001, 0)])
+def test_escalation_does_not_wait_for_a_start_from_a_wrong_clock(ahead_ms, wait_ms):
+    timetable = router_of(route("b", after="1m")).timetable(ALERT)
+    assert timetable.first_slot(RECEIVER, NOON_MS, NOON_MS + ahead_ms).at_ms == NOON_MS + wait_ms
+
+
+def test_escalation_outside_its_hours_waits_for_them():
+    timetable = router_of(route("b", after="1m", **EVENING)).timetable(ALERT)
+    assert timetable.first_slot(RECEIVER, NOON_MS, NOON_MS) == (EVENING_MS, True, 1)
+    assert (
+        timetable.first_slot(RECEIVER, EVENING_MS + 3 * HOUR_MS, NOON_MS).at_ms == EVENING_MS + 24 * HOUR_MS
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "waits"),
+    [
+        ({}, False),
+        ({"owed_ms": NOON_MS + 1}, True),
+        ({"over_ms": NOON_MS + 1}, True),
+        ({"id": "acked"}, True),
+    ],
+)
+def test_follow_up_ignores_the_hours_only_if_the_alert_has_escalated(fields, waits):
+    timetable = router_of(route("b", **EVENING), route("b", after="1h")).timetable(replace(ALERT, **fields))
+    now_ms = NOON_MS + HOUR_MS
+    assert timetable.follow_up_slot(RECEIVER, now_ms).at_ms == (EVENING_MS if waits else now_ms)
+    assert not timetable.only_escalates_to(RECEIVER)
+
+
+@pytest.mark.parametrize(
+    ("routes", "hours"),
+    [
+        (route("b", after="1h"), 2),
+        (route("b", after="1h") + route("b", **EVENING), 2),
+        (route("b", after="330m", **EVENING), 6.5),
+        (route("b", hours="14:00-15:00", timezone="UTC"), 7),
+    ],
+)
+def test_contact_is_released_by_its_earliest_open_route(routes, hours):
+    timetable = router_of(routes).timetable(replace(ALERT, unmuted_ms=NOON_MS + HOUR_MS))
+    assert timetable.released_ms(RECEIVER, NOON_MS + 7 * HOUR_MS) == NOON_MS + hours * HOUR_MS
+
+
+def test_hours_apply_to_each_url_of_a_contact_but_not_to_a_program():
+    timetable = router_of(route("b", **EVENING)).timetable(ALERT)
+    assert not timetable.is_open(RECEIVER._replace(name="b 2"), NOON_MS)
+    assert timetable.is_open(Receiver("run", program=("page",)), NOON_MS)
+
+
+@pytest.mark.parametrize(("after_s", "is_reached"), [(-1, False), (0, True), (7129, True), (7130, False)])
+def test_pending_rule_counts_only_if_its_hours_are_open_now_and_when_it_fires(after_s, is_reached):
+    router = router_of(route("b", **EVENING))
+    assert router.routes_to(["host down"], RECEIVER, ALERT, EVENING_MS + after_s * 1000) == is_reached
+
+
+def test_resolution_goes_to_a_dropped_contact_only_at_the_usable_urls_that_were_notified():
+    urls = {"c": [Receiver("c 1"), Receiver("c 2")], "gone": [Receiver("gone", problem="not known")]}
+    router = router_of(
+        receivers=lambda rule: [each for to in rule.to for each in urls.get(to, [Receiver(to)])]
+    )
+    notified = dict.fromkeys(["a", "c 2", "gone", "run", RECEIVER.url], 1)
+    alert = replace(ALERT, over_ms=2, was_routed=True, notified=notified)
+    assert [each.name for each in router.for_alert(alert)] == ["a", "b", "c 2"]
+
+
+def test_sender_wakes_for_an_escalation_and_does_not_call_its_reminder_one():
+    mesh = routed(route("b", after="1m"), '[[alert]]\nname = "check failed"\nagain = "1h"\n')
+    mesh.checks = [check("down")]
+    assert mesh.titles(2) == ["a: check failed: shop"]
+    assert (
+        mesh.delivery.next_s == mesh.now_s + (firing(mesh, "check failed").owed_ms - mesh.now.ms) / 1000 + 60
+    )
+    for is_escalation in (True, False):
+        mesh.now_s += 3600
+        assert ("Escalated" in dict(mesh.notifications(1))["b"].text) == is_escalation
+
+
+def test_scopes_grow_while_an_alert_fires_and_keep_the_severity_of_its_check_afterwards():
+    mesh = routed(SHOP + 'severity = "warning"\n')
+    for node in (2, 3):
+        mesh.checks = [check("down", hosts=on(node))]
+        mesh.run(2)
+    alert = firing(mesh, "check failed")
+    assert alert.scopes == [Scope("shop", (id_text(node),)) for node in (2, 3)]
+    assert mesh.delivery.severity(replace(alert, over_ms=1)) == "warning"
+    assert scopes_of(mesh.tracker, replace(alert, over_ms=1, scopes=[Scope("old")])) == [Scope("old")]
+    assert scopes_of(mesh.tracker, replace(ALERT, node_id="2")) == [Scope(hosts=("2",))]
+    full = replace(alert, scopes=[Scope(str(number)) for number in range(64)])
+    assert with_scopes(mesh.tracker, full) is full
+
+
+def test_contact_whose_route_no_longer_matches_gets_no_reminder():
+    mesh = routed(route("b", on="tag.role=db"), '[[alert]]\nname = "check failed"\nagain = "1h"\n')
+    mesh.checks = [check("down", hosts=on(2))]
+    assert len(mesh.titles(12)) == 2
+    mesh.more[2] = {}
+    mesh.change("alive", 2)
+    mesh.now_s += 3600
+    assert mesh.titles(1) == ["a: check failed: shop"]

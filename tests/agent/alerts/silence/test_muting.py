@@ -1,7 +1,9 @@
 """Tests which alerts silences and planned work mute, and for how long."""
 
 import pytest
+from msgspec.structs import replace
 
+from agent.alerts.records import holds
 from agent.alerts.records.moment import Now
 from agent.alerts.silence.alert_silence import alert_locator, silences_by_alert
 from agent.alerts.silence.muting import Muting
@@ -143,3 +145,40 @@ def test_silence_of_any_row_of_an_alert_is_found(locator, applies):
     muting.expire(Now(0, 0))
     silence = muting.silence_of("rule", [("api", {}), ("db", {})], "abc", 0)
     assert (silence and silence.locator) == (locator if applies else None)
+
+
+def test_silence_of_a_row_holds_through_a_missed_poll_and_new_rules(mesh):
+    silence(mesh, {"disks mount:/srv": 600})
+    assert notified_hosts(mesh, 1) == ["n3"]
+    tracker = mesh.tracker
+    tracker.put_rows(tracker.views["disks"], [], ["n2", "n3"], mesh.now)
+    tracker.set_rules(mesh.rules, mesh.now)
+    assert mesh.delivery.plan(tracker.rules, mesh.now).messages == []
+    hold = tracker.mutes.hold_of(mesh.known_alerts.all_firing()[0], mesh.now)
+    assert hold == holds.SILENCED.caused_by("ops has silenced `disks mount:/srv`", mesh.now.ms + 599_000)
+
+
+@pytest.mark.parametrize(
+    ("locator", "fields", "rows", "is_muted"),
+    [
+        ("disks mount:/x", {}, None, True),
+        ("disks mount:/x", {}, [], True),
+        ("disks mount:/x", {}, [disk(2, state="ok")], False),
+        ("disks mount:/x", {"quiet": False}, None, False),
+        ("disks mount:/x", {"over_ms": 1}, None, True),
+        ("disks mount:/x", {"over_ms": 1}, [], False),
+        ("daemons", {}, None, False),
+    ],
+)
+def test_muted_alert_stays_muted_after_a_failover_until_its_row_can_be_tested(
+    mesh, locator, fields, rows, is_muted
+):
+    mesh.run(1)
+    alert = replace(mesh.known_alerts.all_firing()[0], **{"quiet": True, **fields})
+    mesh.restart()
+    silence(mesh, {locator: 600})
+    mesh.tracker.muting.expire(mesh.now)
+    if rows is not None:
+        mesh.disks = rows
+        mesh.run(1)
+    assert mesh.tracker.mutes.is_muted(alert, mesh.now) == is_muted

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from datetime import datetime
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
+from agent.alerts.collect.event_rows import OUTAGE
+from agent.alerts.records.alert_record import Alert
 from agent.alerts.silence.windows import Windows
+from agent.core.lists.problem import CUT_OFF, death
 from agent.spec.placement import Candidate
 from agent.spec.silence_rules import plan_line
 from agent.spec.spec_file import FleetSpec, SilenceSpec
-from tests.agent.alerts.one_sender import Mesh, about
+from agent.views.node_row import NodeRow
+from discovery.identity import id_text
+from tests.agent.alerts.one_sender import START_MS, Mesh, about
 
 SPEC = '[[silence]]\non = "node=n2"\nschedule = "10 15 * * *"\nfor = "5m"\ntimezone = "UTC"\n'
 OPENS_S = 200
@@ -142,3 +149,53 @@ def test_several_windows_open_and_close_as_each_would_alone(rng) -> None:
                 windows.update(now_ms)
             expected = [each.until_ms for windows in alone for each in windows.open]
             assert [each.until_ms for each in together.open] == expected
+
+
+N2, N3 = map(id_text, (2, 3))
+OPENS_MS = START_MS + OPENS_S * 1000
+ALERT = Alert(id="x", name="rule", row="r", subject="s", node_id=N2, began_ms=1)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_muted"),
+    [
+        ({"is_event": True, "over_ms": OPENS_MS - 166 * 3_600_000}, True),
+        ({"is_event": True, "over_ms": OPENS_MS - 167 * 3_600_000}, False),
+        ({"is_failed_run": True, "over_ms": OPENS_MS, "told_ms": 1}, False),
+        ({"row": OUTAGE, "causes": [death(N2), death(N3)]}, False),
+        ({"cause": CUT_OFF, "causes": [death(N3)]}, False),
+        ({"cause": CUT_OFF, "causes": [death(N2)], "node_id": N3}, True),
+    ],
+)
+def test_window_mutes_no_old_event_known_failure_or_loss_of_other_hosts(fields, is_muted) -> None:
+    mesh = Mesh(SPEC)
+    mesh.now_s = OPENS_S - 1
+    mesh.run(1)
+    assert mesh.tracker.mutes.is_muted(replace(ALERT, **fields), mesh.now) == is_muted
+
+
+def test_sender_that_starts_in_a_window_knows_its_end_and_wakes_for_it() -> None:
+    mesh = Mesh(SPEC)
+    mesh.now_s = OPENS_S
+    mesh.restart()
+    assert mesh.tracker.muting.windows.open
+    mesh.run(1)
+    hold = mesh.tracker.mutes.hold_of(ALERT, mesh.now)
+    assert (hold.origin, hold.until_ms) == ("[[silence]] on node=n2", START_MS + CLOSES_S * 1000)
+    assert hold.until.endswith("15:15 UTC")
+    assert mesh.tracker.next_s(mesh.now) == CLOSES_S
+
+
+def test_alert_is_muted_until_the_first_of_its_hosts_has_no_window_left() -> None:
+    windows = Windows([nightly("1h"), nightly("2h"), replace(nightly("3h"), on="node=db")])
+    windows.update(unix_ms("2026-01-05T23:00+01:00"))
+    hosts = [NodeRow({"id": "1", "name": name, "kind": "compute"}, 0) for name in ("db", "backup")]
+    assert windows.covering(hosts).end_text == "Tue 2026-01-06 01:00 CET"
+    assert windows.covering([*hosts, None]) is None
+
+
+def test_schedule_without_a_next_time_does_not_hide_later_windows(monkeypatch) -> None:
+    monkeypatch.setattr("agent.alerts.silence.windows.next_time", Mock(side_effect=[None, 0]))
+    windows = Windows([nightly(), nightly("1h")])
+    windows.update(1)
+    assert [each.until_ms for each in windows.open] == [3_600_000]

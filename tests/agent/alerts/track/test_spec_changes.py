@@ -46,3 +46,11 @@ def test_alert_that_begins_during_the_pause_waits_only_if_its_rule_is_new(old, p
     later = Alert(id="x", name="early", row="r", subject="s", began_ms=111_000)
     new = EARLY + '[[host]]\nignore_disks = ["/srv"]\n'
     assert settled_ms(old, new, alert=later) == (110_000 + SETTLE_MS if pauses else 0)
+
+
+def test_removed_daemon_starts_a_pause():
+    assert settled_ms('[[daemon]]\nname = "api"\ncommand = ["/bin/true"]\n', "") == 110_000 + SETTLE_MS
+
+
+def test_removal_after_the_end_of_a_pause_starts_another():
+    assert settled_ms(CHECK, "", "", CHECK, "") == 140_000 + SETTLE_MS

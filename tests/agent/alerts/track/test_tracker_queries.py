@@ -7,7 +7,8 @@ from agent.alerts.group.partition import Verdict
 from agent.alerts.records import holds
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.moment import NEVER, Now
-from agent.chain.admin.admin_state import Acked, AdminState, Desired, Ended
+from agent.alerts.silence.alert_silence import alert_locator
+from agent.chain.admin.admin_state import Acked, AdminState, Desired, Ended, Silence
 from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, death
 from agent.spec.alert_rules import AlertRule
 from discovery.identity import id_text
@@ -373,3 +374,58 @@ def test_unchanged_rows_are_requested_only_for_metrics_or_new_rules(when, wanted
     tracker.set_rules(RULES, mesh.now)
     tracker.set_admin_state(AdminState())
     assert tracker.wants_every_row
+
+
+@pytest.mark.parametrize("situation", [{"cut_off": True}, {"unsure": [N4]}])
+def test_muted_alert_of_a_host_beyond_a_partition_keeps_firing(situation):
+    mesh = make_mesh(**situation)
+    mesh.known_alerts.put(replace(ALERT, node_id=N4, owed=False))
+    mesh.tracker.timers.clear(ALERT.key, mesh.now)
+    assert changes(mesh) == []
+
+
+@pytest.mark.parametrize(
+    ("node", "ended", "may_send"), [(9, Ended(0), False), (9, None, True), (2, Ended(0), True)]
+)
+def test_alert_is_not_sent_once_its_host_is_forgotten_and_gone(node, ended, may_send):
+    tracker = make_mesh().tracker
+    tracker.set_admin_state(AdminState(nodes={id_text(node): Desired(ended=ended)}))
+    assert tracker.wants_every_row
+    assert tracker.may_send_firing(replace(ALERT, node_id=id_text(node))) == may_send
+
+
+def test_crash_loop_that_may_be_fixed_is_listed_as_recovering():
+    mesh = make_mesh()
+    mesh.tracker.timers.add_match(ALERT.key, MATCH._replace(is_recovering=True), mesh.now)
+    assert [hold for *_, hold in mesh.tracker.waiting(mesh.now)] == [holds.RECOVERING]
+
+
+def test_silenced_alert_is_replaced_by_an_unmuted_one_when_its_cause_changes():
+    mesh = make_mesh()
+    mesh.known_alerts.put(ALERT)
+    locator = alert_locator(ALERT.id, ALERT.name, ALERT.subject)
+    mesh.tracker.set_admin_state(AdminState(silences={locator: Silence(locator, 2**50, "ops", 0)}))
+    mesh.tracker.timers.add_match(ALERT.key, MATCH._replace(cause=DAEMON), mesh.now)
+    assert changes(mesh) == []
+    mesh.tracker.timers.add_match(ALERT.key, MATCH._replace(cause=MESH_LOST), mesh.now)
+    old, new = changes(mesh)
+    assert old.end == "old: replaced by a different problem: new"
+    assert (new.owed, new.doubtful) == (True, True)
+
+
+def test_match_of_a_removed_rule_is_not_regrouped_when_a_host_dies():
+    mesh = make_mesh()
+    mesh.change("degraded", 2)
+    mesh.run(1)
+    mesh.tracker.set_rules(RULES[1:], mesh.now)
+    mesh.change("dead", 3)
+    mesh.run(1)
+    assert list(mesh.tracker.waiting(mesh.now)) == []
+
+
+def test_failed_service_names_only_the_checks_on_its_ports():
+    mesh = make_mesh()
+    for name, port in (("shop", "443"), ("mail", "25")):
+        mesh.tracker._groups.add_match(("host", name), MATCH._replace(subject=name, needs=(port,)), mesh.now)
+    mesh.tracker.timers.add_match(ALERT.key, MATCH._replace(serves=("80", "443")), mesh.now)
+    assert [alert.checks for alert in changes(mesh)] == [["shop"]]

@@ -63,3 +63,22 @@ def test_worsened_alert_keeps_its_steps_and_is_later_than_all_notifications(fiel
     assert first_change(alert, [WORSE], 0)[1] == replace(
         alert, text="worse", steps=["a", "b", "c"], worse_ms=worse_ms
     )
+
+
+@pytest.mark.parametrize(
+    ("steps", "new", "acked", "worse_ms"),
+    [
+        (["on 2"], ("on 3",), [], None),
+        (["on 2"], ("b", "on 3"), [], 1000),
+        (["a", "on 2"], ("on 3",), ["x"], 1000),
+        (["a"], ("on 3",), ["x"], None),
+    ],
+)
+def test_further_host_is_always_recorded_but_alone_notifies_only_after_an_ack(steps, new, acked, worse_ms):
+    known = KnownAlerts()
+    known.put(replace(ALERT, steps=steps))
+    rules = {"rule": AlertRule(name="rule", when="checks")}
+    [alert] = Worsening(known).due_changes(
+        {ALERT.key: WORSE._replace(worse=new)}, rules, rules, acked, Now(0, 1000)
+    )
+    assert (alert.steps, alert.worse_ms) == (sorted([*steps, *new]), worse_ms)
