@@ -1,0 +1,197 @@
+"""Tests of the targets, order and warnings of an operation's preview."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from agent.core.lists.listing import Listing, Unread
+from agent.core.ops.job_args import SETTLE_MS
+from agent.core.unanswered import Unanswered
+from agent.views.alerts import AlertRow
+from agent.views.node_row import NodeRow
+from agent.views.registry import parse_locator
+from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import LEVEL, PATCHING, SETTLING
+from tests.tui.console.fake_client import row
+from tui.model.job_plan import Rolling
+from tui.ops.prepare import (
+    AlertOperation,
+    Details,
+    FleetView,
+    HostChoice,
+    JobOperation,
+    NodeOperation,
+    ServiceOperation,
+    ServiceTarget,
+    prepare,
+    read_details,
+)
+
+PATCH = {"patch": {"security": False}}
+OLD = {"level": SETTLING - 1}
+LIMITED = {"max_role": "operate"}
+
+
+def view_of(hosts):
+    """Returns the hosts a, b and c with these changes. The operation is sent to a."""
+    rows = {name: NodeRow(row(name, 1, id=name, level=LEVEL) | hosts.get(name, {}), 0) for name in "abc"}
+    return FleetView(rows, receiver_id="a")
+
+
+def job(names="abc", fields=PATCH, is_named=False, **options):
+    return JobOperation(fields, Rolling(**options), list(names), is_named)
+
+
+def prepared(operation, hosts):
+    return prepare(operation, view_of(hosts), Details(), HostChoice())
+
+
+def forecast_with(operation, response):
+    """Returns the forecast if every list request has this result."""
+
+    async def fetch(spec, query):
+        if isinstance(response, Exception):
+            raise response
+        return response.of_type(spec.row)
+
+    view = view_of({})
+    details = asyncio.run(read_details(operation, view, lambda _: SimpleNamespace(fetch=fetch)))
+    return prepare(operation, view, details, HostChoice()).forecast
+
+
+@pytest.mark.parametrize(
+    ("operation", "hosts", "batches", "warnings"),
+    [
+        (job(), {}, "b c a", []),
+        (job("cab", is_named=True), {}, "c a b", []),
+        (job(batch="2"), {"b": {"max_role": "admin"}}, "bc a", []),
+        (job(), {"b": LIMITED}, "c a", ["skipped, because their max_role allows no jobs: b"]),
+        (
+            job(batch="2", apart="tag.rack"),
+            {"a": {"tags": {"rack": "1"}}},
+            "ba c",
+            ["without tag.rack, so never two of them at a time: b, c"],
+        ),
+        (
+            job("bca", is_named=True, batch="2", apart="tag.rack"),
+            {"a": {"tags": {"rack": "1"}}},
+            "b ca",
+            ["without tag.rack, so never two of them at a time: b, c"],
+        ),
+        (
+            job("b", {}),
+            {"b": OLD},
+            "b",
+            ["b: an older version, which only waits until the services run again"],
+        ),
+    ],
+)
+def test_job_has_the_batches_and_warnings_that_its_hosts_require(operation, hosts, batches, warnings):
+    result = prepared(operation, hosts)
+    assert " ".join(map("".join, result.batches)) == batches
+    assert list(result.forecast.warnings) == warnings
+    assert result.forecast.count == sum(map(len, result.batches))
+
+
+@pytest.mark.parametrize(
+    ("operation", "hosts", "error"),
+    [
+        (job(), {"b": {"mesh": "beta"}}, "one mesh"),
+        (job("ax"), {}, "x: not running"),
+        (job(is_named=True), {"b": LIMITED}, "max_role"),
+        (job(batch="0"), {}, "--batch 0"),
+        (job(apart="tag.rack"), {}, "none of these hosts has this tag"),
+        (job("b"), {"a": {"level": PATCHING - 1}}, "a runs an older version"),
+        (job(fields={}, settle_ms=0), {"b": OLD}, "take --settle"),
+        (job(fields={}, settle_ms=SETTLE_MS), {"b": OLD}, "take --settle"),
+    ],
+)
+def test_job_that_cannot_start_is_refused(operation, hosts, error):
+    with pytest.raises(QuarterdeckError, match=error):
+        prepared(operation, hosts)
+
+
+@pytest.mark.parametrize(
+    ("settle_ms", "host", "fields"),
+    [(0, {}, {"settle_ms": 0}), (1, {}, {"settle_ms": 1}), (SETTLE_MS, {}, {}), (0, OLD, {})],
+)
+def test_settle_time_is_sent_unless_it_is_the_default_of_the_hosts(settle_ms, host, fields):
+    assert prepared(job("b", {}, settle_ms=settle_ms), {"b": host}).fields == fields
+
+
+@pytest.mark.parametrize("operation", [job(), job(fields={}, reboot="needed"), NodeOperation("kill", ["b"])])
+@pytest.mark.parametrize(
+    ("failure", "warns"),
+    [(TimeoutError(), True), (Refused("role", "no"), True), (Refused("old_build", "old"), False)],
+)
+def test_failed_query_is_a_warning_unless_the_agent_lacks_the_feature(operation, failure, warns):
+    assert operation.has_remote_warnings
+    assert ("can't determine" in " ".join(forecast_with(operation, failure).warnings)) == warns
+
+
+def test_reboot_warns_about_each_host_whose_services_are_unknown():
+    unread = [Unread("systemd", "timed out", node="c"), Unread("docker", "none", is_absent=True, node="a")]
+    response = Listing(missing=Unanswered(silent={"b"}), unread=unread)
+    warnings = forecast_with(job(fields={}, reboot="always"), response).warnings
+    assert [text.partition(": can't determine")[0] for text in warnings] == ["b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("newest", "warns"),
+    [
+        ({}, True),
+        ({"state": "done"}, False),
+        ({"hosts": []}, False),
+        ({"op": "run", "state": "done"}, True),
+        ({"missed": True, "hosts": []}, True),
+    ],
+)
+def test_patch_warns_if_the_last_patch_job_failed_after_an_upgrade(newest, warns):
+    failed = {"id": "01", "op": "patch", "state": "failed", "started_at_ms": 1, "hosts": [{"upgraded": 3}]}
+    response = Listing([failed, failed | {"started_at_ms": 2} | newest])
+    assert bool(forecast_with(job(), response).warnings) == warns
+
+
+def test_service_whose_state_is_unknown_has_no_predicted_effect():
+    services = [
+        ServiceTarget("a", "a", "web", {"state": "running"}),
+        ServiceTarget("b", "b", "web", None, "timed out"),
+    ]
+    forecast = prepared(ServiceOperation("stop", services), {"a": {"state": "dead"}}).forecast
+    assert dict(forecast.lines) == {
+        "a/web": "its host can't be reached (dead)",
+        "b/web": "not known: timed out",
+    }
+
+
+def test_ending_a_wider_silence_names_all_that_it_covers():
+    alert = AlertRow({"id": "a1", "name": "disk", "subject": "a", "silence": "fleet tag.rack=3"}, 0)
+    [(_, effect)] = prepared(AlertOperation("silence", [alert], ends_silence=True), {}).forecast.lines
+    assert effect.endswith("ends for all of: fleet tag.rack=3")
+
+
+@pytest.mark.parametrize(
+    "other", [{}, {"kind": "console"}, {"kind": "gateway", "mesh": "beta"}, {"kind": "gateway", "cpu": 0.9}]
+)
+def test_filter_by_kind_names_only_the_hosts_that_their_kind_excludes(other):
+    view = view_of({"b": {"kind": "gateway"}, "c": other})
+    choice = HostChoice(parse_locator("fleet kind:compute cpu<50%"))
+    [sentence] = prepare(job("a"), view, Details(), choice).forecast.left_out
+    assert "left out: b (gateway);" in sentence
+
+
+@pytest.mark.parametrize(
+    ("verb", "host", "effect"),
+    [
+        ("kill", {"state": "leaving"}, "is already leaving"),
+        ("drain", {"max_role": "observe"}, "will refuse"),
+        ("update", {"state": "updating"}, "is already updating"),
+        ("maintenance_enter", {"maintenance": "maintenance"}, "is already in maintenance"),
+        ("maintenance_exit", {"maintenance": "recovery"}, "is already leaving maintenance"),
+        ("uncordon", {"state": "draining"}, "use resume"),
+    ],
+)
+def test_operation_without_an_effect_says_why(verb, host, effect):
+    forecast = prepared(NodeOperation(verb, ["b"]), {"b": host}).forecast
+    assert effect in dict(forecast.lines)["b"]
