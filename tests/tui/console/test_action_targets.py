@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from discovery.errors import Unreachable
 from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import delta, first_frame, row
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.sample_fleet import SampleClient, node_id, on_host
 from tests.tui.console.snapshot import sample_console
 from tui.client.container_shell import exec_command
@@ -114,3 +116,65 @@ def test_failure_of_a_daemon_does_not_select_a_container_of_the_same_name() -> N
             assert [service.op_name for service in view.daemon_targets()] == ["mailer"]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("options", "arguments"), [({}, ["10.0.0.44:7946"]), ({"read_only": True}, []), ({"visiting": True}, [])]
+)
+@in_event_loop
+async def test_custom_command_runs_only_in_a_local_console_that_is_not_read_only(echoed, options, arguments):
+    ctx = FakeContext(commands=[ECHO | {"program": ["echo", "{ip}:{port}"]}], **options)
+    view = SimpleNamespace(row=lambda: ctx.host("nas"))
+    [run] = CustomCommands(ctx, SimpleNamespace(current=view), None).handlers.values()
+    await tick(run)
+    assert echoed == arguments
+
+
+@in_event_loop
+async def test_failure_targets_only_a_daemon_of_a_live_host():
+    async with console(locator="failures") as here:
+        view = here.app.navigator.current
+        await here.until(lambda: view.table.order)
+        for names in ([], [], ["crasher"], ["crasher"], []):
+            assert [service.name for service in view.daemon_targets()] == names
+            await here.press("down")
+        await here.press(":", "=op_kill", "enter")
+        assert "does not work in this view" in here.app.status.message[0]
+
+
+@in_event_loop
+async def test_map_targets_its_marks_without_missing_hosts_and_ignores_outdated_clicks():
+    hosts = [row("a", 1), row("b", 2), row("gone", 3, state="dead", away=True)]
+    async with console(first_frame(hosts), locator="map") as here:
+        view = here.app.navigator.current
+        await here.press("*", "/", "=name=a", "enter")
+        assert [host.name for host in view.targets()] == ["a", "b"]
+        assert view.hidden_marks() == 2
+        view.on_control_clicked(SimpleNamespace(node_id=hosts[0]["id"], action_id="op_kill"))
+        assert here.app.overlays.current is None
+        await here.press("escape", "escape")
+        assert [host.name for host in view.targets()] == ["a"]
+        view.on_control_clicked(SimpleNamespace(node_id=hosts[1]["id"], action_id="op_kill"))
+        assert here.app.overlays.current is None
+        view.on_control_clicked(SimpleNamespace(node_id=hosts[0]["id"], action_id="op_kill"))
+        assert here.app.overlays.current.title == "Kill 1 node"
+
+
+@in_event_loop
+async def test_page_of_another_host_starts_without_the_previous_selection():
+    async with console(clients=[SampleClient()]) as here:
+        navigator = here.app.navigator
+        navigator.open_node(node_id("web-1"))
+        await here.shows("Problems 3")
+        page = navigator.current
+        await here.press("down", "down")
+        assert (page.scope(), page.log_names()) == ("service", ["web-1/unit:nginx.service"])
+        await here.press("down")
+        assert [check.name for check in page.check_targets()] == ["shop"]
+        await here.press("e", "escape")
+        assert (navigator.current, page.grid.display) == (page, True)
+        await here.press("e")
+        navigator.open_node(node_id("nas"))
+        assert (page.selection_ids(), page.grid.display) == ({node_id("nas")}, True)
+        await here.press("escape")
+        assert page.row().name == "web-1"

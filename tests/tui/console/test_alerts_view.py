@@ -4,15 +4,19 @@ silence."""
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.core.lists.listing import Query
+from agent.core.lists.listing import Listing, Query
 from agent.views.alerts import AlertRow
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, delta, first_frame, wide_frame
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tui.console.ops.alert_ops import ops_of
+from tui.console.screens.alerts import AlertDialog
 
 ROWS = [
     {"id": "over1", "name": "host down", "subject": "web-1", "state": "over", "since_ms": 60_000, "text": "web-1 is dead"},
@@ -214,3 +218,24 @@ def test_old_agent_explains_nothing_and_a_second_enter_opens_the_host() -> None:
             await here.hides("Alert of mesh")
 
     asyncio.run(main())
+
+
+def test_ack_of_several_meshes_sends_each_mesh_its_own_alerts():
+    alerts = [AlertRow(data | {"mesh": name}, 0) for data, name in zip(ROWS, "aba", strict=True)]
+    assert ops_of("ack", alerts, None) == [
+        ("a", "2 alerts", {"ids": ["over1", "ack1"]}),
+        ("b", "web-2", {"ids": ["k3f9a2"]}),
+    ]
+    assert {args["reason"] for _, _, args in ops_of("silence", alerts, 1000, "planned")} == {"planned"}
+
+
+@in_event_loop
+async def test_dialog_asks_for_its_alert_and_has_an_error_only_while_that_is_missing():
+    ctx = FakeContext()
+    dialog = AlertDialog(ctx, ctx.view, AlertRow(ROWS[1] | {"mesh": "edge"}, 0))
+    for rows, error in ((ROWS[:1], "the alert is no longer listed"), (ROWS, "")):
+        ctx.client.fetch = AsyncMock(return_value=Listing(rows))
+        await tick(partial(dialog.poll.beat, at_once=True))
+        dialog.update_content()
+        assert dialog.error == error
+        assert ctx.client.fetch.await_args.args[1] == Query(mesh="edge", name="k3f9a2")

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -18,9 +19,21 @@ from agent.views.registry import VIEWS
 from agent.views.tabs import ON_DEMAND
 from discovery.errors import LocalError, Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console, screen_text
-from tests.tui.console.fake_client import FakeClient, delta, event, first_frame, fleet, row, send_done
+from tests.tui.console.fake_client import (
+    FakeClient,
+    delta,
+    event,
+    first_frame,
+    fleet,
+    row,
+    send_done,
+    wide_frame,
+)
+from tests.tui.console.fake_context import FakeContext, in_event_loop
 from tui.console.app import QuarterdeckApp
+from tui.console.frame_lines import FrameLines
 from tui.console.options import ConsoleOptions
+from tui.console.status import Status
 
 
 def rows_shown(text: str) -> list[str]:
@@ -539,3 +552,59 @@ def test_tab_key_restores_the_users_filter_after_several_drill_downs() -> None:
             assert navigator.current.locator.terms == own.terms != ()
 
     asyncio.run(main())
+
+
+def test_data_is_stale_without_a_connection_or_after_a_silence(clock):
+    ctx = FakeContext()
+    clock.advance(4)
+    assert not ctx.is_stale()
+    with patch.object(ctx.session, "phase", "lost"):
+        assert ctx.is_stale()
+    clock.advance(2)
+    assert ctx.is_stale()
+
+
+def test_status_message_and_first_ctrl_c_expire(clock):
+    status = Status(clock.monotonic)
+    status.show("saved", "text", 6)
+    status.arm_quit()
+    clock.advance(3)
+    assert (status.message, status.is_quit_armed()) == (("saved", "text"), False)
+    clock.advance(4)
+    assert status.message is None
+
+
+@in_event_loop
+async def test_prompts_keep_mesh_and_order_and_offer_history_and_completion():
+    async with console(locator="fleet sort:-cpu @beta") as here:
+        view = here.app.navigator.current
+        await here.press(
+            "/", "=kin", "tab", "=broker", "enter", "/", "=gate", "enter", "/", "up", "up", "enter"
+        )
+        assert view.locator == parse("fleet kind:broker sort:-cpu @beta", VIEWS)
+        await here.press("space", "escape")
+        assert (view.locator, len(view.table.marks)) == (parse("fleet sort:-cpu @beta", VIEWS), 1)
+        await here.press("escape")
+        assert (view.locator.mesh, len(view.table.marks)) == ("beta", 0)
+        await here.press("V", "space", "escape")
+        assert view.table.chosen_columns is None
+
+
+@in_event_loop
+async def test_console_polls_for_its_header_and_closes_its_connection_at_exit(tmp_path):
+    client = FakeClient(wide_frame(alerts=1))
+    client.lists["alerts"] = [{"mesh": "beta", "state": "firing"}]
+    client.lists["unconfirmed"] = [{"id": "c1", "op": "copy", "left_ms": 60_000}]
+    async with console(clients=[client], last_used_file=tmp_path / "used") as here:
+        await here.until(lambda: here.app.ctx.fleet.unconfirmed)
+        await here.shows("Alerts 2")
+    assert client.closed
+    assert (tmp_path / "used").exists()
+
+
+def test_banner_appears_once_a_connected_agent_falls_silent(clock):
+    lines = FrameLines(FakeContext(), None, None, None, None)
+    clock.advance(2)
+    assert lines.banner(200) == []
+    clock.advance(2)
+    assert "no data from gateway for 4s" in str(lines.banner(200))

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from tests.tui.console.console_fixture import Console, console
-from tests.tui.console.fake_client import WALL_MS, event, first_frame, op
+from tests.tui.console.fake_client import WALL_MS, FakeClient, event, first_frame, op
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.test_spec_editor import OLD, serve_spec
+from tui.console.applied_specs import AppliedSpecs
 
 BAD = OLD.replace('["web"]', '["web", "--bad"]')
 TEXTS = {"03": BAD, "02": BAD, "01": OLD}
@@ -122,3 +127,22 @@ def test_rollback_to_a_route_without_its_contact_warns(monkeypatch: pytest.Monke
             await here.shows("Roll back to the spec", "route 1 can't notify boss without that contact")
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("op_id", "keys", "text"),
+    [("03", "b", OLD), ("02", "br", BAD), ("01", "r", OLD)],
+    ids=["active", "earlier", "first"],
+)
+@in_event_loop
+async def test_applied_spec_offers_only_the_rollbacks_that_exist(op_id, keys, text):
+    ctx = FakeContext(FakeClient(first_frame()))
+    serve_history(ctx)
+    editor = AsyncMock(run_in_background=asyncio.create_task)
+    editor.find_target.return_value = SimpleNamespace(client=ctx.client)
+    specs = AppliedSpecs(ctx, Mock(current=None), editor)
+    await tick(partial(specs.show, "alpha", op_id))
+    dialog = ctx.messages[-1].dialog
+    assert [command.key for command in dialog.commands()] == [*keys, "h", "t", "escape"]
+    await tick(partial(dialog.press, keys[-1], None))
+    assert editor.confirm_rollback.await_args.args[:2] == ("alpha", text)

@@ -10,10 +10,15 @@ import pytest
 
 from agent.checks.history import HALF_HOUR_MS, History
 from agent.core.lists.checks import NO_AGGREGATOR
-from agent.core.lists.listing import Query
+from agent.core.lists.listing import Listing, Query
+from agent.views.checks import CheckRow
+from agent.views.spans import line_text
 from tests.tui.console.console_fixture import console
 from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame
+from tests.tui.console.fake_context import FakeContext, in_event_loop
 from tests.tui.console.snapshot import assert_snapshot, sample_console
+from tui.console.screens.checks import SelectedCheck
+from tui.model.check_page import check_page
 from tui.model.uptime_bar import uptime_bar
 
 
@@ -92,3 +97,16 @@ def test_failure_rings_say_why_they_lack_the_outages_of_checks(reason: str | Non
             await here.shows("last 12h", f"failed checks are omitted: {note}")
 
     asyncio.run(main())
+
+
+@in_event_loop
+async def test_selected_check_recovers_from_an_error_and_its_page_has_the_history():
+    ctx = FakeContext(MeshWithChecks())
+    check = SelectedCheck(CheckRow({"name": "shop", "mesh": "alpha"}, 0))
+    check.fold(Listing(), 0)
+    assert (check.is_loading, check.error) == (False, "the check is no longer listed")
+    check.fold(await check.fetch(ctx.client), 0)
+    assert check.error == ""
+    page = "\n".join(map(line_text, check_page(check.row.data, 0, 120, ctx.glyphs)))
+    for text in ("502 Bad Gateway", "the last 30 days", "down for 60 s", "it began with a 503"):
+        assert text in page

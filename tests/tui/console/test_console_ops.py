@@ -5,15 +5,39 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from agent.views.checks import CheckRow
+from agent.views.node_row import NodeRow
 from discovery.errors import Refused, Unreachable
 from tests.tui.console.console_fixture import WIDE, console
-from tests.tui.console.fake_client import FakeClient, delta, first_frame, fleet, mesh, row, send_refused
+from tests.tui.console.fake_client import (
+    FakeClient,
+    delta,
+    first_frame,
+    fleet,
+    mesh,
+    row,
+    send_done,
+    send_refused,
+)
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
+from tests.tui.console.sample_fleet import node_id
+from tui.console.console_ops import ConsoleOps
+from tui.console.ops.alert_ops import confirm_silence
+from tui.console.ops.dispatcher import OpDispatcher
+from tui.console.ops.flow import OpFlow
+from tui.console.ops.job_ops import confirm_new_job
+from tui.console.ops.preview import LivePreview
 from tui.model.blast import forecast
+from tui.ops.permissions import Permissions
+from tui.ops.prepare import HostChoice, NodeOperation
 
 
 def test_kill_is_sent_after_one_enter_and_followed_to_its_end() -> None:
@@ -363,3 +387,99 @@ def test_key_without_the_right_is_offered_no_op_and_told_why(roles: tuple[str, s
             assert here.client.ops == []
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("role", "options", "offered"),
+    [
+        ("admin", {}, ["op_cordon", "add_check", "export"]),
+        ("observe", {}, ["export"]),
+        ("admin", {"read_only": True}, ["export"]),
+        ("admin", {"visiting": True}, ["op_cordon"]),
+    ],
+)
+@in_event_loop
+async def test_offered_actions_depend_on_role_and_mode(role, options, offered):
+    ctx = FakeContext(rights=AsyncMock(return_value=("", role)), **options)
+    view = SimpleNamespace(row=lambda: ctx.host("backup"), mesh_name=lambda: "edge")
+    ops = ConsoleOps(ctx, SimpleNamespace(current=view), None, send_done)
+    actions = [ctx.keymap.by_id(name) for name in ("op_cordon", "add_check", "export")]
+    await tick(partial(ops.offers, actions[0]))
+    assert [action.id for action in actions if ops.offers(action)] == offered
+
+
+@pytest.mark.parametrize(
+    ("role_on_nas", "may_open", "proceeds"),
+    [("operate", True, True), ("operate", False, False), ("", True, False)],
+)
+@in_event_loop
+async def test_observer_gets_a_confirmation_only_if_a_target_grants_more(role_on_nas, may_open, proceeds):
+    async def roles(client, target):
+        return role_on_nas if target == node_id("nas") else "", "observe"
+
+    ctx = FakeContext()
+    rights = Permissions(roles, Mock())
+    await rights.learn(ctx.client, [ctx.host("gateway")])
+    overlays = SimpleNamespace(may_open=lambda *_: may_open)
+    flow = OpFlow("cordon", ctx, None, overlays, rights, OpDispatcher(ctx, send_done))
+    proceed = Mock()
+    await tick(partial(flow.when_permitted, [ctx.host("db-1"), ctx.host("nas")], proceed))
+    assert proceed.called == proceeds
+    assert ("may only observe" in ctx.status) == (not role_on_nas)
+
+
+@in_event_loop
+async def test_preview_whose_query_crashes_completes_with_a_warning():
+    ctx = FakeContext()
+    ctx.client.lists["chains"] = KeyError("rows")
+    preview = LivePreview(ctx, lambda: NodeOperation("kill", [node_id("nas")]), HostChoice())
+    assert not preview.is_complete
+    await preview.read_details()
+    assert preview.is_complete
+    assert "warnings may be missing" in preview.forecast().warnings[-1]
+
+
+def test_job_on_a_console_node_is_refused():
+    flow = Mock(ctx=FakeContext())
+    confirm_new_job(flow, "reboot", [flow.ctx.host("nas"), NodeRow(row("laptop", 1, kind="console"), 0)])
+    assert flow.ctx.status == "reboot: laptop is not a host"
+    flow.confirm_operation.assert_not_called()
+
+
+def test_silence_of_a_check_goes_to_its_mesh_and_does_not_cover_its_host():
+    flow = Mock(ctx=FakeContext())
+    flow.view.check_targets.return_value = [CheckRow({"name": "shop", "mesh": "edge"}, 0)]
+    confirm_silence(flow)
+    _, _, send = flow.confirm_operation.call_args.args
+    send(None, 1000, "planned")
+    args = {"locator": "checks name=shop", "for_ms": 1000, "reason": "planned"}
+    flow.dispatcher.send_to_mesh.assert_called_once_with("silence", "edge", "shop", args)
+
+
+@in_event_loop
+async def test_marks_survive_refused_and_cancelled_actions_but_not_a_sent_one():
+    async with console(first_frame([row("a", 1), row("b", 2)])) as here:
+        table = here.app.navigator.current.table
+        await here.press("*")
+        for key, refusal in (("D", "choose one node"), ("!", "choose one host")):
+            await here.press(key)
+            assert refusal in here.app.status.message[0]
+        await here.press("ctrl+r", "c")
+        assert here.app.overlays.current is None
+        await here.press("ctrl+r", "d", "tab", "2", "shift+tab", "ctrl+u", "=0s", "enter")
+        assert here.app.overlays.current.fields["deadline"].error
+        await here.press("escape")
+        assert (len(table.marks), here.app.ctx.sent_ops.entries) == (2, [])
+        await here.press("c", "2", "enter")
+        assert (len(table.marks), len(here.app.ctx.sent_ops.entries)) == (0, 2)
+
+
+@in_event_loop
+async def test_early_enter_is_withdrawn_by_a_later_key():
+    async with console(first_frame([row("a", 1), row("b", 2)])) as here:
+        for key in ("escape", "down"):
+            await here.press("X", "enter", key)
+            await asyncio.sleep(1)
+            assert here.client.ops == []
+        await here.press("enter")
+        await here.until(lambda: here.client.ops)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+from functools import partial
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from agent.views.daemons import Daemons
 from discovery.errors import Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import daemons, delta, first_frame, fleet, row
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tui.console import fleet_poll, log_poll
 
 BROKER = f"{0x77B1E9:016x}"
@@ -437,3 +439,33 @@ def test_poll_state_goes_from_loading_to_partial_to_ready_to_error() -> None:
                 assert (poll.state.name, poll.error) == expected
 
     asyncio.run(main())
+
+
+@in_event_loop
+async def test_poll_has_one_request_in_flight_and_is_due_at_once_after_a_stop():
+    poll = fleet_poll.Poll(asyncio.get_running_loop().time)
+    work = AsyncMock(side_effect=asyncio.Event().wait)
+    await tick(partial(poll.run, 1, work), 3)
+    assert work.await_count == 1
+    poll.stop()
+    await tick(partial(poll.run, 60, work))
+    assert work.await_count == 2
+
+
+@in_event_loop
+async def test_poll_of_an_old_agent_pauses_until_a_manual_retry():
+    ctx = FakeContext()
+    responses = [
+        Refused("unknown_method", "daemons"),
+        KeyError("rows"),
+        Listing(more={fleet_poll.PENDING: ["edge"]}),
+    ]
+    poll = fleet_poll.FleetPoll(ctx, ctx.view, ctx.daemons, AsyncMock(side_effect=responses), Mock())
+    await tick(poll.beat, 3)
+    assert "older version" in poll.error
+    await tick(partial(poll.beat, at_once=True))
+    assert poll.error == "KeyError: 'rows'"
+    await tick(poll.beat)
+    assert (poll.state.name, poll.error) == ("PARTIAL", "")
+    poll.reset()
+    assert poll.state.name == "LOADING"

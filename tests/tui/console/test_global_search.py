@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from discovery.errors import Unreachable
 from tests.tui.console.console_fixture import Console, console
 from tests.tui.console.fake_client import WALL_MS, audit, events, failures
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tui.console import global_search
+from tui.console.screens.tables import is_hit
 
 BROKER = "alpha.broker.77b1e9"
 
@@ -187,3 +193,51 @@ def test_new_keys_yield_to_those_of_the_users_own_settings() -> None:
             await here.shows("Search everything")
 
     asyncio.run(main())
+
+
+@in_event_loop
+async def test_new_search_replaces_the_previous_one_and_stays_in_the_shown_mesh():
+    requests = []
+
+    async def respond(text, since_ms, mesh):
+        requests.append((text, mesh))
+        yield part(hit("log", text), waiting=1)
+        raise Unreachable("no route")
+
+    ctx = FakeContext(mesh="lab")
+    ctx.client.search = respond
+    search = global_search.GlobalSearch(ctx, Mock())
+    search.start("first")
+    await tick(partial(search.start, "second"))
+    assert requests == [("second", "lab")]
+    assert (len(search.results.rows), search.results.waiting, search.error) == (1, 0, "no route")
+    search.start("third")
+    assert (search.results.rows, search.error) == ([], "")
+
+
+@pytest.mark.parametrize(
+    ("fields", "matches"),
+    [
+        ({"name": "clear avoid", "node": BROKER}, True),
+        ({"name": "clear avoid", "node": "other"}, False),
+        ({"name": "other", "node": BROKER}, False),
+        ({"op": "clear_avoid", "at_ms": WALL_MS}, True),
+        ({"op": "clear_avoid", "at_ms": 1, "node": BROKER}, False),
+    ],
+)
+def test_hit_matches_a_row_by_name_and_by_time_or_host(fields, matches):
+    assert is_hit(SimpleNamespace(**fields), hit("audit", "clear avoid")) == matches
+
+
+@in_event_loop
+async def test_hit_opens_its_view_at_its_row_once_that_has_loaded():
+    async with console() as here:
+        for found, view, is_there in (PLACES[1], PLACES[4]):
+            serve(here, part(found)).set()
+            await here.press("L", f"={view}", "enter")
+            await here.until(lambda: here.app.actions.search.results.rows)
+            await here.shows("1 found")
+            await here.press("enter")
+            await here.until(lambda: not here.app.navigator.current.is_seeking())
+            assert here.app.navigator.view_name == view
+            assert is_there(here.app.navigator.current.table.current)

@@ -2,7 +2,9 @@
 
 import asyncio
 
-from tests.tui.console.sample_fleet import SampleClient
+from tests.tui.console.console_fixture import console
+from tests.tui.console.fake_context import in_event_loop
+from tests.tui.console.sample_fleet import SampleClient, node_id
 from tests.tui.console.snapshot import sample_console
 
 HOSTS = [
@@ -32,3 +34,27 @@ def test_selected_job_shows_failed_hosts_first_and_their_output_on_request() -> 
             await here.shows("first line")
 
     asyncio.run(main())
+
+
+@in_event_loop
+async def test_resume_goes_to_the_mesh_of_an_unfinished_job_and_skips_its_failed_host():
+    client = SampleClient()
+    failed = JOB | {
+        "mesh": "edge",
+        "hosts": [{"node_id": host["node"], "failed": False} | host for host in HOSTS],
+    }
+    client.lists["jobs"] = [
+        failed,
+        failed | {"id": "02", "state": "done"},
+        failed | {"id": "03", "state": "cancelled"},
+    ]
+    async with console(clients=[client], locator="jobs") as here:
+        view = here.app.navigator.current
+        await here.until(lambda: len(view.table.order) == 3)
+        for job_id in ("03", "02", "01"):
+            view.reach(job_id)
+            await here.press(":", "=job_resume", "enter")
+            assert (here.app.overlays.current is not None) == (job_id == "01")
+        await here.press("enter")
+        await here.until(lambda: client.ops)
+    assert client.ops == [("job_resume", node_id("edge-1"), {"job": "01", "skip": ["web-2"]})]

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from agent.views.logs import GAP, LogBuffer, LogSource
 from discovery.errors import Unreachable
 from tests.tui.console.console_fixture import WIDE, Console, console
 from tests.tui.console.fake_client import WALL_MS, FakeClient, event, first_frame, fleet, row
+from tests.tui.console.fake_context import in_event_loop
 from tui.console import log_history, log_poll
 from tui.console.log_history import LineSearch, LogHistory
 from tui.console.log_poll import LogPoll
@@ -305,3 +307,45 @@ def test_line_without_a_time_is_found_among_other_logs() -> None:
         assert texts.count("request 899") == texts.count("request 901") == 2
 
     asyncio.run(main())
+
+
+@in_event_loop
+async def test_history_searches_pages_and_finds_runs_outside_its_window():
+    client = FakeClient()
+    client.long_logs["web"] = loud(1000)
+    client.own_events = [
+        event("daemon.crashed", "web-1", at_s, daemon="web", reason=f"at {at_s}") for at_s in (-18, -15, -1)
+    ]
+    history = LogHistory(client, [LogSource("1", "web-1", daemon="web")])
+
+    async def reached(move):
+        line_id = await move
+        return next(line for line in history.lines if line.id == line_id)
+
+    middle = await reached(history.to_time(WALL_MS - 500 * STEP_MS))
+    assert (middle.text, history.numbers, history.at_end) == ("request 500", (301, 700), False)
+    search = LineSearch(lambda line: line.text != "request 299", "99")
+    for move, text in (
+        (history.newer, "request 700"),
+        (history.older, "request 499"),
+        (partial(history.above, middle, 490), "request 499"),
+        (partial(history.find, search, -1), "request 199"),
+        (partial(history.find, search, 1), "request 499"),
+        (partial(history.run_before, middle), "-- crashed: at -15 --"),
+    ):
+        line = await reached(move())
+        assert line.text == text
+
+
+@in_event_loop
+async def test_search_before_the_backlog_arrives_reads_from_disk_and_follow_returns(monkeypatch):
+    monkeypatch.setattr(log_poll, "BACKLOG", 10)
+    async with console() as here:
+        here.client.long_logs["web"] = loud(30)
+        await here.press(":", "=logs from:alpha.broker.77b1e9/web", "enter", "F", "=sda1", "enter")
+        await here.until(lambda: "sda1" in selected(here))
+        await here.press("f")
+        assert selected(here) == "request 29"
+        assert GAP in shown(here)
+        await here.press("pageup")
+        await here.until(lambda: selected(here) == "request 19")

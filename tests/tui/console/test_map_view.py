@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from discovery.errors import Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, Console
 from tests.tui.console.fake_client import FakeClient, delta, first_frame, remote_row, row, wide_frame
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.sample_fleet import SampleClient, node_id
 from tests.tui.console.snapshot import assert_snapshot, sample_console
+from tui.console.map_poll import MapPoll
 
 CONTROLS = "drain update resume X kill"
 
@@ -119,3 +124,23 @@ def test_impact_of_losing_a_silent_node_is_incomplete() -> None:
             await here.shows("incomplete: gateway didn't respond")
 
     asyncio.run(main())
+
+
+@in_event_loop
+async def test_poll_starts_afresh_in_another_mesh():
+    spec = b'[[daemon]]\nname = "db"\ncommand = ["db"]\nall = true\n'
+    spec += b'[[daemon]]\nname = "web"\ncommand = ["web"]\nall = true\nafter = ["db"]\n'
+    ctx = FakeContext()
+    ctx.client.ask = AsyncMock(return_value={"content": spec})
+    ctx.client.lists["chains"] = Unreachable("timed out")
+    poll = MapPoll(ctx, Mock())
+    await tick(partial(poll.beat, ctx.host("backup")))
+    assert set(ctx.client.asked) == set(map(node_id, ("backup", "edge-1", "edge-2")))
+    assert poll.error
+
+    ctx.client.lists["chains"] = []
+    poll.beat(ctx.host("nas"))
+    assert (poll.loaded_mesh, poll.prerequisites) == (None, {})
+    await poll.finished()
+    assert (poll.loaded_mesh, poll.prerequisites, poll.error) == ("lab", {"web": ["db"]}, "")
+    assert node_id("web-3") not in ctx.client.asked

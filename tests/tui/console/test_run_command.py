@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from discovery.errors import LocalError
+from discovery.errors import LocalError, Unreachable
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.snapshot import assert_snapshot, sample_console
+from tui.console.ops.command_runner import CommandRunner
+from tui.console.ops.run_ops import RunOps
 
 
 class FakeHosts:
@@ -154,3 +157,54 @@ def test_every_action_of_the_view_works_before_the_first_command():
         await here.shows("No command has run yet")
 
     play(scenario)
+
+
+@pytest.mark.parametrize(
+    ("second", "result", "reason"),
+    [
+        ({"result": "done", "status": 0, "code": None}, "done", ""),
+        (Unreachable("no route"), "failed", "nas (unreachable)"),
+        (KeyError("status"), "failed", "nas (unknown)"),
+    ],
+)
+@in_event_loop
+async def test_run_succeeds_only_if_every_host_does(second, result, reason):
+    ctx = FakeContext(find_signer=AsyncMock())
+    outcomes = [{"result": "done", "status": 0, "code": None}, second]
+    with patch("tui.console.ops.command_runner.exec_on", side_effect=outcomes):
+        runner = CommandRunner(ctx, "uptime", [ctx.host("db-1"), ctx.host("nas")])
+        await asyncio.sleep(1)
+    assert (runner.entry.result, runner.entry.reason) == (result, reason)
+
+
+@pytest.mark.parametrize(("find_signer", "result"), [(AsyncMock(), "stopped"), (None, "not sent")])
+@in_event_loop
+async def test_stopped_run_leaves_no_command_running(find_signer, result):
+    ctx = FakeContext(find_signer=find_signer)
+    hosts = FakeHosts()
+    with patch("tui.console.ops.command_runner.exec_on", hosts.exec_on):
+        runner = CommandRunner(ctx, "uptime", [ctx.host("nas")])
+        await asyncio.sleep(1)
+        await tick(runner.stop)
+    assert not hosts.running
+    assert (runner.entry.result, runner.entry.reason) == ("failed", f"nas ({result})")
+
+
+@pytest.mark.parametrize(("command", "status"), [(" ", ""), ("date", "still running")])
+@in_event_loop
+async def test_blank_or_second_command_gets_no_confirmation(command, status):
+    ctx = FakeContext(find_signer=asyncio.Event().wait)
+    flow = Mock()
+    flow.view.chosen_nodes.return_value = [ctx.host("nas")]
+    runs = RunOps(ctx)
+    runs.ask(flow)
+    [prompt] = flow.overlays.open_prompt.call_args.args
+    prompt.done("uptime")
+    _, _, send = flow.confirm_operation.call_args.args
+    send(None, None, "")
+    prompt.done(command)
+    flow.confirm_operation.assert_called_once()
+    assert status in ctx.status
+    assert bool(ctx.status) == bool(status)
+    await tick(runs.stop)
+    assert not runs.is_running

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from tests.tui.console.console_fixture import WIDE, Console, console
+from tests.tui.console.fake_context import FakeContext
+from tests.tui.console.sample_fleet import node_id
+from tui.console.bookmarks import Bookmarks
+from tui.console.command_line import CommandLine, LocatorError
 
 
 @pytest.mark.parametrize(
@@ -159,11 +164,11 @@ def test_sort_goes_through_the_columns_on_the_screen() -> None:
 def test_mesh_that_the_console_was_started_with_stays_until_it_is_cleared() -> None:
     async def main() -> None:
         async with console(locator="fleet state:alive @beta", size=WIDE) as here:
-            await here.shows(" @beta state:alive")
+            await here.shows(" @beta  state:alive")
             await here.press("escape")
             await here.shows("Hosts 4 of 12  @beta")
             await here.press("4")
-            await here.shows("services @beta")
+            await here.shows("Services 1  @beta")
             await here.press("1", ":", "=fleet @alpha", "enter")
             await here.shows(" @alpha")
             await here.press("escape")
@@ -171,7 +176,9 @@ def test_mesh_that_the_console_was_started_with_stays_until_it_is_cleared() -> N
             await here.press("escape")
             await here.shows("Hosts 12 ─")
             await here.press("4")
-            await here.until(lambda: "services @beta" not in here.text, "services of all meshes")
+            await here.shows("Services 11")
+
+    asyncio.run(main())
 
 
 def test_console_with_mesh_option_shows_that_mesh_first_and_all_on_demand() -> None:
@@ -182,3 +189,33 @@ def test_console_with_mesh_option_shows_that_mesh_first_and_all_on_demand() -> N
             await here.shows("Hosts 12 ─")
 
     asyncio.run(main())
+
+
+def test_bookmarks_that_are_added_replaced_or_removed_are_saved(tmp_path):
+    path = tmp_path / "bookmarks"
+    Bookmarks(path).toggle("fleet web")
+    Bookmarks(path).toggle_named("mine", "disks")
+    Bookmarks(path).toggle_named("mine", "alerts")
+    assert path.read_text() == "fleet web\nmine = alerts\n"
+    Bookmarks(path).toggle_named("mine", "alerts")
+    Bookmarks(path).toggle("fleet web")
+    assert path.read_text() == ""
+    assert "for this session only" in Bookmarks(path / "unwritable").toggle("disks")
+
+
+def test_command_line_expands_bookmarks_but_prefers_a_host_of_that_name():
+    ctx = FakeContext()
+    navigator = Mock(view_name="fleet")
+    line = CommandLine(ctx, navigator)
+    submit = line.command_prompt().done
+    for name in ("mine", "nas"):
+        line.bookmarks.toggle_named(name, "disks @edge")
+        submit(name)
+    [(view, locator)] = [call.args for call in navigator.open.call_args_list]
+    assert (view, locator.mesh) == ("disks", "edge")
+    navigator.open_node.assert_called_once_with(node_id("nas"))
+    with pytest.raises(LocatorError, match="type it without a name"):
+        submit("kill nas")
+    assert ctx.messages == []
+    submit("maintenance exit")
+    assert ctx.messages[-1].action_id == "op_maintenance_exit"

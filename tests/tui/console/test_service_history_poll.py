@@ -1,16 +1,23 @@
 """The host page charts the selected service."""
 
+import asyncio
+from functools import partial
+from unittest.mock import Mock, patch
+
 import pytest
 
-from discovery.errors import Refused
+from discovery.errors import Refused, Unreachable
 from discovery.levels import too_old
 from tests.tui.console.console_fixture import NORMAL, WIDE
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
+from tests.tui.console.sample_fleet import node_id
 from tests.tui.console.test_host_page import on_page
-
-pytestmark = pytest.mark.slow
+from tui.console.service_history_poll import RETRY_S, ServiceHistoryPoll
+from tui.model.service_ref import ServiceRef
 
 
 @pytest.mark.parametrize("size", [WIDE, NORMAL])
+@pytest.mark.slow
 def test_charts_follow_the_selected_service_without_a_request_for_each_row(size):
     async def scenario(here):
         await here.press("right", "right", "down")
@@ -25,6 +32,7 @@ def test_charts_follow_the_selected_service_without_a_request_for_each_row(size)
     on_page(scenario, size)
 
 
+@pytest.mark.slow
 def test_older_host_is_named_instead_of_an_empty_chart():
     async def refuse(method, params=None):
         raise Refused("old_build", too_old("web-1"))
@@ -35,3 +43,25 @@ def test_older_host_is_named_instead_of_an_empty_chart():
         await here.shows("History unavailable: web-1 runs an older version")
 
     on_page(scenario)
+
+
+@pytest.mark.parametrize(
+    ("failure", "error"), [(Unreachable("timed out"), "timed out"), (Refused("not_held", "none"), "")]
+)
+@in_event_loop
+async def test_next_service_never_shows_the_previous_history_and_an_error_is_retried(failure, error):
+    ctx = FakeContext()
+    poll = ServiceHistoryPoll(ctx, Mock())
+    mailer = partial(poll.follow, ServiceRef(node_id("web-1"), "mailer"))
+    queue = partial(poll.follow, ServiceRef(node_id("web-1"), "queue"))
+    await tick(mailer)
+    assert mailer().cpu.chart
+    with patch.object(ctx.client, "ask", side_effect=failure):
+        assert queue().is_loading
+        await tick(queue)
+    assert queue().error == error
+    assert not queue().cpu.chart
+    await asyncio.sleep(RETRY_S)
+    await tick(queue)
+    assert queue().error == ""
+    assert ("service_history queue" in ctx.client.polled) == bool(error)

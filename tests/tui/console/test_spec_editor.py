@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -12,6 +16,10 @@ from discovery.errors import Refused
 from discovery.rpc import Method
 from tests.tui.console.console_fixture import Console, console
 from tests.tui.console.fake_client import WALL_MS, meshes
+from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
+from tui.console.messages import OpenDialog
+from tui.console.spec_editor import SpecEditor
+from tui.model.spec_edits import Ignore
 
 OLD = '[[daemon]]\nname = "web"\ncommand = ["web"]\non = "kind=broker"\nall = true\n'
 
@@ -173,3 +181,134 @@ def test_editor_that_saved_nothing_leaves_no_draft(
             await here.until(lambda: lent and not lent[0].exists(), "no draft")
 
     asyncio.run(main())
+
+
+NEW = OLD + "# edited\n"
+IGNORE_DISK = Ignore("ignore_disks", {"": ["/srv"]})
+
+
+@pytest.fixture
+def editing(tmp_path, monkeypatch):
+    """A spec editor without a screen. The user's editor saves NEW, and `send` receives the confirmed spec."""
+
+    async def lend(argv):
+        parts.opened_text = Path(argv[-1]).read_text()
+        Path(argv[-1]).write_text(NEW)
+        return parts.editor_status
+
+    async def edit():
+        await tick(parts.editor.open)
+        await tick(partial(ctx.messages[-1].dialog.press, "e", "e"))
+
+    async def confirm(result, code=None):
+        parts.send.return_value = {
+            "result": result,
+            "code": code,
+            "reason": None,
+            "nodes": {"reached": ["a"], "missed": ["b"]},
+        }
+        await tick(ctx.messages[-1].dialog.submit)
+
+    def post(message):
+        ctx.messages.append(message)
+        if isinstance(message, OpenDialog):
+            message.dialog.close_callback = partial(setattr, message.dialog, "close_callback", None)
+
+    ctx = FakeContext(drafts=tmp_path, find_signer=AsyncMock())
+    ctx.post = post
+    serve_spec(ctx)
+    navigator = SimpleNamespace(current=SimpleNamespace(mesh_name=lambda: "lab"))
+    parts = SimpleNamespace(
+        ctx=ctx,
+        editor=SpecEditor(ctx, navigator, Mock(current=None), SimpleNamespace(lend=lend)),
+        editor_status=0,
+        draft=tmp_path / "lab.toml",
+        send=AsyncMock(),
+        save_copy=Mock(return_value=""),
+        edit=edit,
+        confirm=confirm,
+    )
+    monkeypatch.setenv("EDITOR", "edit")
+    monkeypatch.setattr("tui.ops.spec_coordinator.send_in_order", parts.send)
+    monkeypatch.setattr("tui.console.spec_editor.save_copy", parts.save_copy)
+    return parts
+
+
+@pytest.mark.parametrize(("result", "is_applied"), [("done", True), ("refused", False), ("unknown", False)])
+@in_event_loop
+async def test_draft_is_deleted_only_once_it_is_applied(editing, result, is_applied):
+    await editing.edit()
+    editing.send.assert_not_called()
+    await editing.confirm(result)
+    assert editing.send.await_args.args[2] == NEW
+    assert editing.send.await_args.kwargs == {"is_edit": True}
+    assert editing.draft.exists() != is_applied
+    assert editing.save_copy.called == is_applied
+    [entry] = editing.ctx.sent_ops.entries
+    assert (entry.result, "not yet on b" in entry.state) == (result, is_applied)
+
+
+@in_event_loop
+async def test_read_only_mode_switched_on_during_the_preview_sends_nothing(editing):
+    await editing.edit()
+    editing.ctx.read_only = True
+    await editing.confirm("done")
+    editing.send.assert_not_called()
+
+
+@in_event_loop
+async def test_console_over_ssh_starts_no_editor(editing):
+    editing.ctx.options = replace(editing.ctx.options, visiting=True)
+    await editing.edit()
+    assert "no editor" in editing.ctx.status
+    assert not editing.draft.exists()
+
+
+@in_event_loop
+async def test_failed_editor_leaves_a_draft_that_the_next_edit_continues(editing):
+    editing.editor_status = 1
+    await editing.edit()
+    assert "kept as a draft" in editing.ctx.status
+    await editing.edit()
+    assert editing.opened_text == NEW
+
+
+@pytest.mark.parametrize("is_old", [True, False])
+@in_event_loop
+async def test_only_an_old_draft_warns_about_reverted_changes(editing, is_old):
+    if is_old:
+        editing.draft.write_text(NEW)
+    with patch("tui.ops.stale_spec.revert_warnings", return_value=["reverts"]):
+        await editing.edit()
+    assert ("reverts" in str(editing.ctx.messages[-1].dialog.intro_lines(80))) == is_old
+
+
+@in_event_loop
+async def test_superseded_small_change_is_previewed_again_and_spares_the_draft(editing):
+    editing.draft.write_text(NEW)
+    await tick(partial(editing.editor.propose, "lab", "Ignore?", IGNORE_DISK))
+    await editing.confirm("refused", "superseded")
+    assert editing.ctx.messages[-1].dialog.title == "The spec has changed. Ignore?"
+    await editing.confirm("done")
+    assert "/srv" in editing.send.await_args.args[2]
+    assert editing.draft.read_text() == NEW
+
+
+@in_event_loop
+async def test_small_change_that_is_cancelled_while_loading_opens_no_preview(editing):
+    editing.editor.propose("lab", "Ignore?", IGNORE_DISK)
+    [loading] = editing.ctx.messages
+    await tick(loading.dialog.close)
+    assert editing.ctx.messages == [loading]
+
+
+@in_event_loop
+async def test_spec_that_stops_two_daemons_needs_their_number():
+    async with console() as here:
+        serve_spec(here)
+        text = OLD.replace("kind=broker", "kind=gateway")
+        await here.app.actions.specs.confirm_rollback("alpha", text, "Roll back?", lambda what: True)
+        await here.press("enter", "3", "enter")
+        assert here.app.ctx.sent_ops.entries == []
+        await here.press("2", "enter")
+        assert len(here.app.ctx.sent_ops.entries) == 1

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import shlex
 import termios
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -17,9 +19,12 @@ from discovery.identity import id_text
 from tests.tui.client.test_spawner import FakeSpawner
 from tests.tui.console.console_fixture import WIDE, console
 from tests.tui.console.fake_client import first_frame, row
+from tests.tui.console.fake_context import FakeContext, in_event_loop
 from tests.tui.console.test_terminal import LEFT_ALTERNATE, terminal
 from tests.tui.fake_agent import home_with_meshes
 from tui.client.spawner import slot_in_home
+from tui.console.overlays import Overlays
+from tui.console.suspend import Suspend
 
 SHELL = """stty -echo raw; echo "SHELL $0 $*"; dd bs=1 count=3 2>/dev/null | od -An -tx1; printf '\\033[31mred'; exit 7"""
 """A program in place of ssh: it reads three bytes as they are typed, and leaves the terminal in a bad state."""
@@ -225,3 +230,26 @@ def test_daemon_in_backoff_is_restarted_by_two_keys_and_its_log_opened_by_one() 
             await here.shows("Restart 1 daemon", "alpha.broker.77b1e9/crasher")
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("statuses", "dialog", "text", "role"),
+    [
+        ([0, 3], None, "back from nas; back from db-1, exit status 3", "text"),
+        ([255, 0], None, "nas: ssh exited with an error", "error"),
+        ([], Mock(), "but you were typing", "text"),
+    ],
+)
+@in_event_loop
+async def test_shells_open_once_per_host_unless_the_user_is_typing(statuses, dialog, text, role):
+    ctx = FakeContext(shell_command=AsyncMock(return_value=["fake-ssh"]))
+    overlays = Overlays(ctx)
+    overlays.current = dialog
+    suspend = Suspend(ctx, SimpleNamespace(suspend=nullcontext), overlays)
+    with patch("tui.client.foreground.run_in_terminal", side_effect=statuses) as run:
+        for _ in range(2):  # a key that is pressed twice
+            suspend.shell([ctx.host("nas"), ctx.host("db-1")])
+        await asyncio.sleep(1)
+    assert run.call_count == len(statuses)
+    assert text in ctx.status
+    assert ctx.messages[-1].role == role
