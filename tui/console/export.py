@@ -45,6 +45,9 @@ class Exporter:
         """Asks for the format, then saves the current rows. `save_all` also saves rows that are not shown."""
         from tui.console.dialogs.base import Choice
 
+        if self.ctx.options.visiting:
+            self.ctx.show_status("nothing can be saved here: the console runs on another host")
+            return
         answers: list[tuple[str, str, Callable[[], None]]] = []
         if get_export() is not None:
             answers = [

@@ -189,11 +189,7 @@ class GlobalActions:
 
     def _save_ops(self) -> None:
         """Saves the list of this session's ops."""
-        ctx = self.ctx
-        if not self._ops.offers(ctx.keymap.by_id("export")):
-            ctx.show_status("nothing can be saved here: the console runs on another host")
-            return
-        Exporter(ctx).ask(self._ops_export)
+        Exporter(self.ctx).ask(self._ops_export)
 
     def _ops_export(self) -> Export | None:
         documents = self.ctx.sent_ops.documents(self.ctx.now(), self.ctx.wall_ms())

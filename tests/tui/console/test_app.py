@@ -602,6 +602,17 @@ async def test_console_polls_for_its_header_and_closes_its_connection_at_exit(tm
     assert (tmp_path / "used").exists()
 
 
+@in_event_loop
+async def test_console_over_ssh_saves_no_file_and_opens_no_setup_form(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with console(visiting=True) as here:
+        await here.press("e", "j")
+        assert list(tmp_path.iterdir()) == []
+        assert "nothing can be saved here" in here.app.status.message[0]
+        await here.press("K", "a")
+        assert "not available in a console over ssh" in here.app.status.message[0]
+
+
 def test_banner_appears_once_a_connected_agent_falls_silent(clock):
     lines = FrameLines(FakeContext(), None, None, None, None)
     clock.advance(2)
