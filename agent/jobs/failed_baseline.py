@@ -42,6 +42,11 @@ def add_failed_baseline(state: TurnState, failed: TurnState, seen: Sequence[Seen
         elif service.enabled and service.name in failed.daemons:
             # The number of copies on other hosts may have changed on purpose.
             state.daemons.setdefault(service.name, 0)
+        if service.kind == "container" and service.name in failed.namespace_owners:
+            # The fresh baseline omits a container that the failed turn has cut off from its namespace.
+            owner = failed.namespace_owners[service.name]
+            if any(other.name == owner and service.name in other.dependents for other in seen):
+                state.namespace_owners.setdefault(service.name, owner)
     state.checks = sorted({*state.checks, *failed.checks})
     state.commands = sorted({*state.commands, *failed.commands})
     state.support_units = sorted({*state.support_units, *failed.support_units})

@@ -102,3 +102,12 @@ def test_failed_baseline_extends_the_fresh_one_and_replaces_nothing():
     state = baseline(["new"], [443], {"web": 2})
     add_failed_baseline(state, baseline(["old"], [80], {"web": 5, "leaving": 1}), seen)
     assert state == baseline(["new", "old"], [80, 443], {"web": 2})
+
+
+@pytest.mark.parametrize(("dependents", "owners"), [(("app",), {"app": "vpn"}), ((), {})])
+def test_container_that_a_failed_turn_cut_off_is_required_while_it_shares_the_namespace(dependents, owners):
+    failed = TurnState(job="first", began_ms=0, services=[], namespace_owners={"app": "vpn"})
+    state = TurnState(job="second", began_ms=0, services=[])
+    seen = [SeenService("container", "vpn", dependents=dependents), SeenService("container", "app")]
+    add_failed_baseline(state, failed, seen)
+    assert state.namespace_owners == owners
