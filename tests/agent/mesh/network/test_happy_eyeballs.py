@@ -60,9 +60,7 @@ def test_shared_task_failing_without_waiters_is_no_defect() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: reported.append(context))
         tries: dict[int, asyncio.Task[None]] = {}
         go = asyncio.Event()
-        waiting = asyncio.ensure_future(asyncio.shield(shared_task(tries, 1, fail(go))))
-        waiting.cancel()
-        await asyncio.wait({waiting})
+        shared_task(tries, 1, fail(go))
         go.set()
         await async_wait_until(lambda: not tries)
         gc.collect()
