@@ -179,3 +179,8 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_sessionfinish() -> None:
+    """Skips the garbage collections at the exit, which take seconds in each process."""
+    gc.freeze()

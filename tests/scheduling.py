@@ -22,9 +22,22 @@ def sort_longest_first(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: (not item.nodeid.startswith(LONG_FILES), -sizes[item.path], item.path))
 
 
+class _IndexedTests(list[str]):
+    """The ids of all tests. xdist searches this list once for each test, which takes seconds without an index."""
+
+    def __init__(self, ids: list[str]) -> None:
+        super().__init__(ids)
+        self.index = {test: position for position, test in enumerate(ids)}.__getitem__
+
+
 class MixedScheduling(LoadFileScheduling):
     """Gives each worker one kind of file, waiting or computing, while there are any. With a single queue all workers
     soon sit in waiting files, because those take longest."""
+
+    def schedule(self) -> None:
+        for node, ids in self.registered_collections.items():
+            self.registered_collections[node] = _IndexedTests(ids)
+        super().schedule()
 
     def _assign_work_unit(self, node: WorkerController) -> None:
         number = self.nodes.index(node) + 1

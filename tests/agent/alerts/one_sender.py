@@ -28,6 +28,8 @@ from discovery.identity import id_text
 
 ME = 1
 START_MS = 1_750_000_000_000
+POLL_S = 5
+"""As in an agent, the lists are read at this interval, and at once after a change."""
 NO_ROUTE = SendFailure("no route", unreached=True)
 
 
@@ -96,6 +98,7 @@ class Mesh:
         self.tracker.set_rules(self.rules, self.now)
         self.tracker.set_spec(self.spec, self.now)
         self.delivery = Delivery(self.tracker, receivers_for, "n1")
+        self._next_poll_s = self.now_s
 
     def boot_after_outage(self, down_s: float) -> None:
         """Lets time pass in which all hosts are off, and starts the sender. It remembers whom it saw die."""
@@ -174,6 +177,7 @@ class Mesh:
 
     def run(self, seconds: int) -> None:
         """Takes a turn each second."""
+        self._next_poll_s = self.now_s  # the test may have changed rows since the last call
         for _ in range(seconds):
             self.now_s += 1
             self._answered_s = self.now_s if self.answers else self._answered_s
@@ -193,6 +197,13 @@ class Mesh:
         tracker.muting.set_turns(self.turns, now, self.overdue)
         tracker.put_fleet([self._row(node) for node in nodes], (), self.planned, now)
         self._changed = set()
+        if self.now_s >= self._next_poll_s:
+            self._next_poll_s = self.now_s + POLL_S
+            self._poll_lists()
+
+    def _poll_lists(self) -> None:
+        tracker = self.tracker
+        now = self.now
         failures = [{**row, "age_ms": now.ms - row["at_ms"]} for row in self.failures]
         for name, rows in (
             ("checks", self.checks),

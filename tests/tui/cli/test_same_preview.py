@@ -89,6 +89,8 @@ CASES = [
     ),
     Case("silence", "silence web --for 2h", ON_WEB, effect="no notifications until then"),
 ]
+MAIN_CASES = ("kill web", "patch kind:compute", "stop web/unit:shop.service", "jobs cancel J1", "ack loud1")
+"""One case for each kind of target. The other cases are slow tests."""
 KEYS = {action.id: action.keys[0] for action in ACTIONS if action.keys}
 
 
@@ -172,7 +174,11 @@ def assert_same_preview(printed, forecast):
     assert sorted(effects) == sorted(tuple(f"{name} {effect}".split()) for name, effect in forecast.lines)
 
 
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.command)
+@pytest.mark.parametrize(
+    "case",
+    [case if case.command in MAIN_CASES else pytest.param(case, marks=pytest.mark.slow) for case in CASES],
+    ids=lambda case: case.command,
+)
 def test_every_interface_shows_the_same_preview(mesh, home, qd, questions, capfd, monkeypatch, case):
     async def read_dialog(here):
         await here.press(KEYS[case.action])

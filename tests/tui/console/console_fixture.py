@@ -9,6 +9,8 @@ from typing import Any
 from unittest.mock import patch
 
 from textual._compositor import Compositor
+from textual.css.model import RuleSet
+from textual.css.stylesheet import Stylesheet
 from textual.pilot import Pilot
 
 from tests.tui.console.fake_client import FakeClient, first_frame, send_done
@@ -21,6 +23,9 @@ from tui.console.trouble_poll import TroublePoll
 WIDE, NORMAL, TINY = (160, 45), (80, 24), (20, 5)
 LIMIT_S = 60.0
 
+_parse_rules = Stylesheet._parse_rules
+_parsed_rules: dict[object, list[RuleSet]] = {}
+
 
 def screen_text(app: QuarterdeckApp) -> str:
     """Returns the text on the screen."""
@@ -32,6 +37,14 @@ def _skip_drawing(compositor: Compositor, **_: Any) -> None:
     """Skips the drawing of frames, which is a third of the work and has no effect in memory. `screen_text` draws the
     screen when a test reads it."""
     compositor._dirty_regions.clear()
+
+
+def _parse_rules_once(stylesheet: Stylesheet, css: str, **options: Any) -> list[RuleSet]:
+    """Shares parsed CSS between the consoles of all tests. Textual caches it only within one app."""
+    key = (css, *options.items(), *stylesheet._variables.items())
+    if key not in _parsed_rules:
+        _parsed_rules[key] = _parse_rules(stylesheet, css, **options)
+    return _parsed_rules[key]
 
 
 class Console:
@@ -55,7 +68,7 @@ class Console:
 
     async def until(self, condition: Callable[[], object], what: str = "") -> None:
         """Waits until the condition is true. On a timeout it fails and prints the screen."""
-        await async_wait_until(condition, lambda: f"{what}\n{self.text}", LIMIT_S, step_s=0.02)
+        await async_wait_until(condition, lambda: f"{what}\n{self.text}", LIMIT_S, step_s=0.1)
 
     async def shows(self, *parts: str) -> None:
         """Waits until all these texts are on the screen and the layout is complete."""
@@ -118,7 +131,8 @@ async def console(
     unseen = nullcontext() if drawn else patch.object(Compositor, "render_update", _skip_drawing)
     # Textual pauses until the process uses no processor time. The virtual clock advances only in that state anyway.
     idle = patch("textual._wait.process_time", float)
-    with quiet, no_activity, unseen, idle:
+    shared_css = patch.object(Stylesheet, "_parse_rules", _parse_rules_once)
+    with quiet, no_activity, unseen, idle, shared_css:
         async with app.run_test(size=size) as pilot:
             here = Console(app, client, pilot)
             if settle:

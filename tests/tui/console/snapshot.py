@@ -149,4 +149,4 @@ async def assert_snapshot(here: Console, name: str) -> None:
         )
         return "\n".join(["the snapshot; if the change is intended, run `make snapshots`", *diff])
 
-    await async_wait_until(lambda: render_snapshot(here) == expected, difference, LIMIT_S, step_s=0.05)
+    await async_wait_until(lambda: render_snapshot(here) == expected, difference, LIMIT_S, step_s=0.2)

@@ -93,21 +93,19 @@ def test_paste_fills_a_field_and_never_runs_an_action():
 
 
 @pytest.mark.parametrize("opener", ["$", ":", "/", "c"])
-@pytest.mark.parametrize(
-    ("text", "error"),
-    [
-        ("rm -rf /srv/cache\nls /srv/data\n", "the text has 2 lines"),
-        ("rm -rf /srv/cache\rls /srv/data", "the text has 2 lines"),
-        ("rm -rf /srv/" + "x" * 500, "at most 500 characters"),
-    ],
-    ids=["newline", "carriage return", "too long"],
-)
-def test_paste_that_would_be_joined_or_cut_is_refused(opener, text, error):
+def test_paste_that_would_be_joined_or_cut_is_refused(opener):
+    errors = {
+        "rm -rf /srv/cache\nls /srv/data\n": "the text has 2 lines",
+        "rm -rf /srv/" + "x" * 500: "at most 500 characters",
+        "rm -rf /srv/cache\rls /srv/data\rls": "the text has 3 lines",
+    }
+
     async def scenario(here):
         await here.press(opener)
-        here.app.post_message(events.Paste(text))
-        await here.shows(error)
-        assert "rm -rf" not in here.text
+        for text, error in errors.items():
+            here.app.post_message(events.Paste(text))
+            await here.shows(error)
+            assert "rm -rf" not in here.text
 
     play(scenario)
 

@@ -83,6 +83,7 @@ def test_busy_service_gives_its_pause_and_a_refusing_one_its_reason(results: Res
 
 
 @pytest.mark.parametrize("url", UNUSABLE, ids=lambda url: url.partition(":")[0])
+@pytest.mark.slow
 def test_unusable_url_is_told_with_what_it_lacks(results: Results, url: str) -> None:
     assert results[url][0]["bad_url"] and UNUSABLE[url] in results[url][0]["reason"]
 
