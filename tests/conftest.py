@@ -126,6 +126,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("real_time")
     if item.get_closest_marker("real_time") and not item.get_closest_marker("main_path"):
         item.add_marker("slow")
+    if item.get_closest_marker("slow_variants") and any(item.callspec.indices.values()):
+        item.add_marker("slow")
 
 
 @pytest.fixture

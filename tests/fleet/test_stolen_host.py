@@ -33,7 +33,6 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.fleet
 
 
-@pytest.mark.main_path
 def test_online_host_and_nodes_from_its_copy_get_no_login_key_or_secret(site: Site) -> None:
     desk = site.desk
     web_1, web_2, stolen = site.deploy("web-1", "web-2", "web-3")
@@ -94,6 +93,8 @@ def test_silent_host_stays_out_when_it_returns(site: Site, condition: int) -> No
     assert_locked_out([stolen], [web_1.own])
 
 
+@pytest.mark.main_path
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("flags", [("--kind", "console"), ("--workstation",)], ids=["console", "workstation"])
 def test_online_laptop_loses_its_node_and_its_operator_key(site: Site, flags: tuple[str, ...]) -> None:
     (web_1,) = site.deploy("web-1")

@@ -73,6 +73,7 @@ def test_members_told_of_one_other_meet_within_two_seconds() -> None:
     assert net.run_until(net.all_see_all, 2.0)
 
 
+@pytest.mark.slow
 def test_goodbye_under_loss_is_known_to_all_in_a_second() -> None:
     net, _ = backbone(11)
     gone = net.nodes[4]

@@ -81,6 +81,7 @@ def test_name_with_another_address_on_one_host_is_partial_and_says_so() -> None:
 
 
 @pytest.mark.parametrize("has_proxies", [False, True])
+@pytest.mark.slow_variants
 def test_lost_line_is_reported_once_and_no_check_is_ever_down(has_proxies: bool) -> None:
     checks = check("fast", "shop.example", every="2s"), check("slow", "203.0.113.2", every="1h")
     world, states = started(HOME, *checks, check("router", "192.168.1.1")), set[str]()
@@ -202,6 +203,7 @@ def test_host_whose_disk_has_missed_a_good_run_does_not_bring_the_failure_back()
 
 @pytest.mark.parametrize("address", ["192.168.1.1", "203.0.113.1"])
 @pytest.mark.parametrize("failures", [1, 5])
+@pytest.mark.slow_variants
 def test_check_is_down_after_its_number_of_failures(failures: int, address: str) -> None:
     world = started(
         HOME, check("shop", address, every="10s", failures=failures), check("other", "203.0.113.2")
@@ -221,6 +223,7 @@ def test_check_that_has_never_worked_is_not_up_before_its_failures_count() -> No
 
 
 @pytest.mark.parametrize("failures", [1, 5])
+@pytest.mark.slow_variants
 def test_lost_line_makes_no_check_down_whatever_its_failures(failures: int) -> None:
     world, states = (
         started(HOME, *(check(f"c{at}", f"203.0.113.{at}", failures=failures) for at in (1, 2))),
@@ -380,6 +383,7 @@ def test_verdicts_are_true_in_many_more_histories(rng: random.Random) -> None:
         play(rng.getrandbits(32))
 
 
+@pytest.mark.slow
 def test_large_mesh_keeps_three_probers_and_its_other_hosts_talk_only_to_aggregators() -> None:
     addresses = {f"h{n}": f"192.168.1.{n + 2}" for n in range(POOL + 8)}
     world = World(addresses, [check("shop", "shop.example"), check("router", "192.168.1.1")])

@@ -30,6 +30,7 @@ def grown(n: int, seed: int = 1) -> Net:
     return net
 
 
+@pytest.mark.slow
 def test_known_member_gets_no_hello_over_ssh(monkeypatch: pytest.MonkeyPatch) -> None:
     knocked = []
     monkeypatch.setattr(Joiner, "send_ssh_hello", lambda greeter, addr: knocked.append(addr))
@@ -76,6 +77,7 @@ def test_few_lost_datagrams_do_not_count_as_blocked_udp() -> None:
 
 
 @pytest.mark.parametrize("n", [2, 4, 30])
+@pytest.mark.slow_variants
 def test_a_host_that_goes_down_is_silent_to_all_no_later_than_without_the_question(n: int) -> None:
     net = grown(n)
     victim = net.nodes[1]

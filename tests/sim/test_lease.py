@@ -66,6 +66,7 @@ def test_a_mesh_started_together_has_one_publisher_within_five_seconds(seed: int
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_three_candidates_have_one_publisher_for_five_minutes(seed: int) -> None:
     net = settled(seed, skew=0.01)
     holder, since = the_holder(net), net.now
@@ -137,6 +138,7 @@ def test_a_crashed_host_of_the_holder_is_replaced_within_the_ttl_and_a_second(se
 
 @pytest.mark.parametrize("pause_s", [4.5, 7.5, 20.0, 300.0])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow_variants
 def test_a_paused_holder_is_replaced_in_time_and_wakes_to_follow(seed: int, pause_s: float) -> None:
     net = settled(seed)
     old = the_holder(net)
@@ -168,6 +170,7 @@ def test_everybody_paused_at_once_wakes_to_one_holder() -> None:
 
 @pytest.mark.parametrize("cut_s", [10, 120])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_a_partition_has_a_publisher_on_either_side_and_one_again_when_it_heals(
     seed: int, cut_s: float
 ) -> None:
@@ -183,6 +186,7 @@ def test_a_partition_has_a_publisher_on_either_side_and_one_again_when_it_heals(
     assert net.one_holder() and changes_since(net, since) == [], net.report()
 
 
+@pytest.mark.slow
 def test_a_holder_cut_off_from_one_candidate_only_keeps_the_lease() -> None:
     """Two that never hear each other (behind two NATs): others vouch, and carry the renewals on."""
     net = settled(4, "gateway", "gateway", "console", "compute")
@@ -236,6 +240,7 @@ def test_epochs_survive_the_whole_mesh() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_in_bad_weather_the_holder_stays_and_is_named_by_all(seed: int) -> None:
     net = settled(seed, "gateway", "gateway", "console", "compute", "compute")
     holder = the_holder(net)
@@ -277,6 +282,7 @@ def chaos(net: LeaseNet, steps: int) -> None:
 @pytest.mark.parametrize(
     "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.soak) for n in range(6, 300))]
 )
+@pytest.mark.slow
 def test_after_any_chaos_there_is_one_holder_soon_after_everybody_sees_everybody(seed: int) -> None:
     net = LeaseNet(seed, skew=0.01)
     net.mesh("gateway", "gateway", "console", "compute", "console", "compute")

@@ -64,6 +64,7 @@ def test_accusations_by_liars_never_kill_a_live_node(seed: int, liars: int, refu
     assert net.run_until(net.all_see_all, 5)
 
 
+@pytest.mark.slow
 def test_accusations_kept_from_their_target_never_kill_it() -> None:
     """The target hears no accusation from the liars and its refutations are slow: its answers to probes suffice."""
     net = play(2, [Grow(8), Converged(3), Run(10)], SwimConfig.lan(refute_spacing_s=1e9))
@@ -221,6 +222,7 @@ def test_tombstones_of_live_nodes_in_push_pull_only_cause_checks() -> None:
     assert net.run_until(net.all_see_all, 3)
 
 
+@pytest.mark.slow
 def test_digest_with_all_nodes_dead_only_causes_checks() -> None:
     net = play(4, [Grow(10), Converged(3), Run(15)])
     liar = net.nodes[1]
@@ -314,6 +316,7 @@ def test_one_honest_refusal_alone_is_silent_not_exited() -> None:
     assert lonely.swim.members[target.id].suspect_since is None
 
 
+@pytest.mark.slow
 def test_a_flood_of_strangers_fills_no_table() -> None:
     """Records of nodes that don't exist: each is a member until it fails to answer, and no more fit than the limit."""
     config = SwimConfig.lan(max_members=50, max_tombstones=60)
@@ -337,6 +340,7 @@ def replace_pub(node: SimNode, pub: bytes, name: str) -> object:
     return msgspec.structs.replace(node.swim.local.record, pub=pub, name=name, addrs=[("10.250.0.1", 7000)])
 
 
+@pytest.mark.slow
 def test_a_crash_while_liars_shout_is_still_found() -> None:
     net = play(6, [Grow(12), Converged(3), Run(10), CrashHost(0)])
     target = net.nodes[0]

@@ -36,6 +36,7 @@ def test_loads_that_change_all_the_time_cost_a_pool_the_same_at_any_size() -> No
 
 
 @pytest.mark.parametrize("size", [20, 100])
+@pytest.mark.slow_variants
 def test_node_of_a_pool_at_rest_checks_hardly_any_signature_and_hears_of_a_death_at_once(size: int) -> None:
     net = Net(size)
     net.stage(size)

@@ -61,6 +61,7 @@ def assert_recovery(net: SharedCores, fault: Fault) -> None:
     assert not any(node.swim.udp_unreachable for node in net.nodes)
 
 
+@pytest.mark.slow
 def test_small_mesh_on_a_slow_processor_recovers_from_a_freeze() -> None:
     assert_recovery(SharedCores(0, size=30, cores=0.2), freeze(8, 5))
 

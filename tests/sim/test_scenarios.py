@@ -34,6 +34,7 @@ BAD = Weather(loss=0.1, duplicate=0.05, late=0.02)
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("n", [2, 3, 10, 50])
+@pytest.mark.slow_variants
 def test_nodes_started_together_see_each_other_within_two_seconds(n: int, seed: int) -> None:
     play(seed, [Grow(n), Converged(2.0), Run(10), Converged(0.1), NobodyDied()])
 
@@ -128,6 +129,7 @@ def test_processes_on_one_host_are_told_exited_by_their_loopback() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("n", [2, 5, 25, pytest.param(60, marks=pytest.mark.soak)])
+@pytest.mark.slow_variants
 def test_a_crashed_host_is_dead_as_silent_within_the_bound_of_the_formula(n: int, seed: int) -> None:
     net = play(seed, [Grow(n), Converged(4), Run(20), NobodyDied()])
     victim, crashed_at = net.nodes[n // 2], net.now
@@ -140,6 +142,7 @@ def test_a_crashed_host_is_dead_as_silent_within_the_bound_of_the_formula(n: int
     assert earliest >= suspicion_min_s(n, LAN) - max(net.delay)
 
 
+@pytest.mark.slow
 def test_confirmations_bring_a_silent_death_down_to_the_least_timeout() -> None:
     net = play(2, [Grow(25), Converged(3), Run(20), CrashHost(4)])
     crashed_at = net.now
@@ -182,6 +185,7 @@ def test_round_trip_of_who_was_dead_is_unknown_until_it_answers_again() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("pause_s", [1.5, 4.0, 40.0, 600.0, pytest.param(4000.0, marks=pytest.mark.soak)])
+@pytest.mark.slow_variants
 def test_a_paused_node_accuses_nobody_when_it_wakes(pause_s: float, seed: int) -> None:
     net = play(seed, [Grow(8), Converged(3), Run(20), Pause(3), Run(pause_s)])
     sleeper = net.nodes[3]
@@ -204,6 +208,7 @@ def test_everybody_paused_at_once_wakes_to_a_whole_pool() -> None:
 @pytest.mark.parametrize("loss", [0.0, 0.1])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("n", [25, pytest.param(60, marks=pytest.mark.soak)])
+@pytest.mark.slow_variants
 def test_a_goodbye_reaches_all(n: int, loss: float, seed: int) -> None:
     net = play(seed, [Grow(n), Converged(8), Run(5), Weather(loss=loss)])
     leaver, began = net.nodes[10], net.now
@@ -251,6 +256,7 @@ def test_a_dead_node_is_shown_for_a_minute_then_evicted() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_late_and_duplicate_packets_revive_no_dead_node(seed: int) -> None:
     net = Net(seed)
     net.duplicate, net.late, net.late_s = 0.3, 0.2, 30.0
@@ -291,6 +297,7 @@ def test_a_split_into_halves_of_a_big_pool_heals_within_seconds(n: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_an_asymmetric_cut_of_one_pair_kills_nobody(seed: int) -> None:
     """A reaches B never, B reaches A always: the others vouch for both."""
     net = play(seed, [Grow(10), Converged(3), Run(5)])
@@ -361,6 +368,7 @@ def test_sentinels_form_a_ring_that_closes_around_the_dead() -> None:
         assert node.wanted == tuple((ids * 2)[at + 1 : at + 4])
 
 
+@pytest.mark.slow
 def test_idle_pool_without_loss_sends_little() -> None:
     net = play(3, [Grow(25), Converged(3), Run(30)])
     before = sum(net.bytes.values())
@@ -381,6 +389,7 @@ def test_a_live_node_is_never_dead_at_ten_percent_loss(n: int, run_s: int) -> No
 
 
 @pytest.mark.parametrize("profile", [SwimConfig.wan(), SwimConfig.local()])
+@pytest.mark.slow_variants
 def test_other_profiles_converge_and_detect_deaths_and_leaves(profile: SwimConfig) -> None:
     play(
         3,
@@ -431,6 +440,7 @@ def _assert_small(net: Net) -> None:
 
 
 @pytest.mark.parametrize("n", [20, 100])
+@pytest.mark.slow
 def test_many_witnesses_of_one_end_cost_each_member_no_more_than_a_few(n: int) -> None:
     net = Net(5, one_host=True)
     net.delay = 0.0005, 0.02  # so slow that many have looked before they hear of others who have

@@ -39,6 +39,7 @@ def test_silent_member_has_the_least_suspicion_timeout_from_the_first_ping(n: in
 
 
 @pytest.mark.parametrize("n", [3, 5, 10])
+@pytest.mark.slow_variants
 def test_members_that_slept_before_delay_no_later_verdict(n: int) -> None:
     """The late answers of one that slept are no sign of a slow network."""
     net = staged(n, 1)

@@ -22,6 +22,7 @@ def starved(n: int = 30) -> Net:
     return net
 
 
+@pytest.mark.slow
 def test_starved_pool_accuses_no_member_and_sends_less_than_healthy_one() -> None:
     net = starved()
     before = sum(net.packets.values())

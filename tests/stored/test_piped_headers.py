@@ -28,7 +28,10 @@ def test_declared_columns_start_with_the_released_ones(version: str, command: st
         assert (title in current["optional"]) == (title in released["optional"]), title
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
+@pytest.fixture(
+    scope="module",
+    params=[*(pytest.param(older, marks=pytest.mark.slow) for older in VERSIONS[:-1]), VERSIONS[-1]],
+)
 def stored_version(request: pytest.FixtureRequest) -> str:
     return request.param
 

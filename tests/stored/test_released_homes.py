@@ -298,6 +298,7 @@ def test_incident_file_order_and_job_of_0_3_0_open(opened: OpenedHome) -> None:
     assert (fleet.qd_json("jobs")[-1]["state"], fleet.qd_json("jobs")[-1]["done"]) == ("done", 1)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
 def test_stored_secret_and_contact_have_their_values(tmp_path: Path, version: str) -> None:
     with Fleet(unpack_home(version, tmp_path)) as fleet:
@@ -346,6 +347,7 @@ def test_stored_check_history_and_heartbeat_run_are_known(tmp_path: Path, versio
 
 
 @pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+@pytest.mark.slow_variants
 def test_stored_report_schedule_and_ping_token_still_apply(tmp_path: Path, version: str) -> None:
     with Fleet(unpack_home(version, tmp_path)) as fleet:
         node = fleet.agent("n1", "--metrics", "0", mesh="lab").start()

@@ -265,6 +265,7 @@ def test_kill_9_at_any_moment_loses_no_acknowledged_record(path: Path) -> None:
             assert journal.verify().ok
 
 
+@pytest.mark.slow
 def test_checkpoint_empties_the_wal_without_losing_anything(path: Path) -> None:
     async def scenario() -> None:
         with Journal(path, ME) as journal:

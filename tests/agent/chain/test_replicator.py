@@ -320,6 +320,7 @@ def test_nonsense_from_a_member_is_refused_and_changes_nothing(tmp_path: Path) -
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_chain_is_read_again_after_a_restart_in_steps_and_without_checking_signatures_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

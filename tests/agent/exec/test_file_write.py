@@ -117,6 +117,7 @@ def test_name_is_that_of_the_file_where_the_path_is_a_directory(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("nameless", [True, False], ids=["file without a name", "file system without such"])
+@pytest.mark.slow_variants
 def test_interrupted_copy_leaves_only_existing_file(
     tmp_path: Path, nameless: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

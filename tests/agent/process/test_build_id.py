@@ -36,6 +36,7 @@ class Clock:
         return self.now
 
 
+@pytest.mark.slow
 def test_fingerprint_is_12_hex_digits_and_stable() -> None:
     assert re.fullmatch(r"[0-9a-f]{12}", fingerprint())
     assert fingerprint() == fingerprint()
@@ -131,6 +132,7 @@ def test_versions_without_our_own_metadata_are_those_of_the_list(
     assert installed()["msgspec"] == "0.20.0"
 
 
+@pytest.mark.slow
 def test_watch_sees_a_dependency_that_was_upgraded(site: Path) -> None:
     clock = Clock()
     watch = DiskWatch(clock)

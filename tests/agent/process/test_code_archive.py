@@ -92,6 +92,7 @@ def test_code_is_as_the_writer_compiled_it_also_that_of_its_libraries(
     assert run(folder, OPEN, use)[1:] == ["True 'a b'"]
 
 
+@pytest.mark.slow
 def test_damaged_archive_is_not_used(tmp_path: Path) -> None:
     folder = package(tmp_path)
     run(folder, WRITE)

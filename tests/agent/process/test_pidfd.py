@@ -44,6 +44,7 @@ except ProcessLookupError:
 
 
 @pytest.mark.parametrize("missing", ["nothing", *BEFORE])
+@pytest.mark.slow_variants
 def test_processes_are_signalled_and_waited_for_without_pidfds(missing: str) -> None:
     program = "import os, select, signal, subprocess, time\n" + BEFORE.get(missing, "") + PROGRAM
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)

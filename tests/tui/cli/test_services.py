@@ -96,6 +96,7 @@ def hosts(home: Home) -> Iterator[list[dict[str, Any]]]:
         ("postgresql", ["postgresql@15-main.service"]),
     ],
 )
+@pytest.mark.slow_variants
 def test_service_is_found_by_its_name_on_all_hosts(
     hosts: list[dict[str, Any]], qd: Qd, word: str, found: list[str]
 ) -> None:

@@ -27,6 +27,7 @@ runpy.run_module({module!r}, run_name="__main__")
 
 
 @pytest.mark.parametrize("module", ["tui.cli", "agent.cli", "demo_fleet"])
+@pytest.mark.slow_variants
 def test_ctrl_c_while_loading_ends_silently(module: str) -> None:
     code = INTERRUPT_AT_CLICK.format(module=module)
     done = subprocess.run(

@@ -70,6 +70,7 @@ def test_filter_selects_the_hosts_of_one_mesh(
 
 
 @pytest.mark.parametrize("words", [["drain", "kind:compute"], ["drain", "--dry-run", "kind:compute"]])
+@pytest.mark.slow_variants
 def test_nodes_of_other_meshes_that_match_are_named(seen: TwoMeshes, qd: Qd, words: list[str]) -> None:
     assert qd(*words) == 0
     assert "beta.compute.x1, beta.compute.x2 of mesh beta" in qd.err and "--mesh beta" in qd.err

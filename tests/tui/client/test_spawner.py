@@ -61,6 +61,7 @@ async def spawn(here: Console, *keys: str) -> None:
     await here.press(*keys, "enter")
 
 
+@pytest.mark.slow
 def test_node_is_started_in_the_mesh_under_the_cursor_and_followed_until_it_answers() -> None:
     async def main() -> None:
         spawner = FakeSpawner()
@@ -196,6 +197,7 @@ def test_default_mesh_is_the_one_of_the_view_only_where_this_home_has_its_keys()
         ({"spawner": lambda: FakeSpawner(known=[])}, "there is no mesh yet: `qd init` creates one"),
     ],
 )
+@pytest.mark.slow_variants
 def test_impossible_start_is_not_offered_and_says_why(options: dict[str, Any], printed: str) -> None:
     async def main() -> None:
         made = {key: value() if callable(value) else value for key, value in options.items()}

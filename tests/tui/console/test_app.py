@@ -44,6 +44,7 @@ def rows_shown(text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
+@pytest.mark.slow_variants
 def test_fleet_first_frame_shows_every_node_trouble_first(size: tuple[int, int]) -> None:
     async def main() -> None:
         async with console(size=size) as here:
@@ -366,6 +367,7 @@ def test_bad_keys_are_refused_with_a_sentence(keys: dict[str, str], printed: str
 
 
 @pytest.mark.parametrize("kind", ["c", "j", "t"])
+@pytest.mark.slow_variants
 def test_export_writes_what_is_shown_and_says_where(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
         evil = row("alpha.evil.0000aa", 0xAA, addr="=cmd()|x")
@@ -450,6 +452,7 @@ def test_escape_delay_is_set_before_textual_reads_it() -> None:
     assert reported.stdout.strip() == "0.025"
 
 
+@pytest.mark.slow
 def test_mesh_option_is_shown_in_every_title_and_stays() -> None:
     async def main() -> None:
         async with console(mesh="alpha", size=WIDE) as here:
@@ -519,6 +522,7 @@ def test_view_without_rows_has_no_tab_and_its_key_still_works() -> None:
         (80, "  Fleet  Map  Alerts  Services  Checks  Disks  Audit "),
     ],
 )
+@pytest.mark.slow_variants
 def test_narrow_terminal_has_the_open_view_and_the_main_ones(cells: int, bar: str) -> None:
     async def main() -> None:
         async with console(size=(cells, 24)) as here:

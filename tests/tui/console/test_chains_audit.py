@@ -170,6 +170,7 @@ def test_audit_rows_of_nonsense_never_raise(data: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
+@pytest.mark.slow_variants
 def test_chains_view_shows_counts_progress_and_countdown(size: tuple[int, int]) -> None:
     async def main() -> None:
         async with console(size=size) as here:

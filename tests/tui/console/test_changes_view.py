@@ -30,6 +30,7 @@ class ChangedClient(FakeClient):
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
+@pytest.mark.slow_variants
 def test_changes_are_listed_newest_first(size: tuple[int, int]) -> None:
     async def main() -> None:
         async with console(size=size, clients=[ChangedClient(first_frame())]) as here:

@@ -246,6 +246,7 @@ def test_refusal_is_shown_in_full_and_stays_until_looked_at(tmp_path: Path) -> N
         (RuntimeError("boom"), "unknown: no response; the command may have arrived"),
     ],
 )
+@pytest.mark.slow_variants
 def test_failed_op_shows_its_kind_of_failure_until_escape(failure: Exception, shown: str) -> None:
     async def send(*_: Any) -> dict[str, Any]:
         raise failure

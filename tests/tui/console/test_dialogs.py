@@ -200,6 +200,7 @@ def test_names_in_dialogs_are_not_markup():
         ({"fresh": False}, "op_update"),
     ],
 )
+@pytest.mark.slow_variants
 def test_menu_starts_with_the_action_that_the_state_calls_for(fields, first):
     async def scenario(here):
         await here.press(".")

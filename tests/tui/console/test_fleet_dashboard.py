@@ -78,6 +78,7 @@ def test_holding_an_arrow_key_requests_only_the_host_where_it_stops(monkeypatch:
         ("/srv full", "disks", "/srv"),
     ],
 )
+@pytest.mark.slow_variants
 def test_click_on_a_problem_selects_its_row(text: str, view: str, selected: str) -> None:
     async def main() -> None:
         async with sample_console() as here:
@@ -174,6 +175,7 @@ def host_names(here: Console) -> list[str]:
 
 
 @pytest.mark.parametrize("view_key", ["1", "2"])
+@pytest.mark.slow_variants
 def test_host_with_a_problem_is_marked_and_first_whatever_its_load(view_key: str) -> None:
     client = client_of(
         row("a", 1),

@@ -23,6 +23,7 @@ CRASHER = f"{BROKER}/crasher"
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
+@pytest.mark.slow_variants
 def test_daemons_are_shown_trouble_first_with_why_and_for_how_long(size: tuple[int, int]) -> None:
     async def main() -> None:
         async with console(size=size) as here:

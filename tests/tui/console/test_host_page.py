@@ -271,6 +271,7 @@ def test_dead_host_lists_the_services_and_failures_of_its_last_report_without_sy
 @pytest.mark.parametrize(
     ("reported", "notice"), [([], "No recent failures"), (None, "Unknown while offline")]
 )
+@pytest.mark.slow_variants
 def test_dead_host_has_no_failures_only_if_its_report_says_so(reported, notice):
     async def main():
         async with host_page(host="web-3", client=ReportingHost(failures=reported)) as here:
@@ -287,6 +288,7 @@ def test_dead_host_has_no_failures_only_if_its_report_says_so(reported, notice):
         ({"state": "failed", "failing": True}, ("box failed", "› db-1  ! problem  ")),
     ],
 )
+@pytest.mark.slow
 def test_paused_container_is_a_note_and_a_failed_one_changes_the_word_of_its_host(fields, expected):
     async def main():
         client = SampleClient()

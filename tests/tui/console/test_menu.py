@@ -31,6 +31,7 @@ def play(scenario, frame=None, **options):
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
+@pytest.mark.slow_variants
 def test_menu_of_a_host_has_the_usual_first_and_the_footer_the_main_keys(size):
     async def scenario(here):
         footer = here.text.splitlines()[-1].strip()
@@ -63,6 +64,7 @@ def test_footer_offers_the_drain_only_where_there_are_daemons():
         ),
     ],
 )
+@pytest.mark.slow_variants
 def test_job_is_sent_after_its_forecast_and_shown_in_jobs(keys, forecast, fields):
     async def scenario(here):
         await here.press(*keys)
@@ -113,6 +115,7 @@ def test_marked_hosts_go_one_after_the_other_once_their_number_is_typed():
         ({}, {"read_only": True}, "read-only mode"),
     ],
 )
+@pytest.mark.slow_variants
 def test_job_that_cannot_work_is_not_offered(second, options, why):
     async def scenario(here):
         await here.press("/", "=web-2", "enter", "p")

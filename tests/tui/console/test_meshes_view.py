@@ -31,6 +31,7 @@ def meshes_with(name: str, **changes: Any) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("size", [NORMAL, WIDE])
+@pytest.mark.slow_variants
 def test_view_of_meshes_shows_every_mesh_and_says_what_is_wrong_with_it(size: tuple[int, int]) -> None:
     async def main() -> None:
         async with console(wide_frame(meshes=meshes_with("beta", impostors=[EVIL])), size=size) as here:
@@ -89,6 +90,7 @@ def test_mesh_that_tells_only_counts_leaves_an_empty_fleet_that_says_why() -> No
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_empty_view_of_meshes_says_why() -> None:
     async def main() -> None:
         async with console(first_frame()) as here:
@@ -191,6 +193,7 @@ def test_map_shows_every_mesh_and_the_same_keys_act_on_a_card_of_another() -> No
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_kill_of_publisher_names_its_successor_or_that_there_is_none() -> None:
     async def main() -> None:
         async with console(wide_frame(), size=WIDE) as here:

@@ -152,6 +152,7 @@ def test_flood_of_frames_keeps_the_screen_alive_and_ends_right() -> None:
 
 
 @pytest.mark.parametrize("view", ["1", "2"])
+@pytest.mark.slow_variants
 def test_row_that_goes_is_drawn_until_the_next_paint(view: str) -> None:
     async def main() -> None:
         async with console() as here:
@@ -320,6 +321,7 @@ def test_timer_that_goes_off_while_the_console_closes_draws_nothing() -> None:
 
 
 @pytest.mark.parametrize("key", ["1", "2"])
+@pytest.mark.slow_variants
 def test_change_right_after_returning_to_a_view_that_missed_a_removal(key: str) -> None:
     async def main() -> None:
         staying = row("staying", 1)

@@ -27,6 +27,7 @@ from tui.console.command_line import CommandLine, LocatorError
         ("logs alpha.compute.9e02f1", "Logs events of alpha.compute.9e02f1"),
     ],
 )
+@pytest.mark.slow_variants
 def test_command_names_of_other_consoles_open_the_matching_view(typed: str, there: str) -> None:
     async def main() -> None:
         async with console() as here:

@@ -42,6 +42,7 @@ def test_snapshot_of_a_project_and_its_merged_logs(size: tuple[int, int]) -> Non
 
 
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.slow_variants
 def test_view_has_no_count_or_age_until_units_and_containers_arrive(fails: bool) -> None:
     may_respond = asyncio.Event()
 
@@ -94,6 +95,7 @@ def test_project_stops_each_container_before_its_dependency() -> None:
         ("x", "app", {"app": "failed", "cache": "done", "db": "done"}),
     ],
 )
+@pytest.mark.slow_variants
 def test_failure_skips_later_containers_except_in_a_stop(
     key: str, failing: str, results: dict[str, str]
 ) -> None:
@@ -191,6 +193,7 @@ def test_marks_and_exports_of_a_filter_leave_out_the_rest_of_the_project() -> No
     [("container:shop-db-1", [exec_command("shop-db-1")]), ("project:shop", [])],
     ids=["container", "project"],
 )
+@pytest.mark.slow_variants
 def test_shell_opens_in_a_container_and_otherwise_on_the_host(service: str, argv: list[str]) -> None:
     requests = []
 
@@ -232,6 +235,7 @@ def test_log_of_a_project_name_merges_its_containers() -> None:
 
 
 @pytest.mark.parametrize(("level", "text"), [(LEVEL, "Logs journal on web-1"), (5, "can't send its journal")])
+@pytest.mark.slow_variants
 def test_log_of_a_host_leads_to_its_journal(level: int, text: str) -> None:
     async def main() -> None:
         client = SampleClient()

@@ -46,6 +46,7 @@ async def confirm(here: Console) -> FleetSpec:
     return read_spec(text)
 
 
+@pytest.mark.slow
 def test_invalid_check_stays_in_the_form_with_its_error() -> None:
     async def main() -> None:
         async with sample_console(locator="checks @lab") as here:

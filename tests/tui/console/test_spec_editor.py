@@ -160,6 +160,7 @@ def test_text_saved_by_a_failed_editor_is_kept_as_draft_until_dropped(
 
 
 @pytest.mark.parametrize("status", [None, 1])
+@pytest.mark.slow_variants
 def test_editor_that_saved_nothing_leaves_no_draft(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: int | None
 ) -> None:

@@ -92,6 +92,7 @@ def test_content_that_changed_while_hidden_is_shown() -> None:
 
 
 @pytest.mark.parametrize("theme", ["plain", "basic"])
+@pytest.mark.slow_variants
 def test_focus_and_stock_widgets_work_in_ascii_without_colour(theme: str) -> None:
     async def main() -> None:
         panel = TitledPanel(

@@ -541,6 +541,7 @@ def test_setting_of_a_deploy_is_written_once_and_read_back(before: str) -> None:
     assert tomllib.loads(with_setting("metrics = 9420\n" + before, "metrics", "")) == tomllib.loads(before)
 
 
+@pytest.mark.slow
 def test_port_of_an_earlier_login_stays_while_it_is_open(tmp_path: Path) -> None:
     here = LocalHost(tmp_path)
     config = here.code / "home" / "config" / "config.toml"

@@ -135,6 +135,7 @@ def test_facts_of_an_equipped_host(host: ProbedHost) -> None:
 
 
 @pytest.mark.parametrize("group", ["sudo", "wheel", "admin"])
+@pytest.mark.slow_variants
 def test_admin_groups(host: ProbedHost, group: str) -> None:
     host.log_in(1000, f"ops {group}")
     assert host.facts()["admin"]
@@ -166,6 +167,7 @@ def test_missing_tool_is_named(host: ProbedHost, tool: str) -> None:
         ("libcap.so.2", "glibc 2.99", ("", [0, 0])),
     ],
 )
+@pytest.mark.slow_variants
 def test_c_library_without_getconf(host: ProbedHost, program: str, output: str, libc: object) -> None:
     host.remove("getconf")
     host.program(program, f"echo '{output}' >&2")
@@ -182,6 +184,7 @@ def test_only_musl_has_a_default_version() -> None:
     ("kernel", "elf_class", "machine"),
     [("aarch64", 1, "armv7l"), ("x86_64", 1, "i686"), ("x86_64", 2, "x86_64")],
 )
+@pytest.mark.slow_variants
 def test_word_size_without_getconf(host: ProbedHost, kernel: str, elf_class: int, machine: str) -> None:
     host.remove("getconf")
     host.program("uname", f"echo {kernel}")
@@ -214,6 +217,7 @@ def test_unusual_output_of_df() -> None:
 @pytest.mark.parametrize(
     ("ufw", "firewalld_status", "firewall"), [("no", 3, ""), ("yes", 3, "ufw"), ("no", 0, "firewalld")]
 )
+@pytest.mark.slow_variants
 def test_only_an_active_firewall_counts(
     host: ProbedHost, ufw: str, firewalld_status: int, firewall: str
 ) -> None:
@@ -233,6 +237,7 @@ def test_only_an_active_firewall_counts(
         (NEEDS_TTY, "exit 1", (False, True, True)),
     ],
 )
+@pytest.mark.slow_variants
 def test_sudo_is_probed(host: ProbedHost, sudo: str, script: str | None, expected: object) -> None:
     host.program("sudo", sudo)
     if script:
@@ -285,6 +290,7 @@ def test_default_python_is_preferred_unless_too_old(host: ProbedHost) -> None:
 
 
 @pytest.mark.parametrize(("key", "folder"), [("system", "opt/quarterdeck"), ("user", f"home/{USER_CODE}")])
+@pytest.mark.slow_variants
 def test_unpacked_python_counts_until_a_file_changes(host: ProbedHost, key: str, folder: str) -> None:
     code = host.root / folder
     assert unpack(code, archive_of(PYTHON)).returncode == 0

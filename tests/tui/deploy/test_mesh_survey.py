@@ -32,6 +32,7 @@ def loaded_keys(fleet: FakeFleet) -> set[str]:
 
 @pytest.mark.parametrize("named", ["web-3", ALL])
 @pytest.mark.parametrize("state", ["running", "stopped", "refusing", "thief's ring", "thief's rotation"])
+@pytest.mark.slow_variants
 def test_host_that_missed_a_rotation_gets_the_current_key(fleet: FakeFleet, named: str, state: str) -> None:
     key = fleet.rotate_key("web-1 web-2", 2)
     if state == "stopped":

@@ -107,6 +107,7 @@ def test_unfit_host_is_refused_with_cause_and_fix(plan: Plan, facts: dict[str, A
         disk("units", "ro") | {"root": False},
     ],
 )
+@pytest.mark.slow_variants
 def test_fit_host_is_planned(plan: Plan, facts: dict[str, Any]) -> None:
     assert plan(facts).python.bundled
 

@@ -286,6 +286,7 @@ def test_host_keeps_a_python_that_fits_when_none_can_be_fetched(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("zipped", [True, False])
+@pytest.mark.slow
 def test_shell_unpacks_a_python_completely_or_not_at_all(tmp_path: Path, zipped: bool) -> None:
     program = f'#!/bin/sh\nexec {sys.executable} "$@"\n'.encode()
     files = {"python/bin/python3": program, "python/lib/data": b"x" * 90_000}

@@ -106,6 +106,7 @@ def test_units_are_listed_once_per_host_and_give_their_usage_to_adopting_daemons
     assert with_services(Listing([web]), []).rows == [web]
 
 
+@pytest.mark.slow
 def test_failed_unit_is_found_and_restarted_in_the_daemons_view_and_all_are_shown_on_demand() -> None:
     asked: list[bool] = []
 

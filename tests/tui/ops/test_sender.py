@@ -195,6 +195,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
 
 
 @pytest.mark.parametrize("kind", ["ed25519", "ecdsa", "rsa"])
+@pytest.mark.slow_variants
 def test_key_file_of_any_type_signs_what_ssh_keygen_verifies(home: Home, tmp_path: Path, kind: str) -> None:
     key = tmp_path / "key"
     need("ssh-keygen")

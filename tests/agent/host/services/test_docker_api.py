@@ -37,6 +37,7 @@ def test_complete_response_is_decoded(response: bytes) -> None:
 
 
 @pytest.mark.parametrize("response", [SIZED, CHUNKED])
+@pytest.mark.slow_variants
 def test_response_truncated_at_any_byte_is_an_error(response: bytes) -> None:
     for length in range(len(response)):
         with pytest.raises(Unreachable, match="closed during the response") as raised:

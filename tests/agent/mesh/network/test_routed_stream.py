@@ -77,6 +77,7 @@ def test_stream_that_is_cut_midway_fails_without_repeating_items() -> None:
 
 
 @pytest.mark.parametrize(("pause_s", "probe_response_s"), [(40, 0), (20, 5), (5, 60)])
+@pytest.mark.slow_variants
 def test_stream_of_slow_node_is_complete(pause_s: float, probe_response_s: float) -> None:
     async def hello(link, params):
         await asyncio.sleep(probe_response_s)

@@ -122,6 +122,7 @@ def test_two_nodes_drained_at_once_lose_nothing() -> None:
     in_virtual_time(run)
 
 
+@pytest.mark.slow
 def test_waiting_drop_is_no_failure_and_not_retried_in_vain() -> None:
     """A drain that was lifted leaves a fourth copy, which is one too many. The drained node does not count as a holder
     before that.

@@ -438,6 +438,7 @@ def test_chain_takes_precedence_over_artifact_with_same_name(tmp_path: Path) -> 
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_engine_gets_events_of_thousands_of_artifacts_without_loss(tmp_path: Path) -> None:
     async def run() -> None:
         async with running_nodes(tmp_path, 2) as (low, high):

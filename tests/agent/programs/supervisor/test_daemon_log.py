@@ -141,6 +141,7 @@ def read_data(path: Path) -> bytes:
 @pytest.mark.parametrize(
     "modes", [(COLLAPSE_RANGE, PUNCH_HOLE), (PUNCH_HOLE,), ()], ids=["as it can", "hole", "emptied"]
 )
+@pytest.mark.slow_variants
 def test_rotation_during_writes_loses_no_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, modes: tuple[int, ...]
 ) -> None:
