@@ -143,6 +143,7 @@ class EngineRuntime:
             for task in (loop_task, executor_task):
                 task.cancel()
             await asyncio.gather(loop_task, executor_task, return_exceptions=True)
+            await self.loop.finish_recording(SHUTDOWN_S)
         return self.stats()
 
     def __del__(self) -> None:

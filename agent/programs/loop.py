@@ -23,6 +23,7 @@ import msgspec
 
 from agent.core.api.engine_snapshot import EngineSnapshot
 from agent.daemons.daemon_controls import DaemonControl
+from agent.process.system.disk_threads import writes_done
 from agent.process.ticker import relaxed
 from agent.programs.reconciler.actions import Action
 from agent.programs.reconciler.fold import fold
@@ -317,6 +318,15 @@ class MeshLoop:
         finally:
             self._close()
         return self.stats()
+
+    async def finish_recording(self, timeout_s: float) -> None:
+        """Waits until the recorded events, if any, are in their file."""
+        if self._recorder is None:
+            return
+        try:
+            await asyncio.wait_for(writes_done(), timeout_s)
+        except TimeoutError:
+            logger.warning("the recording may be incomplete: the disk doesn't respond")
 
     def tick(self) -> None:
         """Runs one tick. Called by `run`, and by tests that drive the loop by hand."""

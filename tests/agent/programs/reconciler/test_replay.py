@@ -8,12 +8,14 @@ import os
 import random
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from agent.core.maintenance_state import MaintenanceState
+from agent.process.system.disk_threads import write_later
 from agent.programs.engine_runtime import EngineRuntime
 from agent.programs.reconciler.actions import Action, DispatchError, document
 from agent.programs.reconciler.inputs import (
@@ -369,6 +371,21 @@ def test_recorded_incident_of_a_running_engine_replays_to_the_same_actions(tmp_p
     assert len(asked) > 50
     assert len({action["kind"] for action in asked}) >= 7
     assert json.dumps(replay["snapshot"]) == json.dumps(last)
+
+
+def test_recording_on_a_slow_disk_is_complete_after_shutdown(tmp_path: Path) -> None:
+    path = tmp_path / "run.jsonl"
+
+    async def record() -> bytes:
+        config = EngineConfig()
+        runtime = EngineRuntime.start(
+            config, LoggingDispatcher(), this_node=ME, recorder=Recorder(path, ME, config)
+        )
+        write_later("slow disk", lambda: time.sleep(0.5))
+        await runtime.shutdown()
+        return path.read_bytes()
+
+    assert b"shutdown" in asyncio.run(record())
 
 
 def test_recording_that_is_cut_off_anywhere_between_writes_still_replays(tmp_path: Path) -> None:
