@@ -1,6 +1,7 @@
 """Saving rows and logs to files."""
 
 import errno
+import json
 from unittest.mock import Mock
 
 from agent.views.logs import LogSource
@@ -40,3 +41,15 @@ async def test_saved_logs_are_merged_by_time_and_name_their_source(tmp_path):
     _, *lines = (tmp_path / "quarterdeck-logs.log").read_text().splitlines()
     assert [line.split()[-2:] for line in lines] == [["nas/a", "one"], ["nas/b", "two"], ["nas/a", "three"]]
     assert ctx.status.startswith("3 lines saved")
+
+
+@in_event_loop
+async def test_json_has_the_time_at_which_each_row_was_read(tmp_path):
+    ctx = FakeContext(export_dir=tmp_path)
+    ctx.now = lambda: 100.0
+    ctx.wall_ms = lambda: 500_000
+    Exporter(ctx).ask(lambda: Export("fleet", "", [], [], [{"id": "a"}, {"id": "b"}], [70.0, None]))
+    ctx.messages[-1].dialog.press("j", "j")
+    rows = json.loads((tmp_path / "quarterdeck-fleet.json").read_text())
+    assert {row["id"]: row["read_at_ms"] for row in rows} == {"a": 470_000, "b": 500_000}
+    assert (rows[0]["saved"]["at_ms"], rows[0]["saved"]["node"]) == (500_000, "gateway")

@@ -8,12 +8,15 @@ import pytest
 from agent.core.lists.listing import Listing, Unread
 from agent.core.unanswered import Unanswered
 from discovery.errors import Unreachable
+from tests.tui.console.bare_app import in_bare_app, rendered
 from tests.tui.console.console_fixture import NORMAL, WIDE
 from tests.tui.console.fake_client import WALL_MS, delta
+from tests.tui.console.fake_context import FakeContext, tick
 from tests.tui.console.sample_fleet import LIVE_HOSTS, SampleClient, node_id, on_host
 from tests.tui.console.snapshot import assert_snapshot, sample_console
 from tui.console.history_poll import HistoryPoll
 from tui.console.messages import OpenNode
+from tui.console.screens.node import NodeView
 
 
 @asynccontextmanager
@@ -340,3 +343,37 @@ def test_page_does_not_claim_that_there_are_no_problems_while_the_agent_is_silen
             await here.hides("No problems")
 
     asyncio.run(main())
+
+
+@in_bare_app
+async def test_keys_choose_span_service_and_details_and_leaving_ends_the_log():
+    ctx = FakeContext()
+    ctx.node_id = node_id("web-1")
+    view = NodeView(ctx)
+    view.display = True
+    await rendered(view)
+    await tick(view.tick)
+    view.do_span_less()
+    assert ctx.status == "charts of the last hour"
+    view.do_span_more()
+    assert ctx.status == "charts of the last 6 hours"
+
+    later = ctx.keymap.by_id("point_later")
+    view.do_point_earlier()
+    assert view.label(later) == "later"
+    view.grid.focus_panel("services")
+    view.move("down")
+    assert view.label(later) != "later"
+    [service] = view.daemon_targets()
+    assert (view.scope(), view.log_names()) == ("service", [f"web-1/{service.op_name}"])
+
+    view.do_engine()
+    assert view.daemon_targets() == []
+    assert view.close_details()
+    assert not view.close_details()
+
+    view.grid.focus_panel("log")
+    await tick(view.tick, 2)
+    assert any(ctx.client.followed.values())
+    await tick(view.left)
+    assert not any(ctx.client.followed.values())

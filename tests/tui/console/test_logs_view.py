@@ -11,8 +11,11 @@ from hypothesis import strategies as st
 
 from agent.core.safe_text import fold, width
 from agent.views.logs import LogBuffer, LogSource
+from tests.tui.console.bare_app import in_bare_app, open_view, posted, rendered
 from tests.tui.console.console_fixture import Console, console
-from tests.tui.console.fake_client import event
+from tests.tui.console.fake_client import WALL_MS, event
+from tests.tui.console.fake_context import FakeContext, tick
+from tui.console.messages import OpenPrompt
 
 
 @pytest.mark.parametrize("esc", ["\x1b", "\\x1b"], ids=["sent", "written out by its node"])
@@ -152,3 +155,28 @@ def test_whole_log_is_saved_without_colours(tmp_path: Path) -> None:
             assert "ERROR connection reset by peer\n" in saved.read_text()
 
     asyncio.run(main())
+
+
+def find(view, text):
+    view.do_search()
+    posted(view.ctx, OpenPrompt)[-1].prompt.done(text)
+
+
+@in_bare_app
+async def test_search_and_movement_keys_cross_between_the_backlog_and_the_disk():
+    ctx = FakeContext()
+    ctx.client.long_logs["app"] = [(WALL_MS - 9000 + number, f"line {number}.") for number in range(1200)]
+    view = open_view("logs from:nas/app", ctx)
+    await rendered(view)
+    await tick(view.tick)
+    assert view.has_older_lines
+    steps = [
+        (lambda: find(view, "LINE 7."), 7),
+        (lambda: view.move("last"), 1199),
+        (lambda: view.jump(WALL_MS - 8990), 10),
+        (lambda: view.move("first"), 0),
+        (view.do_follow, 1199),
+    ]
+    for step, number in steps:
+        await tick(step)
+        assert (view.table.current.text, view.follow) == (f"line {number}.", number == 1199)
