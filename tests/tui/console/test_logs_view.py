@@ -180,3 +180,10 @@ async def test_search_and_movement_keys_cross_between_the_backlog_and_the_disk()
     for step, number in steps:
         await tick(step)
         assert (view.table.current.text, view.follow) == (f"line {number}.", number == 1199)
+
+
+@in_bare_app
+async def test_search_without_lines_finds_nothing():
+    view = open_view("logs")
+    find(view, "error")
+    assert "not found" in view.ctx.status

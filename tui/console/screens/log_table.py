@@ -418,6 +418,8 @@ class LogTable(JumpingTable[LogLine]):
         table = self.table
         needle = self.find.lower()
         count = len(table.order)
+        if not count:
+            return False
         at = table.index.get(table.cursor or "", 0)
         for turn in range(0 if here else 1, count + 1):
             if not 0 <= at + step * turn < count and (self.history or self._gaps):
