@@ -75,3 +75,13 @@ async def test_typed_time_selects_the_next_event_or_follows():
         assert (selected_age_s(view), view.follow) == expected
     with pytest.raises(LocatorError):
         prompt.done("soon")
+
+
+@in_bare_app
+async def test_new_events_do_not_return_the_cursor_to_a_hit_that_it_has_left():
+    view = open_view("events")
+    for leave in (lambda: view.move("up"), view.do_scrub_back, lambda: view.jump(WALL_MS - 240_000)):
+        view.seek({"at_ms": WALL_MS - 120_000})
+        leave()
+        view.folded(Mock(events=True))
+        assert selected_age_s(view) == 240

@@ -67,9 +67,15 @@ class JumpingTable(FollowingTable[T]):
                 self.move("")
 
     def move(self, key: str) -> None:
-        if key:
+        if key or self._has_left_target():
             self._target_ms = None
         super().move(key)
+
+    def _has_left_target(self) -> bool:
+        """Returns True if a click, a jump or a rewind has selected another row than that of the target time."""
+        if self._target_ms is None:
+            return False
+        return first_row_since(self.table, self._target_ms) not in (None, self.table.cursor)
 
     def do_time(self) -> None:
         """Asks for a time and selects the first row from then on."""
