@@ -105,3 +105,12 @@ async def test_alternative_closes_the_dialog_without_sending():
     alternative.assert_called_once()
     scene.send.assert_not_called()
     assert not scene.dialog.is_open
+
+
+@in_bare_app
+async def test_early_enter_is_withdrawn_by_a_paste():
+    scene = Scene(is_complete=False, deadline="")
+    press(scene.dialog, "enter")
+    scene.dialog.paste("1s")
+    await scene.update()
+    scene.send.assert_not_called()

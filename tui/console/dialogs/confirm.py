@@ -124,6 +124,10 @@ class Confirm(Form):
         self._has_early_enter = False
         super().handle_other_key(key, character)
 
+    def paste(self, text: str) -> None:
+        self._has_early_enter = False
+        super().paste(text)
+
     def _refresh_forecast(self) -> None:
         seen = self.forecast
         self._shows_all_warnings = self._is_complete()
