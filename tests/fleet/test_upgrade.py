@@ -20,7 +20,7 @@ from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import NO_ARCHIVE, Agent, Fleet, closed_port, copy_code
 from tests.fleet.test_ssh_console import run_over_ssh
 from tests.needs import find
-from tests.stored.releases import COMMITS, argv, code_of, environment, is_since
+from tests.stored.releases import COMMITS, argv, code_of, environment, is_since, releases_to_run
 from tests.stored.test_started_modules import install_daemon
 from tests.waiting import wait_until
 from tui.client.any_host import attach_any
@@ -157,7 +157,7 @@ def test_agents_of_all_releases_in_one_mesh_see_and_command_each_other(
         assert (ran.returncode, ran.stdout) == (1, f"{target}:\n  {target}\n{target}: exit 3\n")
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", releases_to_run("0.3.0"))
 def test_lists_have_the_same_rows_for_clients_and_agents_of_a_release_and_of_today(
     fleet: Fleet, tmp_path: Path, released: dict[str, Path], version: str
 ) -> None:
@@ -257,7 +257,7 @@ def test_agent_of_0_2_0_whose_files_were_replaced_can_be_updated(
     assert fleet.qd("run", "n1", "--", "true").returncode == 0
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", releases_to_run("0.3.0"))
 def test_agent_with_an_archive_whose_files_were_replaced_works_on_and_can_be_updated(
     fleet: Fleet, tmp_path: Path, released: dict[str, Path], version: str
 ) -> None:

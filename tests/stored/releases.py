@@ -36,6 +36,13 @@ def is_since(version: str, first: str) -> bool:
     return [int(part) for part in version.split(".")] >= [int(part) for part in first.split(".")]
 
 
+def releases_to_run(oldest: str = "0.1.0") -> list[object]:
+    """Returns the parameters for a test that runs the programs of each release since `oldest`. The releases between
+    that one and the newest are soak tests, so that a new release doesn't make CI longer."""
+    first, *between, newest = (version for version in COMMITS if is_since(version, oldest))
+    return [first, *(pytest.param(version, marks=pytest.mark.soak) for version in between), newest]
+
+
 def code_of(version: str, folder: Path, *more: str) -> Path:
     """Writes the code of a released version, and the files `more`, into `folder`. Skips the test if the clone lacks the
     history, or if that code doesn't work on this Python."""

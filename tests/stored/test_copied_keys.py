@@ -22,7 +22,7 @@ from tests.stored.deployed import (
     DeployedMesh,
     open_deployed,
 )
-from tests.stored.releases import COMMITS, code_of
+from tests.stored.releases import COMMITS, code_of, releases_to_run
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.fleet
@@ -207,7 +207,7 @@ def test_file_that_cannot_be_replaced_is_a_failure_until_it_is_repaired(tmp_path
         wait_for_roles(mesh, "web-2", REPAIRED["from-desk"]["web-2"])
 
 
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.parametrize("version", releases_to_run())
 def test_invitations_work_across_versions_and_copy_no_key(tmp_path: Path, version: str) -> None:
     code = code_of(version, tmp_path / "code")
     with open_deployed(version, tmp_path, "from-first-host") as mesh, ExitStack() as stack:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.stored.deployed import HOSTS, LAYOUTS, MESH, DeployedMesh, open_deployed
-from tests.stored.releases import COMMITS, code_of, is_since
+from tests.stored.releases import COMMITS, code_of, is_since, releases_to_run
 
 CREATED = "the comment of a new file"
 COPIED = "the comment above the copied lines"
@@ -75,7 +75,7 @@ def test_stored_genesis_has_only_the_founder(tmp_path: Path, version: str, layou
 
 
 @pytest.mark.fleet
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.parametrize("version", releases_to_run())
 def test_desk_commands_all_stored_hosts_before_and_after_an_upgrade(tmp_path: Path, version: str) -> None:
     with open_deployed(version, tmp_path) as mesh:
         for code, command in ((code_of(version, tmp_path / "code"), "cordon"), (None, "uncordon")):
