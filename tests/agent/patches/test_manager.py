@@ -3,7 +3,6 @@
 import os
 import signal
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -39,6 +38,7 @@ def test_program_runs_unattended_in_english_whatever_the_agent_has_inherited(mon
 
 
 @pytest.mark.real_time
+@pytest.mark.main_path
 def test_daemon_that_keeps_the_output_open_is_not_awaited():
     pid = int(run(["sh", "-c", "sleep 60 & echo $!"]).output)
     try:
@@ -53,10 +53,11 @@ def test_long_output_is_complete_and_a_program_that_closes_it_is_awaited():
     assert (status, len(output.split())) == (4, 40000)
 
 
-def test_missing_or_killed_program_is_a_failure(monkeypatch):
-    monkeypatch.setattr("subprocess.Popen", Mock(side_effect=FileNotFoundError(2, "No such file")))
+@pytest.mark.real_time
+@pytest.mark.main_path
+def test_missing_or_killed_program_is_a_failure(tmp_path):
     with pytest.raises(ManagerFailed, match="absent: No such file"):
-        run(["absent"])
+        run([str(tmp_path / "absent")])
     with pytest.raises(ManagerFailed, match="dpkg: exit -9"):
         checked("dpkg", Finished(-9, ""), ())
 
@@ -84,12 +85,3 @@ def test_fixes_come_first_and_new_packages_last():
         Package("a", None, "2", False),
     ]
     assert by_priority(reversed(ordered)) == ordered
-
-
-def test_output_of_an_ended_program_is_read_although_its_pipe_stays_open(monkeypatch):
-    reading, writing = os.pipe()
-    with os.fdopen(reading, "rb") as output, os.fdopen(writing, "wb", buffering=0) as daemon:
-        daemon.write(b"started\n")
-        process = Mock(stdout=output, returncode=3, poll=Mock(side_effect=[3, 3]))
-        monkeypatch.setattr("subprocess.Popen", Mock(return_value=process))
-        assert run(["installer"]) == (3, "started\n")
