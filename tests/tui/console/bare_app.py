@@ -3,16 +3,13 @@
 import asyncio
 import functools
 import importlib
-from unittest.mock import patch
 
-from textual._compositor import Compositor
 from textual._context import active_app
-from textual.css.stylesheet import Stylesheet
 
 from agent.views.locator import parse
 from agent.views.registry import VIEWS
 from agent.views.spans import line_text
-from tests.tui.console.console_fixture import _parse_rules_once, _skip_drawing, screen_text
+from tests.tui.console.console_fixture import fast_textual, screen_text
 from tests.tui.console.fake_context import FakeContext
 from tui.console.widgets.themed_app import ThemedApp
 
@@ -26,11 +23,7 @@ def in_bare_app(test):
 
     @functools.wraps(test)
     def run(**fixtures):
-        with (
-            patch.object(Compositor, "render_update", _skip_drawing),
-            patch.object(Stylesheet, "_parse_rules", _parse_rules_once),
-            patch("textual._wait.process_time", float),
-        ):
+        with fast_textual():
             asyncio.run(main(fixtures))
 
     return run

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Any
 from unittest.mock import patch
 
@@ -45,6 +45,17 @@ def _parse_rules_once(stylesheet: Stylesheet, css: str, **options: Any) -> list[
     if key not in _parsed_rules:
         _parsed_rules[key] = _parse_rules(stylesheet, css, **options)
     return _parsed_rules[key]
+
+
+@contextmanager
+def fast_textual(drawn: bool = False) -> Iterator[None]:
+    """Leaves out the work of Textual that a test doesn't need. With `drawn`, every frame is still drawn."""
+    unseen = nullcontext() if drawn else patch.object(Compositor, "render_update", _skip_drawing)
+    # Textual pauses until the process uses no processor time. The virtual clock advances only in that state anyway.
+    idle = patch("textual._wait.process_time", float)
+    shared_css = patch.object(Stylesheet, "_parse_rules", _parse_rules_once)
+    with unseen, idle, shared_css:
+        yield
 
 
 class Console:
@@ -128,11 +139,7 @@ async def console(
     app = QuarterdeckApp(connect, send, ConsoleOptions(**options))
     quiet = nullcontext() if lookout else patch.object(TroublePoll, "beat", lambda self: None)
     no_activity = nullcontext() if lookout else patch.object(ActivityPoll, "beat", lambda self: None)
-    unseen = nullcontext() if drawn else patch.object(Compositor, "render_update", _skip_drawing)
-    # Textual pauses until the process uses no processor time. The virtual clock advances only in that state anyway.
-    idle = patch("textual._wait.process_time", float)
-    shared_css = patch.object(Stylesheet, "_parse_rules", _parse_rules_once)
-    with quiet, no_activity, unseen, idle, shared_css:
+    with quiet, no_activity, fast_textual(drawn):
         async with app.run_test(size=size) as pilot:
             here = Console(app, client, pilot)
             if settle:
