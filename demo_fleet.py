@@ -20,7 +20,7 @@ with StartupInterrupt():
     import sys
     from collections.abc import Sequence
 
-    from tui.cli.demo import command
+    from tui.cli.commands.interactive.demo import command
     from tui.cli.program import run_command
     from tui.cli.unprintable import replace_unprintable
 

@@ -26,7 +26,7 @@ from tests.free_port import free_port
 from tests.manual import MANUAL, ROOT, block_with, example, examples, page_with, setup_example
 from tests.needs import find, needs
 from tui.console.custom_commands import fields_of
-from tui.model.command_config import read_commands
+from tui.model.ops.command_config import read_commands
 
 KEY = "AAAAC3NzaC1lZDI1NTE5AAAAIDL0Z0Z/k1FFTY6AbQNGXtz5YMRyIJYqlrJ18fj5sTD1"
 

@@ -27,7 +27,7 @@ from pathlib import Path
 import msgspec
 
 from agent.exec import command_monitor as monitor
-from agent.host.services.own_scope import scope_argv
+from agent.host.services.systemd.own_scope import scope_argv
 from agent.process.event_log import wall_ms
 from agent.process.machine import machine
 from agent.process.program import Program

@@ -16,7 +16,7 @@ from agent.core.lists.daemons import DAEMONS
 from agent.host.services.failing import STABLE_RUN_MS
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import Service
-from agent.host.services.unit_lifetime import Lifetime
+from agent.host.services.systemd.unit_lifetime import Lifetime
 from agent.jobs.failed_baseline import add_failed_baseline
 from agent.jobs.gate_conditions import (
     HEALTHY_VALUES,

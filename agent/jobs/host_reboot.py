@@ -10,8 +10,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from agent.host.services.host_services import own_unit
-from agent.host.services.systemd_dbus import SILENT, is_systemd_silent
+from agent.host.services.own_cgroup import own_unit
+from agent.host.services.systemd.systemd_dbus import SILENT, is_systemd_silent
 from agent.process.reader import Reader, ReaderFailed
 from agent.process.run_program import run_program
 from discovery.errors import Refused

@@ -6,7 +6,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from agent.host.services.systemd_dbus import find_bus, open_systemd
+from agent.host.services.systemd.systemd_dbus import find_bus, open_systemd
 from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.system.path_calls import call_on_path

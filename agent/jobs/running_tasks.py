@@ -26,8 +26,8 @@ from agent.host.services.process_table import (
     read_text,
     scan_processes,
 )
-from agent.host.services.systemd_dbus import SystemdConnection, UnitRow, find_buses, open_systemd
-from agent.host.services.unit_details import is_repeating
+from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow, find_buses, open_systemd
+from agent.host.services.systemd.unit_details import is_repeating
 from agent.jobs.ssh_commands import SshCommands
 from discovery.errors import Refused, Unreachable
 

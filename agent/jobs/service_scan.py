@@ -15,9 +15,9 @@ from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
 from agent.host.services.process_table import Process, process_tree, scan_processes
 from agent.host.services.service import EXITED, USER_SEPARATOR, Service
-from agent.host.services.systemd_dbus import open_systemd
-from agent.host.services.unit_lifetime import Lifetime, is_idle, read_lifetime
-from agent.host.services.user_units import USER_SOURCE, find_named_buses
+from agent.host.services.systemd.systemd_dbus import open_systemd
+from agent.host.services.systemd.unit_lifetime import Lifetime, is_idle, read_lifetime
+from agent.host.services.systemd.user_units import USER_SOURCE, find_named_buses
 from agent.jobs.gate_conditions import SeenService, UnmetCondition, has_settled
 from discovery.errors import Refused, Unreachable
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from agent.host.services.systemd_dbus import SystemdConnection, UnitRow, find_bus, open_systemd
-from agent.host.services.unit_details import starts_with_host
+from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow, find_bus, open_systemd
+from agent.host.services.systemd.unit_details import starts_with_host
 from agent.jobs.gate_conditions import UnmetCondition
 from discovery.errors import Unreachable
 

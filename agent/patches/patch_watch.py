@@ -24,8 +24,8 @@ from agent.context.node_context import NodeContext
 from agent.core.lists.listing import Query, Report, Unread
 from agent.core.lists.patches import PATCHES, ListedPatches, PlannedRestart
 from agent.core.reading import Reading
-from agent.host.services.host_services import own_unit
-from agent.host.services.own_scope import scope_argv
+from agent.host.services.own_cgroup import own_unit
+from agent.host.services.systemd.own_scope import scope_argv
 from agent.patches.package_state import (
     STATE_FILE,
     ForecastRequest,

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from agent.core.noisy_units import matches_any
-from agent.host.services.systemd_dbus import SystemdConnection, find_bus, open_systemd
-from agent.host.services.unit_details import starts_with_host
+from agent.host.services.systemd.systemd_dbus import SystemdConnection, find_bus, open_systemd
+from agent.host.services.systemd.unit_details import starts_with_host
 from agent.patches.manager import ManagerFailed, run
 from agent.patches.package_state import RELOAD_FAILED
 from discovery.errors import Unreachable

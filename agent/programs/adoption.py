@@ -123,9 +123,9 @@ class ServiceManagers:
 
     def get(self, kind: str) -> ServiceManager:
         if kind not in self._managers:
-            from agent.host.services.container_manager import ContainerManager
-            from agent.host.services.containers import Containers
-            from agent.host.services.service_managers import SystemdManager
+            from agent.host.services.containers.container_manager import ContainerManager
+            from agent.host.services.containers.container_services import Containers
+            from agent.host.services.systemd.unit_manager import SystemdManager
 
             containers = Containers(dict, lambda name: None)
             self._managers[kind] = (

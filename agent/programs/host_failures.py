@@ -14,7 +14,8 @@ from agent.host.kernel_log import KernelLog
 from agent.host.memory_kills import KillCounter, MemoryKill
 from agent.host.past_failures import PastFailures
 from agent.host.services.failed_services import FailedServices
-from agent.host.services.host_services import HostServices, own_unit
+from agent.host.services.host_services import HostServices
+from agent.host.services.own_cgroup import own_unit
 from agent.host.services.service import KILLED_UNWARNED, FoundService, parse_cgroup
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown

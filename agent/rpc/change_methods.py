@@ -36,7 +36,7 @@ from discovery.member import Member
 from discovery.swim import Swim
 
 if TYPE_CHECKING:
-    from agent.host.services.unit_sources import FailedUnitSources
+    from agent.host.services.systemd.unit_sources import FailedUnitSources
 
 DAY_MS = 24 * 3_600_000
 KEPT_MS = 30 * DAY_MS
@@ -142,7 +142,7 @@ class ChangeMethods:
         if not units or not any(row["kind"] in ("file", "copy", "package", "disk") for row in rows):
             return rows
         if self._unit_sources is None:
-            from agent.host.services.unit_sources import (
+            from agent.host.services.systemd.unit_sources import (
                 FailedUnitSources,  # late: needed only after a failure
             )
 

@@ -20,7 +20,7 @@ from agent.core.lists.problem import Problem
 from agent.core.lists.services import SERVICES
 from agent.core.rights import role_of
 from agent.core.self_test_result import last_self_test
-from agent.host.services.systemd_services import NO_SYSTEMD
+from agent.host.services.systemd.systemd_services import NO_SYSTEMD
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.federation.federation import Federation
 from agent.mesh.federation.name_conflict import NameConflicts

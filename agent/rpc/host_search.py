@@ -21,9 +21,9 @@ from agent.core.lists.services import ListedService
 from agent.core.rights import OBSERVE
 from agent.host.log_query import YIELD_EVERY, LogQuery
 from agent.host.services.host_services import HostServices
-from agent.host.services.journal_search import search_journal
-from agent.host.services.journalctl import JournalLine, may_read_journal, no_permission
 from agent.host.services.service import FoundService
+from agent.host.services.systemd.journal_search import search_journal
+from agent.host.services.systemd.journalctl import JournalLine, may_read_journal, no_permission
 from agent.process.event_log import wall_ms
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains

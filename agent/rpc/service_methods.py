@@ -21,11 +21,11 @@ from agent.core.api.logs import (
 from agent.core.formatting import number
 from agent.core.ops.message import Service
 from agent.host.log_query import LogQuery, messages, select_lines
-from agent.host.services.container_ends import ENDS, WatchedEnds
+from agent.host.services.containers.container_ends import ENDS, WatchedEnds
 from agent.host.services.expectations import EXPECTED, Expectations, Stored
 from agent.host.services.host_services import HostServices
-from agent.host.services.journalctl import read_host_journal
-from agent.host.services.run_history import FAILED_RUNS, RunHistory, StoredRuns
+from agent.host.services.systemd.journalctl import read_host_journal
+from agent.host.services.systemd.run_history import FAILED_RUNS, RunHistory, StoredRuns
 from agent.mesh.federation.fanout import checked_rows
 from agent.process.masking import Source, mask
 from agent.process.system.cause_line import LINES_READ, cause_line

@@ -165,9 +165,11 @@ def _load_modules() -> None:
     lazy = LAZY_MODULES | {
         found.name
         for package in LAZY_PACKAGES
-        for found in pkgutil.iter_modules(importlib.import_module(package).__path__, f"{package}.")
+        for found in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}.")
     }
-    for module in sorted((commands | lazy) - {"tui.cli.console", "tui.cli.demo"}):
+    for module in sorted(
+        (commands | lazy) - {"tui.cli.commands.interactive.console", "tui.cli.commands.interactive.demo"}
+    ):
         importlib.import_module(module)
     Identity.generate()  # OpenSSL sets itself up at its first use. Each fork seeds its random numbers again.
     build_id.running_build()

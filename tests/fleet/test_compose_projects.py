@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.host.services.compose import PREFIX
+from agent.host.services.containers.compose import PREFIX
 from tests.agent.host.services.fake_engine import FakeEngine, container_engine
 from tests.fleet.harness import Fleet
 from tests.waiting import wait_until

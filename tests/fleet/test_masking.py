@@ -253,7 +253,7 @@ UNMASKED_MODULES = {
     "agent/host/changes/host_watch.py": "parses names of packages",
     "agent/host/disks/space_probes.py": "parses numbers",
     "agent/host/hardware/programs.py": "runs tools that describe drives",
-    "agent/host/services/unit_sources.py": "parses names of packages",
+    "agent/host/services/systemd/unit_sources.py": "parses names of packages",
     "agent/jobs/host_reboot.py": "passes output to `host_turn`, which masks it",
     "agent/jobs/patch_turn.py": "parses states of units",
     "agent/mesh/network/probe/ping.py": "quotes no output",

@@ -19,7 +19,7 @@ from tests.hosts.receivers import Receivers
 from tests.hosts.repositories import AptRepository
 from tests.manual import README, block_with, printed_lines
 from tests.needs import needs
-from tests.tui.cli.test_import_checks import SCHEMA
+from tests.tui.cli.commands.alerting.test_import_checks import SCHEMA
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200), needs("tmux")]

@@ -57,7 +57,7 @@ def split_heartbeat(words: list[str]) -> tuple[list[str], list[str]]:
 def _run_in_any_case(own: list[str], job: list[str]) -> int:
     """Runs the job of `qd heartbeat`, also after a wrong option or with a damaged library. Once that command has started
     the job, it doesn't return."""
-    from tui.cli.watched_job import exec_job
+    from tui.cli.commands.alerting.watched_job import exec_job
 
     try:
         if (status := _main([*own, "--", *job])) > 128:  # interrupted

@@ -15,7 +15,7 @@ from tui.prompts import ask_text
 if TYPE_CHECKING:
     from agent.views.locator import Locator
     from tui.cli.targets import Selection
-    from tui.model.blast import Forecast
+    from tui.model.ops.blast import Forecast
     from tui.ops.prepare import MeshOperation, Operation, Prepared
     from tui.ops.sender import Target, TargetResolver
 
@@ -134,7 +134,7 @@ async def confirm(
 def forecast_lines(forecast: Forecast) -> list[str]:
     """Formats a forecast as lines."""
     from agent.core.safe_text import pad, width
-    from tui.model.blast import age_text
+    from tui.model.ops.blast import age_text
 
     widest = max((width(name) for name, _ in forecast.lines), default=0)
     lines = [f"{forecast.title}:", *(f"  {pad(name, widest)}  {effect}" for name, effect in forecast.lines)]

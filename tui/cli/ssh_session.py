@@ -161,7 +161,7 @@ def run(words: Sequence[str]) -> int:
 @scoped("read_only", "plain", reach=("mesh",))
 def console(scope: Scope, view: tuple[str, ...]) -> int:
     """Runs the console on VIEW."""
-    from tui.cli.plain import converse, drawable
+    from tui.cli.commands.interactive.plain import converse, drawable
 
     locator = " ".join(view)
     if scope.more["plain"] or not drawable():
@@ -171,7 +171,7 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
 async def _console(scope: Scope, locator: str) -> int:
     from discovery.links import agent_keys
-    from tui.cli.console import LateSigner
+    from tui.cli.commands.interactive.console import LateSigner
     from tui.client import attach
     from tui.console.app import QuarterdeckApp
     from tui.console.options import ConsoleOptions

@@ -314,7 +314,7 @@ def node_page(page: PageData, with_agent: bool = True) -> str:
     """Formats `qd node` as the page that the console shows."""
     from agent.views.fleet import Fleet
     from agent.views.spans import line_text
-    from tui.model import node_page as model
+    from tui.model.host_page import node_page as model
 
     fleet = Fleet()
     fleet.fold(

@@ -20,7 +20,7 @@ from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import LocalError, Refused
 from tui.keys.signers import Signer
-from tui.model.incident import Incident
+from tui.model.fleet.incident import Incident
 
 NAMESPACE = "quarterdeck-incident"
 FORMAT = "quarterdeck-incident-1"

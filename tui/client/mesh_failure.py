@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from discovery.errors import QuarterdeckError
 from discovery.member import addr_text
 from tui.client.mesh_connections import is_denied
-from tui.model.merged_rows import MeshFailure
+from tui.model.fleet.merged_rows import MeshFailure
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo

@@ -43,8 +43,8 @@ from tui.client.mesh_failure import describe_failure
 from tui.client.mesh_requests import MeshResponses, ask_meshes, merge_streams
 from tui.client.silent_mesh import unless_silent
 from tui.client.watch_streams import WatchStreams
-from tui.model.merged_frames import FrameMerger
-from tui.model.merged_rows import MeshFailure, is_own_event, merge_mesh_rows, merge_node_rows
+from tui.model.fleet.merged_frames import FrameMerger
+from tui.model.fleet.merged_rows import MeshFailure, is_own_event, merge_mesh_rows, merge_node_rows
 
 if TYPE_CHECKING:
     from agent.core.api.audit import AuditLog

@@ -45,7 +45,7 @@ from agent.mesh.network.call_params import chunked
 from discovery.errors import Refused
 from discovery.rpc import Method, Request, Response, StreamMethod, to_wire
 from tui.client.client import Client
-from tui.model.incident import Incident, console_events, records, samples_of
+from tui.model.fleet.incident import Incident, console_events, records, samples_of
 
 FRAME_INTERVAL_S = 1.0
 ROWS_PER_CHUNK = 1_000

@@ -18,7 +18,7 @@ from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
 from tui.client.all_nodes import FIRST_FRAME_TIMEOUT_S
 from tui.client.mesh_failure import describe_failure
 from tui.client.mesh_requests import cancel_all
-from tui.model.merged_frames import FrameMerger
+from tui.model.fleet.merged_frames import FrameMerger
 
 if TYPE_CHECKING:
     from tui.client.client import Client

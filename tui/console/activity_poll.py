@@ -18,7 +18,7 @@ from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.fleet_poll import FleetPoll, Poll
 from tui.console.remote_events import RemoteEvents
-from tui.model.failure_ring import FleetFailures
+from tui.model.charts.failure_ring import FleetFailures
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -100,7 +100,7 @@ class LastReportPoll:
         self.follow(None)
 
     async def _fetch(self, row: NodeRow) -> None:
-        from tui.model.last_seen import short_text  # the first screen doesn't need it
+        from tui.model.host_page.last_seen import short_text  # the first screen doesn't need it
 
         # The report is optional: no neighbour may have one, or this key may not read it.
         with log_and_continue(logger, "reading the last report of a host"):

@@ -19,11 +19,11 @@ from tui.console.keymap import Keymap, key_sign
 from tui.console.last_used import LastUsed
 from tui.console.messages import ConsoleMessage, Repaint, ShowStatus
 from tui.console.options import ConsoleOptions
-from tui.model.metric_series import LiveSamples
-from tui.model.op_list import SentOps
+from tui.model.charts.metric_series import LiveSamples
+from tui.model.ops.op_list import SentOps
 
 if TYPE_CHECKING:
-    from tui.model.command_run import CommandRun
+    from tui.model.ops.command_run import CommandRun
 
 STATUS_DURATION_S = 6.0
 STALE_AFTER_MS = 5000

@@ -17,7 +17,7 @@ from tui.console.context import ConsoleContext
 from tui.console.keymap import Action
 from tui.console.navigator import Navigator
 from tui.console.suspend import Suspend
-from tui.model.command_config import OwnCommand, fill_program, read_commands
+from tui.model.ops.command_config import OwnCommand, fill_program, read_commands
 
 NODE_FIELDS = ("ip", "port", "host")
 """Additional fields of every row that belongs to a node."""
@@ -99,7 +99,10 @@ class CustomCommands:
 
     def _selected_fields(self) -> list[dict[str, str]]:
         """Returns the fields of each marked row, or of the selected row. A Compose project yields its containers."""
-        from tui.model.compose_projects import ProjectRow, expand_projects  # not needed for the first screen
+        from tui.model.services.compose_projects import (  # not needed for the first screen
+            ProjectRow,
+            expand_projects,
+        )
 
         view = self._navigator.current
         table = getattr(view, "table", None)

@@ -29,7 +29,7 @@ from tui.console.start_node import NodeStart
 from tui.console.status import Status
 from tui.console.suspend import Suspend
 from tui.console.unconfirmed_poll import UnconfirmedPoll
-from tui.model.op_list import OP_COLUMNS
+from tui.model.ops.op_list import OP_COLUMNS
 
 
 class GlobalActions:

@@ -14,8 +14,8 @@ from discovery.errors import Refused
 from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.fleet_poll import Poll
-from tui.model.host_charts import DEFAULT_SPAN_MS, STEPS, HostCharts, current_values, host_charts
-from tui.model.metric_series import Series, stored_series
+from tui.model.charts.host_charts import DEFAULT_SPAN_MS, STEPS, HostCharts, current_values, host_charts
+from tui.model.charts.metric_series import Series, stored_series
 
 if TYPE_CHECKING:
     from agent.core.api.history import LoadSeries

@@ -26,10 +26,10 @@ from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.fleet_poll import Poll
 from tui.console.log_poll import LogPoll
+from tui.model.charts.plot_point import PlotPoint
 from tui.model.host_page.content import PanelContent
 from tui.model.host_page.panels import log_rows
 from tui.model.host_page.report import PAGE, SOURCES, HostReport, Source
-from tui.model.plot_point import PlotPoint
 
 if TYPE_CHECKING:
     from agent.core.api.node_page import NodePage

@@ -18,7 +18,7 @@ from discovery.error_log import log_and_continue, log_error
 from discovery.errors import QuarterdeckError
 from tui.console.context import ConsoleContext
 from tui.console.log_history import read_lines
-from tui.model.service_ref import is_daemon
+from tui.model.ops.service_ref import is_daemon
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event

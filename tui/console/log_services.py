@@ -15,8 +15,8 @@ from agent.views.logs import LogSource
 from discovery.error_log import log_and_continue
 from tui.console.context import ConsoleContext
 from tui.console.fleet_poll import Poll
-from tui.model.compose_projects import ProjectRow, expand_projects, group_by_project
-from tui.model.service_ref import has_kind
+from tui.model.ops.service_ref import has_kind
+from tui.model.services.compose_projects import ProjectRow, expand_projects, group_by_project
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -16,7 +16,7 @@ from discovery.error_log import log_and_continue, log_error
 from tui.client.client import Client
 from tui.console.context import ConsoleContext
 from tui.console.fleet_poll import Poll
-from tui.model.dependencies import cut_off_nodes, unreached_peers
+from tui.model.map.dependencies import cut_off_nodes, unreached_peers
 
 logger = logging.getLogger(__name__)
 

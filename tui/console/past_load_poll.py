@@ -11,7 +11,7 @@ from discovery.errors import QuarterdeckError, Refused
 from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.fleet_poll import Poll
-from tui.model.past_loads import LoadQuery, PastLoads
+from tui.model.fleet.past_loads import LoadQuery, PastLoads
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -8,7 +8,7 @@ from agent.core.api.events import OTHERS_EVENTS, Event, OthersEventsRequest
 from agent.core.formatting import number
 from discovery.errors import Refused
 from tui.client.mesh_requests import ask_meshes
-from tui.model.merged_rows import is_own_event
+from tui.model.fleet.merged_rows import is_own_event
 
 if TYPE_CHECKING:
     from agent.views.events import RecentEvents

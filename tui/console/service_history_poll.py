@@ -16,11 +16,11 @@ from tui.console.context import ConsoleContext
 from tui.console.debounce import Debouncer
 from tui.console.fleet_poll import Poll
 from tui.console.history_poll import REFRESH_S, RETRY_S
-from tui.model.host_charts import HostCharts
+from tui.model.charts.host_charts import HostCharts
+from tui.model.charts.metric_series import LIVE_SAMPLES_MAX
+from tui.model.charts.service_charts import MAX_SPAN_MS, LiveUsage, service_charts
 from tui.model.host_page.content import HostState
-from tui.model.metric_series import LIVE_SAMPLES_MAX
-from tui.model.service_charts import MAX_SPAN_MS, LiveUsage, service_charts
-from tui.model.service_ref import ServiceRef
+from tui.model.ops.service_ref import ServiceRef
 
 if TYPE_CHECKING:
     from tui.client.client import Client

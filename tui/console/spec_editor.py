@@ -19,12 +19,12 @@ from tui.console.messages import ClearStatus, OpenDialog
 from tui.console.navigator import Navigator
 from tui.console.overlays import Overlays
 from tui.console.suspend import Suspend
-from tui.model.op_list import OpEntry
-from tui.model.spec_change import StoppedDaemons, changed_lines, text_lines
+from tui.model.ops.op_list import OpEntry
+from tui.model.spec.spec_change import StoppedDaemons, changed_lines, text_lines
 from tui.ops.spec_files import TEMPLATE, editor, save_copy
 
 if TYPE_CHECKING:
-    from tui.model.spec_edits import SpecEdit
+    from tui.model.spec.spec_edits import SpecEdit
     from tui.ops.apply_spec import CurrentSpec, SpecTarget
 
 TIMEOUT_S = 30.0
@@ -230,7 +230,7 @@ class SpecEditor:
         loading: Overlay,
         on_error: Callable[[str], None] | None,
     ) -> None:
-        from tui.model.spec_edits import edited_text
+        from tui.model.spec.spec_edits import edited_text
         from tui.ops.apply_spec import read_current
 
         def repeat() -> None:

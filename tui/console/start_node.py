@@ -21,7 +21,7 @@ from tui.console.context import ConsoleContext
 from tui.console.messages import FleetChanged, OpenDialog
 from tui.console.navigator import Navigator
 from tui.console.suspend import START, Suspend
-from tui.model.op_list import OpEntry
+from tui.model.ops.op_list import OpEntry
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeIdentity

@@ -20,7 +20,7 @@ from textual.theme import Theme as TextualTheme
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.spans import Line
 from tui.console import palettes
-from tui.model.meters import METRICS, SHADES
+from tui.model.charts.meters import METRICS, SHADES
 
 _ALIASES = {
     "alive": "ok",

@@ -9,7 +9,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.lists.services import SERVICES, ListedService
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from discovery.wording import some_names
-from tui.model.compose_projects import project_containers
+from tui.model.services.compose_projects import project_containers
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -17,7 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, Literal, TextIO
 import click
 
 from agent.process.host_text import HOST_ERRORS
-from tui.model.output_mux import SILENT_S, HostOutput, OutputMux
+from tui.model.ops.output_mux import SILENT_S, HostOutput, OutputMux
 
 if TYPE_CHECKING:
     from agent.core.api.commands import ExecItem

@@ -13,7 +13,7 @@ from agent.core.lists.jobs import JOBS, ListedJob
 from agent.core.lists.list_spec import Row
 from agent.core.ops.message import NOT_AUTHORISED_CODES
 from discovery.errors import QuarterdeckError, Refused, Unreachable
-from tui.model.job_plan import has_ended
+from tui.model.ops.job_plan import has_ended
 from tui.ops.find_by_id import find_id
 
 if TYPE_CHECKING:

@@ -65,6 +65,6 @@ def failure_line(command: str, what: str, result: Mapping[str, object]) -> str:
 
 def skipped_result(verb: str, target: str, failed: str) -> OpResult:
     """Returns the result of an op that wasn't sent, because the op on the earlier target `failed` didn't succeed."""
-    from tui.model.rolling_state import NOT_TRIED, not_tried_text
+    from tui.model.ops.rolling_state import NOT_TRIED, not_tried_text
 
     return {**blank_result(verb, target, "refused", not_tried_text(failed)), "code": NOT_TRIED}

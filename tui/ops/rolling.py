@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from agent.core.api.operations import Waited
 from discovery.errors import QuarterdeckError, Unreachable
-from tui.model.rolling_state import NOT_TRIED, NodeHealthBefore, health_before, health_problem, not_tried_text
+from tui.model.ops.rolling_state import (
+    NOT_TRIED,
+    NodeHealthBefore,
+    health_before,
+    health_problem,
+    not_tried_text,
+)
 from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from agent.chain.admin.admin_rules import SPECS_KEPT
 from agent.core.formatting import age, date
 from agent.spec.parser import read_spec
 from discovery.errors import QuarterdeckError
-from tui.model.spec_reverts import Entries, entries_of, find_reverts
+from tui.model.spec.spec_reverts import Entries, entries_of, find_reverts
 from tui.ops.edit_marker import is_edit_id
 from tui.ops.find_by_id import find_id, ids_like
 from tui.ops.spec_history import SpecHistory, read_history

@@ -13,7 +13,7 @@ from agent.core.lists.listing import Unread
 from agent.host.disks.absences import Host, Seen, cached_pools, judge_absence, pool_key, seen_now, why_missing
 from agent.host.disks.disk_states import Disk
 from agent.host.disks.file_systems import ZFS, FileSystem
-from agent.host.services.systemd_dbus import find_bus, open_systemd
+from agent.host.services.systemd.systemd_dbus import find_bus, open_systemd
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.system.os_info import uptime_ms

@@ -16,12 +16,12 @@ from typing import TypedDict
 
 from agent.core.lists.listing import Report, Unread
 from agent.core.reading import stuck
-from agent.host.services.engine_sockets import FOLDERS, find_engines
+from agent.host.services.containers.engine_sockets import FOLDERS, find_engines
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService, Service, is_only_noted
-from agent.host.services.systemd_dbus import runtime_folder
-from agent.host.services.systemd_services import NO_SYSTEMD
-from agent.host.services.unit_crashes import units_changed_ns
+from agent.host.services.systemd.systemd_dbus import runtime_folder
+from agent.host.services.systemd.systemd_services import NO_SYSTEMD
+from agent.host.services.systemd.unit_crashes import units_changed_ns
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.process.ticker import tick

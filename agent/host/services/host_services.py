@@ -21,15 +21,15 @@ from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
 from agent.host.log_query import LogQuery, select_lines
 from agent.host.services.adoption_rules import STOPPED_ON_HOST
-from agent.host.services.container_control import ContainerControl, check_not_own
-from agent.host.services.container_ends import WatchedEnds
-from agent.host.services.container_inspection import Container
-from agent.host.services.containers import Containers, LookUp
-from agent.host.services.engine_sockets import of_other_users
+from agent.host.services.containers.container_control import ContainerControl, check_not_own
+from agent.host.services.containers.container_ends import WatchedEnds
+from agent.host.services.containers.container_inspection import Container
+from agent.host.services.containers.container_services import Containers, LookUp
+from agent.host.services.containers.engine_sockets import of_other_users
 from agent.host.services.expectations import Expectations
 from agent.host.services.failing import FailingServices
 from agent.host.services.listening_ports import PortOwners
-from agent.host.services.own_container import own_cgroup
+from agent.host.services.own_cgroup import own_unit
 from agent.host.services.process_table import (
     Process,
     ProcessScan,
@@ -40,7 +40,6 @@ from agent.host.services.process_table import (
     process_tree,
     user_of,
 )
-from agent.host.services.run_history import RunHistory
 from agent.host.services.service import (
     DAEMON_STATES,
     INTERNAL_FIELDS,
@@ -50,13 +49,13 @@ from agent.host.services.service import (
     Service,
     find_service,
     not_looked_up,
-    parse_cgroup,
     short_list,
     sort_services,
 )
-from agent.host.services.systemd_services import SystemdServices, user_bus_notes
-from agent.host.services.unit_control import check_controllable, find_unit
-from agent.host.services.user_units import UserUnits
+from agent.host.services.systemd.run_history import RunHistory
+from agent.host.services.systemd.systemd_services import SystemdServices, user_bus_notes
+from agent.host.services.systemd.unit_control import check_controllable, find_unit
+from agent.host.services.systemd.user_units import UserUnits
 from agent.process.machine import machine
 from agent.process.process_id import boot_id
 from agent.process.system.os_info import host_name
@@ -500,14 +499,6 @@ def unseen_notes(scan: ProcessScan, ids: Mapping[str, str]) -> list[str]:
 def _hides_processes(scan: ProcessScan) -> bool:
     """Returns True if /proc hides pid 1, which every real host has."""
     return 1 not in scan.processes and not machine().is_simulated
-
-
-def own_unit() -> str | None:
-    """systemd unit in which this agent runs, or None."""
-    if machine().is_isolated:
-        return None
-    unit = parse_cgroup(own_cgroup())[0]
-    return None if unit is None else unit.rpartition("/")[2]
 
 
 def _daemon_service(row: OwnDaemon, stopped_by: Callable[[str], str | None]) -> Service:

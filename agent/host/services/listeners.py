@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from agent.host.services.container_inspection import Container
-from agent.host.services.container_state import mapping
+from agent.host.services.containers.container_inspection import Container
+from agent.host.services.containers.container_state import mapping
 from agent.host.services.host_services import HostServices, ProcessOwners
 from agent.host.services.listening_ports import PROXIES, Bound, ListeningPorts
 from agent.host.services.process_table import Process, ProcessScan, command_matches, scan_processes

@@ -404,7 +404,8 @@ class Answering:
 
 @pytest.fixture
 def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
-    from tui.cli import audit, operators
+    from tui.cli.commands.access import operators
+    from tui.cli.commands.monitor import audit
     from tui.cli.program import run_command
     from tui.ops.scope import Scope
 

@@ -15,8 +15,8 @@ from agent.host.services.listeners import Listener
 from agent.spec.parser import read_spec
 from tests.agent.mesh.network.probe.test_tls import issue, served, server_with
 from tests.needs import needs
-from tui.model.check_entries import spec_text
-from tui.model.suggested_checks import suggested_entries
+from tui.model.spec.check_entries import spec_text
+from tui.model.spec.suggested_checks import suggested_entries
 
 NGINX = """# server { server_name old.test; }
 upstream app { server 127.0.0.1:9000; }

@@ -30,10 +30,10 @@ from agent.host.control_groups import memory_limits
 from agent.host.disks.folder_sizes import read_sizes
 from agent.host.disks.walk_request import SizesRequest
 from agent.host.kernel_log import parse_record
-from agent.host.services.container_logs import parse_log_line
-from agent.host.services.container_state import container_state, end_event, parse_time_ms
-from agent.host.services.journalctl import parse_entry
+from agent.host.services.containers.container_logs import parse_log_line
+from agent.host.services.containers.container_state import container_state, end_event, parse_time_ms
 from agent.host.services.process_table import command_of, read_process, user_of
+from agent.host.services.systemd.journalctl import parse_entry
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import LATEST_MS

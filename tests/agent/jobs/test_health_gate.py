@@ -22,7 +22,7 @@ from agent.core.unanswered import Unanswered
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
 from agent.host.services.service import EXITED, Service
-from agent.host.services.unit_lifetime import Lifetime
+from agent.host.services.systemd.unit_lifetime import Lifetime
 from agent.jobs.gate_conditions import UnmetCondition, unmet_text
 from agent.jobs.health_gate import HealthGate
 from agent.jobs.turn_state import TurnState

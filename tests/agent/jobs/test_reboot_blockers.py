@@ -54,7 +54,7 @@ def test_reboot_waits_for_a_look_without_an_answer_but_not_for_a_missing_logind(
     async def scenario(there: FakeSystemd) -> None:
         assert await reboot_blockers() == []
         os.kill(there.bus_pid, signal.SIGSTOP)
-        monkeypatch.setattr("agent.host.services.systemd_dbus.CONNECT_TIMEOUT_S", 0.05)
+        monkeypatch.setattr("agent.host.services.systemd.systemd_dbus.CONNECT_TIMEOUT_S", 0.05)
         monkeypatch.setattr("agent.jobs.reboot_blockers.package_managers", hangs)
         managers, logind = await reboot_blockers()
         os.kill(there.bus_pid, signal.SIGCONT)

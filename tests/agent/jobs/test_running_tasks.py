@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from agent.host.services.process_table import Process
-from agent.host.services.systemd_dbus import Bus, UnitRow
+from agent.host.services.systemd.systemd_dbus import Bus, UnitRow
 from agent.jobs import running_tasks, ssh_commands
 from agent.jobs.running_tasks import RunningTasks, program_name
 from agent.jobs.ssh_commands import has_terminal, written_bytes

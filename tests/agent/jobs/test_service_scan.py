@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from agent.host.services.container_state import may_exit
+from agent.host.services.containers.container_state import may_exit
 from agent.host.services.failing import STABLE_RUN_MS
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import Ports
@@ -45,8 +45,8 @@ DAILY = {
 def patient_readers(monkeypatch, socket_folder):
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/none")
     # Only the timeout for clients is short: the gate must wait longer.
-    monkeypatch.setattr("agent.host.services.systemd_services.LIST_TIMEOUT_S", 1e-6)
-    monkeypatch.setattr("agent.host.services.containers.LIST_TIMEOUT_S", 60)
+    monkeypatch.setattr("agent.host.services.systemd.systemd_services.LIST_TIMEOUT_S", 1e-6)
+    monkeypatch.setattr("agent.host.services.containers.container_services.LIST_TIMEOUT_S", 60)
 
 
 class Gate:
@@ -106,7 +106,7 @@ def test_gate_requires_every_unit_but_the_documented_exceptions(socket_folder, m
     generated_links = socket_folder / "generator" / "parent.service.wants"
     generated_links.mkdir(parents=True)
     (generated_links / "postgresql@15-main.service").touch()
-    monkeypatch.setattr("agent.host.services.unit_details.RUNTIME_FOLDER", socket_folder)
+    monkeypatch.setattr("agent.host.services.systemd.unit_details.RUNTIME_FOLDER", socket_folder)
 
     async def scenario(systemd):
         systemd.add("multi-user.target", **STATIC)

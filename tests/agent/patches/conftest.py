@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.host.services import unit_details
+from agent.host.services.systemd import unit_details
 from agent.patches import apt, dnf, package_state, reboot_need, replaced_code, restart_forecast, restart_rules
 from tests.agent.patches.fakes import RUNNING_KERNEL, FakeProc, FakePrograms, FakeUnits
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.host.services.journalctl import JournalLine, failure_line
+from agent.host.services.systemd.journalctl import JournalLine, failure_line
 from agent.process.system.cause_line import cause_line
 
 CASES = json.loads(Path(__file__).with_name("broken_programs.json").read_text())

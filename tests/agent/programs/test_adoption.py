@@ -14,9 +14,10 @@ import msgspec
 import pytest
 
 from agent.core.daemon_health import DaemonHealth
-from agent.host.services import manager_watch, service_managers, systemd_dbus, unit_control
+from agent.host.services import manager_watch
 from agent.host.services.adoption_rules import AdoptionNote
-from agent.host.services.systemd_services import SystemdServices
+from agent.host.services.systemd import systemd_dbus, unit_control, unit_manager
+from agent.host.services.systemd.systemd_services import SystemdServices
 from agent.jobs.host_reboot import with_cause
 from agent.process.event_log import wall_ms
 from agent.process.system.disk_threads import block_until_writes_done
@@ -194,7 +195,7 @@ def test_adopted_unit_keeps_running_after_agent_end_or_removal_from_spec(
 def test_bus_that_hangs_is_named_by_adopted_unit_and_failed_reboot(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_managers, "PING_EVERY_S", 0.05)
+    monkeypatch.setattr(unit_manager, "PING_EVERY_S", 0.05)
     monkeypatch.setattr(manager_watch, "RETRY_S", (0.05, 0.05))
 
     async def scenario(there: FakeSystemd) -> None:

@@ -8,7 +8,7 @@ from agent.exec.remote_command import Ending
 from agent.exec.running_commands import describe
 from agent.views.audit import AuditRow
 from agent.views.command_outcome import exit_status, failure_text
-from tui.cli.audit import audit_table
+from tui.cli.commands.monitor.audit import audit_table
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from agent.views.trouble_text import trouble_sentence, trouble_words
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.last_used import AWAY_MS, LastUsed
-from tui.model.problem_items import problem_items, problem_lines
+from tui.model.fleet.problem_items import problem_items, problem_lines
 
 DEAD: dict[str, Any] = {"state": "dead", "evidence": {"kind": "exited", "by": [], "text": "process gone"}}
 

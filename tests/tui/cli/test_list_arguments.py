@@ -151,7 +151,7 @@ def test_sorting_is_not_ignored_silently(lists, qd, line):
 
 
 def test_filter_of_the_services_view_finds_healthy_units(lists, qd, monkeypatch):
-    monkeypatch.setattr("tui.cli.show.is_for_script", lambda scope: False)
+    monkeypatch.setattr("tui.cli.commands.monitor.show.is_for_script", lambda scope: False)
     assert qd("view", "services state:running") == 0
     assert "nginx" in qd.out
 

@@ -22,8 +22,8 @@ from discovery.sshkey import pub_fingerprint
 from tests.needs import need
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line
 from tests.tui.fake_agent import BUILD, CannedAgent, home_with_meshes, row
+from tui.cli.commands.access.operators import _grant_line
 from tui.cli.guesses import TRIED_WORDS
-from tui.cli.operators import _grant_line
 from tui.cli.program import COMMANDS, command_first, is_locator, main, program
 from tui.cli.text_table import first_lines
 

@@ -16,7 +16,7 @@ from tests.tui.console.console_fixture import WIDE, console
 from tests.tui.console.fake_client import delta, first_frame
 from tests.tui.fake_agent import CannedAgent, row
 from tests.waiting import async_wait_until
-from tui.cli import plain
+from tui.cli.commands.interactive import plain
 from tui.cli.program import main
 from tui.client.attach import attach
 from tui.console.dialogs.confirm import Confirm

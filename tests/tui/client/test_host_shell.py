@@ -19,7 +19,7 @@ from tests.fleet.sshd import SETTINGS_OF_AN_OPERATOR, Sshd, ssh_with_settings
 from tests.free_port import free_port
 from tests.needs import needs
 from tests.waiting import wait_until
-from tui.cli.ssh import ssh
+from tui.cli.commands.operate.ssh import ssh
 from tui.client.host_shell import HostKeyFile, SshRoute, find_route
 
 pytestmark = pytest.mark.real_time

@@ -21,7 +21,7 @@ from discovery.errors import LocalError, Refused
 from tui.client import incident_file
 from tui.client.recorded_agent import connect
 from tui.keys.signers import find_signer
-from tui.model.incident import Incident, ServiceLog, records, reported_logs, summary
+from tui.model.fleet.incident import Incident, ServiceLog, records, reported_logs, summary
 
 AT_MS = 1_800_000_000_000
 NODE = {"id": "00000000000000aa", "name": "web-1", "mesh": "lab", "kind": "compute", "state": "dead"}

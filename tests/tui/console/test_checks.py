@@ -18,8 +18,8 @@ from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame
 from tests.tui.console.fake_context import FakeContext, in_event_loop
 from tests.tui.console.snapshot import assert_snapshot, sample_console
 from tui.console.screens.checks import SelectedCheck
-from tui.model.check_page import check_page
-from tui.model.uptime_bar import uptime_bar
+from tui.model.alerting.check_page import check_page
+from tui.model.charts.uptime_bar import uptime_bar
 
 
 class MeshWithChecks(FakeClient):

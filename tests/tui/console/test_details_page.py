@@ -13,7 +13,7 @@ from tui.model.host_page.details import PANELS
 from tui.model.host_page.details_charts import CHART_TITLES
 from tui.model.host_page.details_layout import DetailsLayout
 from tui.model.host_page.layout import Layout
-from tui.model.node_page import ENGINE, HOST
+from tui.model.host_page.node_page import ENGINE, HOST
 
 
 @pytest.mark.parametrize(("host", "size"), [("web-1", WIDE), ("web-3", NORMAL)])

@@ -14,7 +14,7 @@ from tui.console.dialogs.base import Choice
 from tui.console.dialogs.checklists import Pick
 from tui.console.dialogs.form import Field, Form
 from tui.console.terminal import Keyboard
-from tui.model.op_list import OpEntry
+from tui.model.ops.op_list import OpEntry
 
 WEB = f"{1:016x}"
 

@@ -13,7 +13,7 @@ from tui.console.global_actions import GlobalActions
 from tui.console.key_router import KeyRouter
 from tui.console.messages import OpenDialog, OpenPrompt, RunAction
 from tui.console.status import Status
-from tui.model.op_list import OpEntry
+from tui.model.ops.op_list import OpEntry
 
 
 class Scene:

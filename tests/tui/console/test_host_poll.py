@@ -14,8 +14,8 @@ from tests.tui.console.fake_client import WALL_MS
 from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.sample_fleet import node_id, on_host
 from tui.console.host_poll import HostPoll, LogTail, UsagePoll
+from tui.model.charts.plot_point import moved
 from tui.model.host_page.report import PAGE
-from tui.model.plot_point import moved
 
 
 async def loaded_poll():

@@ -6,7 +6,7 @@ from tests.tui.console.bare_app import in_bare_app, plain
 from tui.console.panels.charts_row import ChartsRow
 from tui.console.panels.panel_grid import PanelGrid
 from tui.console.panels.rows_panel import RowsPanel
-from tui.model.host_charts import HostCharts
+from tui.model.charts.host_charts import HostCharts
 from tui.model.host_page.content import PanelContent, PanelRow
 from tui.model.host_page.layout import OVERVIEW
 

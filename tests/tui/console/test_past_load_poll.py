@@ -8,7 +8,7 @@ from discovery.errors import Unreachable
 from tests.tui.console.fake_client import WALL_MS, FakeClient, first_frame
 from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tui.console.past_load_poll import PastLoadPoll
-from tui.model.past_loads import RETRY_MS
+from tui.model.fleet.past_loads import RETRY_MS
 
 
 @in_event_loop

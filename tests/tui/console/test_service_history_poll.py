@@ -13,7 +13,7 @@ from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.sample_fleet import node_id
 from tests.tui.console.test_host_page import on_page
 from tui.console.service_history_poll import RETRY_S, ServiceHistoryPoll
-from tui.model.service_ref import ServiceRef
+from tui.model.ops.service_ref import ServiceRef
 
 
 @pytest.mark.parametrize("size", [WIDE, NORMAL])

@@ -21,7 +21,7 @@ from tests.tui.console.test_spec_editor import serve_spec
 from tui.console.setup.actions import HANDLERS
 from tui.console.setup.flow import SetupFlow
 from tui.console.spec_editor import SpecEditor
-from tui.model.spec_edits import Ignore, RemoveCheck, SetCheckEnabled
+from tui.model.spec.spec_edits import Ignore, RemoveCheck, SetCheckEnabled
 
 SPEC = '[[check]]\nname = "shop"\nurl = "https://shop.example/"\n'
 

@@ -19,7 +19,7 @@ from tests.tui.console.fake_client import WALL_MS, meshes
 from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tui.console.messages import OpenDialog
 from tui.console.spec_editor import SpecEditor
-from tui.model.spec_edits import Ignore
+from tui.model.spec.spec_edits import Ignore
 
 OLD = '[[daemon]]\nname = "web"\ncommand = ["web"]\non = "kind=broker"\nall = true\n'
 

@@ -12,7 +12,7 @@ from tests.waiting import async_wait_until
 from tui.console.widgets.chart import ChartPanel
 from tui.console.widgets.themed_app import ThemedApp
 from tui.console.widgets.titled_panel import LinesPanel, TitledPanel
-from tui.model.area_chart import Chart
+from tui.model.charts.area_chart import Chart
 
 SIZE = (30, 5)
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from agent.exec.remote_command import CommandRecord, RemoteCommand
-from agent.host.services.engine_sockets import find_engines
+from agent.host.services.containers.engine_sockets import find_engines
 from agent.host.services.process_table import scan_processes
-from agent.host.services.systemd_dbus import find_buses
+from agent.host.services.systemd.systemd_dbus import find_buses
 from agent.patches.package_state import PackageState
 from agent.process.machine import Machine, install_machine, machine
 from agent.process.program import Account, Program

@@ -28,8 +28,8 @@ from discovery.levels import MESH_WATCH
 from discovery.rpc import Declaration
 from tests.tui.deploy.fake_host import OLD, FakeHost, OrderFailed, archive
 from tests.virtual_clock import InlineLoop
-from tui.cli.deploy import deploy
-from tui.cli.undeploy import undeploy
+from tui.cli.commands.setup.deploy import deploy
+from tui.cli.commands.setup.undeploy import undeploy
 from tui.client.any_host import NoHostAnswers
 from tui.deploy import host_scripts, membership, python_choice, ssh_login
 from tui.deploy.packages import Bundle
@@ -250,9 +250,9 @@ class FakeFleet:
         patch.setattr(membership, "POLL_INTERVAL_S", 1.0)
         patch.setattr("tui.keys.signers.agent_keys", no_keys)
         patch.setattr("tui.ops.sender.OpSender", lambda client, signer: client)
-        patch.setattr("tui.cli.contacts.say_alert_gap", do_nothing)
-        patch.setattr("tui.cli.deploy.run", self.run)
-        patch.setattr("tui.cli.undeploy.run", self.run)
+        patch.setattr("tui.cli.commands.alerting.contacts.say_alert_gap", do_nothing)
+        patch.setattr("tui.cli.commands.setup.deploy.run", self.run)
+        patch.setattr("tui.cli.commands.setup.undeploy.run", self.run)
         patch.setattr("os.fsync", lambda descriptor: None)
         patch.setattr("subprocess.Popen.__init__", lambda *argv, **_: pytest.fail("a program was started"))
 

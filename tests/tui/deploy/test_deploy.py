@@ -31,7 +31,7 @@ from discovery.errors import LocalError
 from tests.hosts.local_host import LocalHost
 from tests.needs import small_disk
 from tests.tui.deploy.python_mirror import archive_of
-from tui.cli.undeploy import _report_nothing
+from tui.cli.commands.setup.undeploy import _report_nothing
 from tui.deploy import host_facts, packages
 from tui.deploy.agent_service import Loop, run_command
 from tui.deploy.connected_host import ConnectedHost

@@ -3,8 +3,8 @@
 from agent.views.fleet import Fleet
 from agent.views.glyphs import UNICODE
 from agent.views.spans import line_text
-from tui.model.map_layout import CardSize
-from tui.model.mesh_map import MapScene, group_by_mesh
+from tui.model.map.map_layout import CardSize
+from tui.model.map.mesh_map import MapScene, group_by_mesh
 
 
 def map_text(fleet: Fleet, now: float = 1.0) -> str:

@@ -31,9 +31,9 @@ from agent.views.registry import VIEWS, parse_locator
 from agent.views.spans import line_text
 from tests.tui.console.fake_client import daemon, daemons, failure, failures, log_of, row
 from tui.cli.text_table import list_table
-from tui.model import node_sections
-from tui.model.blast import forecast
-from tui.model.replica_sections import held_chains
+from tui.model.host_page import node_sections
+from tui.model.host_page.replica_sections import held_chains
+from tui.model.ops.blast import forecast
 
 WEB = LogSource("a1", "alpha.broker.a1", "alpha", "web")
 

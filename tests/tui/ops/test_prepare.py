@@ -14,7 +14,7 @@ from agent.views.registry import parse_locator
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import LEVEL, PATCHING, SETTLING
 from tests.tui.console.fake_client import row
-from tui.model.job_plan import Rolling
+from tui.model.ops.job_plan import Rolling
 from tui.ops.prepare import (
     AlertOperation,
     Details,

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from discovery.errors import Unreachable
-from tui.model.rolling_state import health_before, health_problem, rolling_text
+from tui.model.ops.rolling_state import health_before, health_problem, rolling_text
 from tui.ops.rolling import PendingNode, RollingOp
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from agent.core import formatting
 from agent.views.spans import Line
 from tui.console.dialogs.base import Command, TextDialog
-from tui.model.op_list import SentOps
+from tui.model.ops.op_list import SentOps
 
 
 class OpHistory(TextDialog):

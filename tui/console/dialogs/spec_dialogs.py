@@ -12,7 +12,7 @@ from tui.console.dialogs.base import Command, ListDialog, TextDialog, heading
 from tui.console.dialogs.confirm import warning_lines
 from tui.console.dialogs.controls import paragraph
 from tui.console.dialogs.form import SHORT_FIELD, Field, Form
-from tui.model.spec_change import StoppedDaemons, changed_lines, forecast_lines, text_lines
+from tui.model.spec.spec_change import StoppedDaemons, changed_lines, forecast_lines, text_lines
 
 if TYPE_CHECKING:
     from agent.core.lists.specs import ListedSpec

@@ -15,8 +15,8 @@ from discovery.wording import some_names
 from tui.client.client import Client
 from tui.console.context import ConsoleContext
 from tui.keys.signers import Signer
-from tui.model.command_run import STREAMS, CommandRun, HostRun
-from tui.model.op_list import OpEntry
+from tui.model.ops.command_run import STREAMS, CommandRun, HostRun
+from tui.model.ops.op_list import OpEntry
 from tui.ops.exec_many import BEGINNING, ExecResult, exec_on, exec_on_all
 from tui.ops.sender import Target
 

@@ -13,8 +13,8 @@ from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.console.context import ConsoleContext
 from tui.console.keymap import OP_VERBS
-from tui.model.compose_projects import VERBS_NEEDING_DEPENDENCIES, project_id
-from tui.model.op_list import OpEntry
+from tui.model.ops.op_list import OpEntry
+from tui.model.services.compose_projects import VERBS_NEEDING_DEPENDENCIES, project_id
 from tui.ops.op_result import OpResult, blank_result, outcome_of, skipped_result
 
 if TYPE_CHECKING:

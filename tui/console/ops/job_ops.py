@@ -10,7 +10,7 @@ from discovery.wording import some_names
 from tui.console.messages import OpenView
 from tui.console.ops.flow import OpFlow
 from tui.console.screens.tables import selected_rows
-from tui.model.job_plan import Rolling, job_fields
+from tui.model.ops.job_plan import Rolling, job_fields
 from tui.ops.job_client import change_fields
 from tui.ops.prepare import JobControlOperation, JobOperation, Prepared
 

@@ -12,7 +12,7 @@ from discovery.error_log import log_error
 from tui.console.dialogs.checklists import Pick
 from tui.console.messages import ClearStatus
 from tui.console.ops.flow import OpFlow
-from tui.model.replica_sections import held_chains
+from tui.model.host_page.replica_sections import held_chains
 from tui.ops.prepare import NodeOperation, Prepared
 
 logger = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.views.daemons import DaemonRow
 from tui.console.ops.flow import OpFlow
-from tui.model.compose_projects import operation_stages
+from tui.model.services.compose_projects import operation_stages
 from tui.ops.prepare import Prepared, ServiceOperation, ServiceTarget
 
 

@@ -6,7 +6,7 @@ from textual.containers import Horizontal
 
 from agent.views.spans import Line
 from tui.console.widgets.chart import ChartPanel
-from tui.model.host_charts import HostCharts, MetricChart
+from tui.model.charts.host_charts import HostCharts, MetricChart
 
 
 class MetricPanel(ChartPanel):

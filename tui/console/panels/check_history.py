@@ -10,9 +10,9 @@ from agent.views.graph import round_top
 from agent.views.spans import Line
 from tui.console.widgets.chart import ChartPanel
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.area_chart import Chart
-from tui.model.check_page import period_states
-from tui.model.uptime_bar import uptime_bar
+from tui.model.alerting.check_page import period_states
+from tui.model.charts.area_chart import Chart
+from tui.model.charts.uptime_bar import uptime_bar
 
 
 class UptimePanel(LinesPanel):

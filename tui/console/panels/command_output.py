@@ -7,8 +7,8 @@ from textual import events
 from agent.core.safe_text import clean, shorten
 from agent.views.spans import Line
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model import command_run_lines
-from tui.model.command_run import CommandRun, HostRun
+from tui.model.ops import command_run_lines
+from tui.model.ops.command_run import CommandRun, HostRun
 
 WHEEL_LINES = 3
 COMMAND_CELLS_MIN = 24

@@ -9,7 +9,7 @@ from textual.widget import Widget
 
 from tui.console.panels.charts_row import MetricPanel
 from tui.console.panels.panel_grid import PanelGrid
-from tui.model.host_charts import HostCharts
+from tui.model.charts.host_charts import HostCharts
 from tui.model.host_page import details
 from tui.model.host_page.content import HostState
 from tui.model.host_page.details_charts import CHART_TITLES, metric_charts

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.views.events import RecentEvents
 from agent.views.spans import Line
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.event_feed import FeedEntry, feed_entries, feed_lines
+from tui.model.fleet.event_feed import FeedEntry, feed_entries, feed_lines
 
 HOUR_MS = 3_600_000
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from agent.views.failures import FailureRow
 from agent.views.spans import Line
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.failure_ring import FailureGroup, HostFailures, failure_lines, group_failures
+from tui.model.charts.failure_ring import FailureGroup, HostFailures, failure_lines, group_failures
 
 
 class FailuresPanel(LinesPanel):

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from textual.containers import Horizontal
 
 from tui.console.panels.charts_row import MetricPanel
-from tui.model.history_charts import HistoryMetric, history_chart
-from tui.model.host_charts import HostCharts
+from tui.model.charts.history_charts import HistoryMetric, history_chart
+from tui.model.charts.host_charts import HostCharts
 
 if TYPE_CHECKING:
     from agent.core.api.history import LoadSeries

@@ -15,10 +15,10 @@ from agent.core.safe_text import width
 from agent.views.spans import Line, line_width
 from tui.console.widgets.lines import Themed, paint
 from tui.console.widgets.titled_panel import TitledPanel
-from tui.model.map_layout import FRAME_WIDTH, GAP, MapLayout, MeshBox
-from tui.model.map_links import draw_links
-from tui.model.mesh_map import MapMesh, MapScene
-from tui.model.node_card import CONTROLS_ROW, INSET, control_at
+from tui.model.map.map_layout import FRAME_WIDTH, GAP, MapLayout, MeshBox
+from tui.model.map.map_links import draw_links
+from tui.model.map.mesh_map import MapMesh, MapScene
+from tui.model.map.node_card import CONTROLS_ROW, INSET, control_at
 
 TITLE_DECORATION_WIDTH = 10
 """Corners, rules and spaces around the labels in a top border."""

@@ -12,7 +12,7 @@ from agent.views.spans import Line, Span
 from tui.console.panels.mesh_cards import ControlClicked
 from tui.console.widgets.titled_panel import LinesPanel
 from tui.model.agent_version import older_version
-from tui.model.node_card import Control, NodeCard, control_at, controls_line
+from tui.model.map.node_card import Control, NodeCard, control_at, controls_line
 
 FOOTER_X = 3
 """The column at which a panel's footer begins."""

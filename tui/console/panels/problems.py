@@ -9,7 +9,7 @@ from textual.message import Message
 
 from agent.views.spans import Line
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.problem_items import ProblemItem, count_label, problem_lines
+from tui.model.fleet.problem_items import ProblemItem, count_label, problem_lines
 
 FRAME_CELLS = 4
 """Width of the borders and margins."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from agent.views.spans import Line
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.host_timelines import Occurrence, timeline_lines
+from tui.model.charts.host_timelines import Occurrence, timeline_lines
 
 
 class TimelinePanel(LinesPanel):

@@ -17,7 +17,7 @@ from tui.console.fleet_poll import FleetPoll
 from tui.console.messages import OpenDialog, OpenNode
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.charted_list import ChartedListView
-from tui.model.alert_page import alert_fields, alert_page
+from tui.model.alerting.alert_page import alert_fields, alert_page
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -17,7 +17,7 @@ from tui.console.history_poll import HistoryPoll
 from tui.console.panels.charts_row import ChartsRow
 from tui.console.panels.history_row import HistoryRow
 from tui.console.screens.list_view import ListView
-from tui.model.history_charts import HistoryMetric
+from tui.model.charts.history_charts import HistoryMetric
 from tui.model.line_layout import as_line, join
 
 T = TypeVar("T", bound=PolledRow)

@@ -22,8 +22,8 @@ from tui.console.messages import OpenDialog
 from tui.console.panels.check_history import CheckHistoryPanels
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
-from tui.model.check_page import check_details, check_page
-from tui.model.uptime_bar import uptime_bar
+from tui.model.alerting.check_page import check_details, check_page
+from tui.model.charts.uptime_bar import uptime_bar
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -27,12 +27,12 @@ from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.charted_list import ChartedListView
 from tui.console.screens.tables import WIDE, export_of
 from tui.console.trouble_poll import A_NODE_S, FEW, ServicePoll
-from tui.model.compose_projects import ProjectRow, expand_projects, selects_containers
 from tui.model.host_page.content import PanelContent
 from tui.model.line_layout import join
-from tui.model.service_details import service_details, state_counts
-from tui.model.service_ref import as_last_known
-from tui.model.service_table import ServiceTable, with_projects
+from tui.model.ops.service_ref import as_last_known
+from tui.model.services.compose_projects import ProjectRow, expand_projects, selects_containers
+from tui.model.services.service_details import service_details, state_counts
+from tui.model.services.service_table import ServiceTable, with_projects
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -12,8 +12,8 @@ from agent.views.table import CellContext, Column
 from tui.console.context import ConsoleContext
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.charted_list import ChartedListView
-from tui.model.history_charts import DISK_READS, DISK_WRITES, FULLEST_DISK
-from tui.model.meters import labelled_meter
+from tui.model.charts.history_charts import DISK_READS, DISK_WRITES, FULLEST_DISK
+from tui.model.charts.meters import labelled_meter
 
 DETAIL_METER_CELLS = 36
 

@@ -15,7 +15,7 @@ from tui.console.context import ConsoleContext
 from tui.console.messages import OpenView
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
-from tui.model.meters import labelled_meter
+from tui.model.charts.meters import labelled_meter
 
 if TYPE_CHECKING:
     from tui.client.client import Client

@@ -29,8 +29,8 @@ from tui.console.screens.tables import MIN_BORDERED_HEIGHT, WIDE
 from tui.console.screens.time_jump import JumpingTable
 from tui.console.widgets.detail_panel import DetailPanel
 from tui.console.widgets.table_view import TableView
-from tui.model import fleet_at_time
-from tui.model.host_timelines import Occurrence
+from tui.model.charts.host_timelines import Occurrence
+from tui.model.fleet import fleet_at_time
 from tui.model.line_layout import as_line, labelled_lines, wrapped
 
 if TYPE_CHECKING:

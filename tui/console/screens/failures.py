@@ -19,7 +19,7 @@ from tui.console.keymap import Action
 from tui.console.panels.timeline import TimelinePanel
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
-from tui.model.host_timelines import Occurrence
+from tui.model.charts.host_timelines import Occurrence
 from tui.model.line_layout import labelled_lines
 
 

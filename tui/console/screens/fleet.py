@@ -35,11 +35,11 @@ from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.console.widgets.titled_panel import TitledPanel
 from tui.model.agent_version import older_version
-from tui.model.fleet_layout import FleetLayout, RecentPeak, fleet_layout
-from tui.model.host_columns import host_columns, host_facts, host_order, host_search_text, place_columns
-from tui.model.host_summary import host_summary
+from tui.model.fleet.fleet_layout import FleetLayout, RecentPeak, fleet_layout
+from tui.model.fleet.host_columns import host_columns, host_facts, host_order, host_search_text, place_columns
+from tui.model.fleet.host_summary import host_summary
+from tui.model.fleet.problem_items import ProblemItem, problem_items, shown_items
 from tui.model.line_layout import as_line, join
-from tui.model.problem_items import ProblemItem, problem_items, shown_items
 
 logger = logging.getLogger(__name__)
 

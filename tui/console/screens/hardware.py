@@ -7,7 +7,7 @@ from agent.views.spans import Line
 from tui.console.context import ConsoleContext
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.charted_list import ChartedListView
-from tui.model.history_charts import DISK_READS, DISK_WRITES, TEMPERATURE
+from tui.model.charts.history_charts import DISK_READS, DISK_WRITES, TEMPERATURE
 
 
 class HardwareView(ChartedListView[HardwareRow]):

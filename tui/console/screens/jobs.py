@@ -18,8 +18,8 @@ from tui.console.messages import OpenDialog
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.list_view import ListView
 from tui.console.widgets.detail_panel import DetailPanel
-from tui.model.job_plan import host_text, state_text
 from tui.model.line_layout import wrapped
+from tui.model.ops.job_plan import host_text, state_text
 
 ALLOWED_STATES = {
     "job_pause": ("running",),

@@ -21,9 +21,9 @@ from tui.console.screens.log_table import LogTable
 from tui.console.screens.tables import MIN_BORDERED_HEIGHT
 from tui.console.widgets.detail_panel import DetailPanel
 from tui.model import log_labels
-from tui.model.compose_projects import ProjectRow, project_id
 from tui.model.line_layout import as_line, clip, join, wrapped
-from tui.model.service_details import state_label
+from tui.model.services.compose_projects import ProjectRow, project_id
+from tui.model.services.service_details import state_label
 
 MAX_ERRORS_SHOWN = 8
 MIN_SUBJECT_CELLS = 12

@@ -31,11 +31,11 @@ from tui.console.screens.tables import export_of
 from tui.console.trouble_poll import TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.dependencies import dependent_texts
-from tui.model.host_columns import host_order, host_search_text
-from tui.model.map_layout import CardSize, MapLayout, MeshShape, lay_out
-from tui.model.mesh_map import MapMesh, MapScene, group_by_mesh
-from tui.model.node_card import Control
+from tui.model.fleet.host_columns import host_order, host_search_text
+from tui.model.map.dependencies import dependent_texts
+from tui.model.map.map_layout import CardSize, MapLayout, MeshShape, lay_out
+from tui.model.map.mesh_map import MapMesh, MapScene, group_by_mesh
+from tui.model.map.node_card import Control
 
 CONTROL_ACTIONS = ("op_drain", "op_update", "op_resume", "op_kill", "revive")
 MAX_MESHES = 60

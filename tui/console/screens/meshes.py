@@ -21,9 +21,9 @@ from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.tables import MIN_BORDERED_HEIGHT, TableBased
 from tui.console.widgets.detail_panel import DetailPanel
 from tui.console.widgets.table_view import TableView
-from tui.model import mesh_details
-from tui.model.host_columns import host_order
-from tui.model.mesh_map import MapScene
+from tui.model.fleet.host_columns import host_order
+from tui.model.map import mesh_details
+from tui.model.map.mesh_map import MapScene
 
 MIN_WIDTH_FOR_NODES = 120
 MIN_LOWER_HEIGHT = 6

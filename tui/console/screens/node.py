@@ -26,15 +26,15 @@ from tui.console.panels.panel_grid import PanelGrid
 from tui.console.screens.base_view import ConsoleView
 from tui.console.service_history_poll import ServiceHistoryPoll
 from tui.console.widgets.titled_panel import TitledPanel
-from tui.model import node_page, plot_point
-from tui.model.compose_projects import ProjectRow, expand_projects
-from tui.model.host_charts import DEFAULT_SPAN_MS, HostCharts
-from tui.model.host_page import panels, problems
+from tui.model.charts import plot_point
+from tui.model.charts.host_charts import DEFAULT_SPAN_MS, HostCharts
+from tui.model.charts.service_charts import MAX_SPAN_MS
+from tui.model.host_page import node_page, panels, problems
 from tui.model.host_page.content import HostState, PanelContent, PanelRow
 from tui.model.host_page.layout import OVERVIEW, Layout
 from tui.model.host_page.report import PAGE
-from tui.model.service_charts import MAX_SPAN_MS
-from tui.model.service_ref import ServiceRef
+from tui.model.ops.service_ref import ServiceRef
+from tui.model.services.compose_projects import ProjectRow, expand_projects
 
 HOUR_MS = 3_600_000
 SPANS = {

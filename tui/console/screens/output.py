@@ -12,7 +12,7 @@ from tui.console.keymap import Action
 from tui.console.panels.command_output import RunHostsPanel, RunOutputPanel
 from tui.console.screens.base_view import ConsoleView
 from tui.console.widgets.titled_panel import TitledPanel
-from tui.model.command_run import CommandRun, HostRun
+from tui.model.ops.command_run import CommandRun, HostRun
 
 
 class OutputView(ConsoleView):

@@ -17,9 +17,9 @@ from tui.console.dialogs.form import SHORT_FIELD, Field, Form
 from tui.console.messages import ClearStatus, OpenDialog
 from tui.console.setup.flow import SetupFlow
 from tui.console.spec_editor import TIMEOUT_S
-from tui.model.check_entries import Entry
-from tui.model.spec_edits import AddChecks, RemoveCheck, SetCheckEnabled, parse_check
-from tui.model.suggested_checks import suggested_entries
+from tui.model.spec.check_entries import Entry
+from tui.model.spec.spec_edits import AddChecks, RemoveCheck, SetCheckEnabled, parse_check
+from tui.model.spec.suggested_checks import suggested_entries
 from tui.ops.apply_spec import read_current
 
 EXAMPLE_URL = "https://shop.example.org"

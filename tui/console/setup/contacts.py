@@ -14,7 +14,7 @@ from discovery.errors import LocalError, QuarterdeckError
 from tui.console.dialogs.form import Field, Form
 from tui.console.messages import OpenDialog
 from tui.console.setup.flow import SetupFlow
-from tui.model.op_list import OpEntry
+from tui.model.ops.op_list import OpEntry
 from tui.ops.alert_rules import missed_alerts
 from tui.ops.contacts import TEST_S, send_test, service_of
 from tui.ops.store_value import store_value

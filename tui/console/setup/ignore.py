@@ -13,7 +13,7 @@ from tui.console.dialogs.form import Form
 from tui.console.messages import OpenDialog
 from tui.console.screens.tables import selected_rows
 from tui.console.setup.flow import SetupFlow, choice_field
-from tui.model.spec_edits import Ignore
+from tui.model.spec.spec_edits import Ignore
 
 ALL_HOSTS = "all hosts"
 

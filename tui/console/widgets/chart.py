@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.views.spans import Line
 from tui.console.widgets.titled_panel import LinesPanel
-from tui.model.area_chart import Chart, chart_lines
+from tui.model.charts.area_chart import Chart, chart_lines
 
 
 class ChartPanel(LinesPanel):

@@ -10,12 +10,11 @@ from agent.core.safe_text import pad, wrap
 from agent.views.daemons import DaemonRow
 from agent.views.spans import Line
 from discovery.wording import counted
-from tui.model import engine_sections, host_sections, node_page, node_sections
-from tui.model.host_page import panels, problems
+from tui.model.charts.meters import labelled_meter
+from tui.model.host_page import engine_sections, host_sections, node_page, node_sections, panels, problems
 from tui.model.host_page.content import HostState, PanelContent, text_rows, with_load_state, with_report_age
 from tui.model.host_page.details_layout import DetailsLayout
 from tui.model.host_page.report import PAGE
-from tui.model.meters import labelled_meter
 from tui.model.page_parts import LABEL_CELLS, MARGIN_CELLS, fact, without_margin
 
 PROBE_CELLS = 80

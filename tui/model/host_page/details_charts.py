@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agent.core.formatting import number
-from tui.model.history_charts import (
+from tui.model.charts.history_charts import (
     FIGURE_BY_KEY,
     FULLEST_DISK,
     TEMPERATURE,
@@ -14,7 +14,7 @@ from tui.model.history_charts import (
     history_chart,
     value_text,
 )
-from tui.model.host_charts import HostCharts, MetricChart
+from tui.model.charts.host_charts import HostCharts, MetricChart
 from tui.model.host_page.content import HostState
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from tui.model.host_page.layout import (
     Layout,
     share_lines,
 )
-from tui.model.node_page import ENGINE, HOST
+from tui.model.host_page.node_page import ENGINE, HOST
 
 PanelNames = tuple[str, ...]
 Tabs = Mapping[str, list[PanelNames]]

@@ -24,10 +24,12 @@ from agent.views.plumbing import is_plumbing
 from agent.views.spans import Line, fit
 from agent.views.table import CellContext
 from discovery.wording import counted
-from tui.model import node_page, node_sections, service_sections
-from tui.model.check_page import fails_from
-from tui.model.compose_projects import ProjectRow, group_by_project, project_id
-from tui.model.failure_ring import failure_lines, group_failures
+from tui.model.alerting.check_page import fails_from
+from tui.model.charts.failure_ring import failure_lines, group_failures
+from tui.model.charts.meters import labelled_meter
+from tui.model.charts.plot_point import PlotPoint, usage_lines
+from tui.model.charts.uptime_bar import uptime_bar
+from tui.model.host_page import node_page, node_sections, service_sections
 from tui.model.host_page.content import (
     HostState,
     PanelContent,
@@ -36,14 +38,12 @@ from tui.model.host_page.content import (
     with_load_state,
     with_report_age,
 )
+from tui.model.host_page.host_sections import disks_of
+from tui.model.host_page.last_seen import last_seen
 from tui.model.host_page.report import PAGE
-from tui.model.host_sections import disks_of
-from tui.model.last_seen import last_seen
-from tui.model.meters import labelled_meter
 from tui.model.page_data import rows_of
 from tui.model.page_parts import MARGIN_CELLS, without_margin
-from tui.model.plot_point import PlotPoint, usage_lines
-from tui.model.uptime_bar import uptime_bar
+from tui.model.services.compose_projects import ProjectRow, group_by_project, project_id
 
 SERVICE_NAME_CELLS = 16
 """Optional columns are dropped before names get narrower than this."""

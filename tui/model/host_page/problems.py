@@ -23,12 +23,12 @@ from agent.views.node_causes import DAEMON_CODES
 from agent.views.node_row import node_marks
 from agent.views.spans import Line, fit_pieces, justify, line_width
 from discovery.lifecycle import CauseCode
-from tui.model import node_sections
+from tui.model.fleet.problem_items import ProblemItem, count_label, problem_lines, state_title
+from tui.model.host_page import node_sections
 from tui.model.host_page.content import HostState, PanelContent, PanelRow, with_load_state
 from tui.model.host_page.report import HOST_LISTS, PAGE, PROBLEM_SOURCES
 from tui.model.line_layout import clip
 from tui.model.page_parts import without_margin
-from tui.model.problem_items import ProblemItem, count_label, problem_lines, state_title
 
 ERROR_LINES_MAX = 3
 _LISTED_CAUSES = DAEMON_CODES | {CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE}

@@ -17,10 +17,10 @@ from agent.spec.check_rules import TOKEN
 from agent.spec.parser import ENTRIES_MAX, SPEC_MAX_BYTES, read_spec
 from agent.spec.spec_file import CheckSpec
 from discovery.errors import LocalError
-from tui.model.check_entries import Entry, Names, Value, entry_text, spec_text
 from tui.model.importing.masks import TEXT_MAX, masked_text, masked_url
 from tui.model.importing.monitor import Monitor, Source
 from tui.model.importing.targets import MeshTargets, adapt_target
+from tui.model.spec.check_entries import Entry, Names, Value, entry_text, spec_text
 
 TITLE_MAX, NOTE_MAX = 150, 300
 BODIES = (

@@ -15,7 +15,7 @@ from agent.spec.check_rules import EVERY_MIN_MS, EVERY_MS, FAILURES, REDIRECTS, 
 from agent.spec.parser import ENTRIES_MAX
 from agent.spec.schedule import check_schedule, check_timezone
 from discovery.errors import LocalError
-from tui.model.check_entries import Value
+from tui.model.spec.check_entries import Value
 
 T = TypeVar("T")
 

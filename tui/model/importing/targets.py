@@ -11,8 +11,8 @@ from agent.core.lists.services import ListedService
 from agent.core.ops.endpoint import Endpoint, parse_check_url
 from discovery.errors import LocalError
 from discovery.wording import some_names
-from tui.model.check_entries import Value
 from tui.model.importing.monitor import Monitor, place
+from tui.model.spec.check_entries import Value
 
 MYSQL_PORT = 3306
 DOCKER_NETWORK = ipaddress.ip_network("172.17.0.0/16")

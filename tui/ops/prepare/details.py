@@ -18,9 +18,9 @@ from agent.views.chains import Chains
 from agent.views.daemons import Daemons
 from agent.views.node_row import NodeRow
 from discovery.errors import QuarterdeckError, Refused
-from tui.model.reboot_warnings import reboot_warnings
-from tui.model.replica_sections import held_chains
-from tui.model.service_ref import is_daemon
+from tui.model.host_page.replica_sections import held_chains
+from tui.model.ops.reboot_warnings import reboot_warnings
+from tui.model.ops.service_ref import is_daemon
 from tui.ops.prepare.operations import (
     Details,
     FleetView,

@@ -12,8 +12,8 @@ from agent.views.jobs import JobRow
 from agent.views.locator import Locator
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
-from tui.model.blast import Forecast
-from tui.model.job_plan import Rolling
+from tui.model.ops.blast import Forecast
+from tui.model.ops.job_plan import Rolling
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from urllib.parse import quote
 from dbus_fast import Message, MessageType, Variant
 from dbus_fast.aio import MessageBus
 
-from agent.host.services.systemd_dbus import MANAGER, NAME, PROPERTIES, ROOT
+from agent.host.services.systemd.systemd_dbus import MANAGER, NAME, PROPERTIES, ROOT
 
 TYPES = {str: "s", int: "u", bool: "b", list: "as", bytes: "ay"}
 SIGNATURES = {

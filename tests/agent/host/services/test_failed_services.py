@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.host.services import failed_services, unit_crashes
+from agent.host.services import failed_services
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import Service
+from agent.host.services.systemd import unit_crashes
 from tests.agent.host.services.fake_engine import container_engine
 
 
@@ -67,15 +68,15 @@ def test_failure_ends_when_another_request_sees_the_container_run(socket_folder,
 def test_container_that_has_just_ended_hides_no_other_at_the_first_look(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from agent.host.services import containers
+    from agent.host.services.containers import container_services
 
-    async def two(engine: containers.DockerApi) -> list[containers.Container]:
-        box = await containers.inspect_container(engine, "box")
+    async def two(engine: container_services.DockerApi) -> list[container_services.Container]:
+        box = await container_services.inspect_container(engine, "box")
         assert box is not None
         return [box, box._replace(id="cd" * 32, name="young")]
 
-    monkeypatch.setattr(containers, "inspect_all", two)
-    monkeypatch.setattr(containers, "_is_unsettled", lambda container: container.name == "young")
+    monkeypatch.setattr(container_services, "inspect_all", two)
+    monkeypatch.setattr(container_services, "_is_unsettled", lambda container: container.name == "young")
     services = HostServices({"node": "n1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
 
     async def main() -> None:

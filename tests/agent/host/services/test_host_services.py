@@ -125,8 +125,8 @@ def test_service_whose_manager_hangs_is_not_called_missing(
 ) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/engine")
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/bus")
-    monkeypatch.setattr("agent.host.services.systemd_dbus.CONNECT_TIMEOUT_S", 0.1)
-    monkeypatch.setattr("agent.host.services.docker_api.ANSWER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("agent.host.services.systemd.systemd_dbus.CONNECT_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("agent.host.services.containers.docker_api.ANSWER_TIMEOUT_S", 0.1)
     services = HostServices({"node": "web-1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
     with socket.socket(socket.AF_UNIX) as hanging:
         hanging.bind(str(socket_folder / silent))
@@ -176,7 +176,7 @@ def test_every_list_keeps_its_units_while_the_bus_is_frozen_and_names_systemd(
         there.becomes("web.service", "failed")
         await failed.check(asked=True)
         os.kill(there.bus_pid, signal.SIGSTOP)
-        monkeypatch.setattr("agent.host.services.systemd_services.LIST_TIMEOUT_S", 0.05)
+        monkeypatch.setattr("agent.host.services.systemd.systemd_services.LIST_TIMEOUT_S", 0.05)
         await failed.check(asked=True)
         full = await services.services(True)
         assert "ssh.service" in [row["name"] for row in full.rows]

@@ -8,7 +8,7 @@ import struct
 from pathlib import Path
 from typing import Any
 
-from agent.host.services.container_inspection import Container
+from agent.host.services.containers.container_inspection import Container
 from agent.host.services.host_services import ProcessOwners
 from agent.host.services.listeners import SYSTEMD, Listener, find_listeners
 from agent.host.services.listening_ports import ListeningPorts

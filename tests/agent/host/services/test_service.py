@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from agent.host.services.journalctl import JournalLine, failure_line, parse_entry
 from agent.host.services.process_table import Process, ProcessScan, cpu_shares, process_tree
 from agent.host.services.service import (
     Service,
@@ -16,6 +15,7 @@ from agent.host.services.service import (
     unit_reason,
     unit_state,
 )
+from agent.host.services.systemd.journalctl import JournalLine, failure_line, parse_entry
 from agent.spec.unit_names import is_protected
 from discovery.errors import Refused
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.host.services.systemd_services import SystemdServices
+from agent.host.services.systemd.systemd_services import SystemdServices
 from agent.host.services.timer_jobs import TimerJob
 from agent.process.event_log import wall_ms
 from tests.agent.host.services.fake_systemd import FakeSystemd

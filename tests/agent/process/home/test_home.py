@@ -14,7 +14,7 @@ import pytest
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Boot, Home, RunEntry, make_identity, write_private
 from discovery.errors import LocalError
-from tui.cli.doctor import local_checks
+from tui.cli.commands.setup.doctor import local_checks
 
 GOOD = {
     "pid": os.getpid(),

@@ -19,7 +19,8 @@ from agent.process.home import Home, RunEntry, read_identity
 from discovery.identity import id_text
 from tests.agent.programs.copies.data_nodes import DataNode, random_bytes, running_nodes, wait_for_holders
 from tests.tui.fake_agent import BUILD, home_with_meshes
-from tui.cli import artifacts, lists
+from tui.cli import lists
+from tui.cli.commands.storage import artifacts
 from tui.cli.program import run_command
 
 DATA = random_bytes(3 * 2**20 // 2)

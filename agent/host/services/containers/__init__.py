@@ -1,0 +1,1 @@
+"""Docker and Podman containers: the API client, container state and control, Compose and Swarm."""

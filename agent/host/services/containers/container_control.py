@@ -1,0 +1,217 @@
+"""Starts, stops and restarts containers, and reports the effect on containers that share their namespaces."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+
+from agent.host.services.containers.container_inspection import Container, inspect_all, inspect_container
+from agent.host.services.containers.container_owner import find_managing_unit
+from agent.host.services.containers.container_services import Containers
+from agent.host.services.containers.container_state import container_state
+from agent.host.services.containers.container_units import starts_again
+from agent.host.services.own_cgroup import own_containers
+from agent.host.services.service import START_CHECK_S, Outcome, State
+from agent.process.event_log import wall_ms
+from discovery.errors import Refused, Unreachable
+
+logger = logging.getLogger(__name__)
+
+COMMAND_TIMEOUT_S = 20.0
+"""Time that an operation waits for the engine. A longer command is reported as accepted and continues."""
+INSPECT_TIMEOUT_S = 5.0
+"""Timeout for inspecting an engine's other containers, so that a hung container can't block a start or stop."""
+VERB_STATES: Mapping[str, State] = {"start": "starting", "stop": "stopping", "restart": "restarting"}
+DEPENDENTS_UNKNOWN = "containers that share its network or PID namespace could not be listed"
+
+
+class ContainerControl:
+    """Applies an operator's commands to containers. `control_unit(verb, unit)` applies one to a systemd unit."""
+
+    def __init__(
+        self, containers: Containers, node: str, control_unit: Callable[[str, str], Awaitable[Outcome]]
+    ) -> None:
+        self._containers = containers
+        self._node = node
+        self._control_unit = control_unit
+        self._commands: dict[tuple[str, str], asyncio.Task[None]] = {}
+        """Engine commands in flight, by container id and verb."""
+
+    async def control(self, verb: str, name: str) -> Outcome:
+        """Starts, stops or restarts a container, through its unit if it has one. Raises Refused if that fails."""
+        container = (await self._containers.look_up(name)).required(f"{self._node}/{name}")
+        check_not_own(container)
+        if verb == "start" and container.paused:
+            return await self._through_engine(verb, container)
+        if verb == "start" and container_state(container.state)[0] == "running":
+            return "done", "running", f"{name} is already running"
+        others = await _inspect_others(container)
+        unit = await find_managing_unit(container, others or ())
+        logger.debug("%s %s through %s", verb, name, unit or container.engine.name)
+        if unit is None:
+            result, state, reason = await self._through_engine(verb, container)
+        else:
+            result, state, reason = await self._through_unit(verb, container, unit)
+        if verb == "stop":
+            self._containers.release(name)
+        if others is None:
+            warning = DEPENDENTS_UNKNOWN
+        else:
+            warning = await self._warning_afterwards(verb, container, container.dependents(others))
+        if warning:
+            summary = reason or f"{name} is {state}"
+            reason = f"{summary}; {warning}"
+        return result, state, reason
+
+    async def managing_unit(self, name: str) -> str | None:
+        """Returns the unit that manages a running container, or None."""
+        container = await self._containers.find(name)
+        if container is None or container.pid is None:
+            return None
+        return await find_managing_unit(container, await _inspect_others(container) or ())
+
+    async def dependents_warning(self, verb: str, name: str) -> str:
+        """Returns the warning for a command that is about to be applied; empty if no other container is affected."""
+        container = await self._containers.find(name)
+        if container is None or (verb == "start" and container.pid is not None):
+            return ""
+        others = await _inspect_others(container)
+        if others is None:
+            return DEPENDENTS_UNKNOWN
+        return self._warning(verb, name, container.dependents(others))
+
+    async def _warning_afterwards(
+        self, verb: str, container: Container, dependents: Sequence[Container]
+    ) -> str:
+        """Returns the warning for the dependents that systemd or the engine hasn't restarted with the container."""
+        if not dependents:
+            return ""
+        others = await _inspect_others(container)
+        current = {each.name: each for each in (dependents if others is None else others)}
+        stranded = []
+        notes = []
+        for before in dependents:
+            after = current.get(before.name)
+            if after is None:  # removed, so only its unit can start it
+                fix = f" (`qd start {self._node}/{before.unit}` starts it)" if before.unit else ""
+                notes.append(f"{before.name} stopped too{fix}")
+            elif after.pid in (None, before.pid):
+                stranded.append(before)
+        if stranded:
+            notes.append(self._warning(verb, container.name, stranded))
+        return "; ".join(notes)
+
+    def _warning(self, verb: str, name: str, dependents: Sequence[Container]) -> str:
+        if not dependents:
+            return ""
+        names = ", ".join(each.name for each in dependents)
+        namespaces = " or ".join(sorted({kind for each in dependents for kind in each.joined_namespaces}))
+        targets = " ".join(f"{self._node}/{each.name}" for each in dependents)
+        when = f" once {name} runs again" if verb == "stop" else ""
+        return f"{names} lost the {namespaces} of {name}; run `qd restart {targets}`{when}"
+
+    async def _through_unit(self, verb: str, container: Container, unit: str) -> Outcome:
+        if container.paused:  # Podman stops no paused container
+            await container.engine.post(f"/containers/{container.id}/unpause")
+        result, state, reason = await self._control_unit(verb, unit)
+        reason = reason or f"{container.name} is {state}, through its unit {unit}"
+        if verb == "stop":  # most units remove their container, so its name is unknown from now on
+            reason += f"; `qd start {self._node}/{unit}` starts it"
+        return result, state, reason
+
+    async def _through_engine(self, verb: str, container: Container) -> Outcome:
+        name = container.name
+        state = container_state(container.state)[0]
+        if verb == "stop" and state in ("stopped", "failed"):
+            return "done", "stopped", f"{name} was not running"
+        if verb == "stop" and state == "stopping":
+            return "accepted", state, f"{name} is already stopping"
+        note = await self._restart_note(container) if verb == "stop" else None
+        command = self._send_once(verb, container)
+        await asyncio.wait({command}, timeout=COMMAND_TIMEOUT_S)
+        if not command.done():
+            return "accepted", VERB_STATES[verb], f"{name}: {container.engine.name} is still working on it"
+        await command
+        if verb == "stop":
+            return "done", "stopped", note
+        return await self._check_started(verb, container)
+
+    async def _restart_note(self, container: Container) -> str | None:
+        """Returns a note if something will start the container again after a stop."""
+        name = container.name
+        unit = container.unit
+        if unit and await starts_again(container.engine, unit):
+            return f"{name} is stopped, but {unit} starts it again; `qd stop {self._node}/{unit}` stops both"
+        if container.policy != "always":
+            return None
+        when = "its host" if container.engine.is_podman else "Docker or its host"
+        update = f"{container.engine.name} update --restart unless-stopped {name}"
+        return f"{name} is stopped, but its restart policy `always` starts it again with {when}; `{update}` changes that"
+
+    async def _check_started(self, verb: str, container: Container) -> Outcome:
+        """Raises Refused `failed` if the container crashes right after its start."""
+        name = container.name
+        started_ms = wall_ms()
+        await asyncio.sleep(START_CHECK_S)
+        current = await inspect_container(container.engine, container.id)
+        if current is None:
+            raise Refused(
+                "failed",
+                f"{name} did not {verb}: the container was removed; run the command or service that creates it",
+            )
+        state, reason, has_failed = container_state(current.state)
+        crash = await self._containers.exit_causes.recent_crash(current, started_ms)
+        if crash or has_failed:
+            raise Refused(
+                "failed",
+                f"{name} did not {verb}: {crash or reason}; `qd logs {self._node}/{name}` shows its output",
+            )
+        return "done", state, None
+
+    def _send_once(self, verb: str, container: Container) -> asyncio.Task[None]:
+        """Sends a command unless it is in flight: a second signal makes some programs exit at once."""
+        key = (container.id, verb)
+        if key not in self._commands:
+            command = asyncio.get_running_loop().create_task(control_container(container, verb))
+            command.add_done_callback(partial(self._forget_command, key))
+            self._commands[key] = command
+            self._containers.transitions[key] = VERB_STATES[verb]
+        return self._commands[key]
+
+    def _forget_command(self, key: tuple[str, str], command: asyncio.Task[None]) -> None:
+        del self._commands[key]
+        del self._containers.transitions[key]
+        # Nobody awaits a command that was reported as accepted.
+        if not command.cancelled() and command.exception() is not None:
+            logger.debug("container %s: %s failed: %s", *key, command.exception())
+
+
+async def _inspect_others(container: Container) -> list[Container] | None:
+    """Returns the other containers of the same engine; None if they can't be read."""
+    try:
+        async with asyncio.timeout(INSPECT_TIMEOUT_S):
+            listed = await inspect_all(container.engine)
+    except (Refused, Unreachable, TimeoutError) as error:
+        logger.debug("%s: can't list containers: %r", container.engine.name, error)
+        return None
+    return [each for each in listed if each.id != container.id]
+
+
+def check_not_own(container: Container) -> None:
+    """Raises Refused `off_limits` for the container in which the agent itself runs."""
+    if container.id in own_containers():
+        raise Refused("off_limits", f"{container.name} is the container in which the agent itself runs")
+
+
+async def control_container(container: Container, verb: str) -> None:
+    """Sends a command to the engine and waits until it is done, however long that takes."""
+    check_not_own(container)
+    if verb == "stop" and container.state.get("Status") == "stopping":
+        return  # Podman is already stopping the container, and would send the signal again
+    path = f"/containers/{container.id}"
+    if container.paused:  # Podman stops no paused container
+        await container.engine.post(f"{path}/unpause")
+    if verb != "start" or not container.paused:
+        await container.engine.post(f"{path}/{verb}")

@@ -1,0 +1,93 @@
+"""Decides which exits of containers without a restart policy should alert. Most such containers are experiments."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from agent.host.services.containers.container_inspection import Container
+from agent.host.services.containers.container_state import is_orchestrated, mapping, parse_time_ms
+from agent.host.services.containers.container_units import ended_with_engine
+from agent.process.event_log import wall_ms
+
+logger = logging.getLogger(__name__)
+
+ENDS = "container ends"
+"""Key under which the agent's journal stores the container exits that alert."""
+LONG_RUN_MS = 600_000
+SHUTDOWN_MS = 30_000
+"""Delay before a container's exit is stored. If a host shutdown caused the exit, the agent is gone by then."""
+KEPT_MAX = 100
+
+
+def is_meant_to_run(details: Mapping[str, object], *, is_established: bool = False) -> bool:
+    """Returns True for a Compose service, and for a container without a terminal that ran for at least ten minutes.
+
+    `is_established` means that a recent earlier run lasted that long.
+    """
+    config = mapping(details.get("Config"))
+    state = mapping(details.get("State"))
+    labels = mapping(config.get("Labels"))
+    if is_orchestrated(details):
+        return False
+    if "com.docker.compose.config-hash" in labels:
+        return labels.get("com.docker.compose.oneoff") != "True"
+    started_ms = parse_time_ms(state.get("StartedAt"))
+    ended_ms = parse_time_ms(state.get("FinishedAt")) or 0
+    if config.get("Tty") or not started_ms:
+        return False
+    return is_established or ended_ms - started_ms >= LONG_RUN_MS
+
+
+class WatchedEnds:
+    """Tracks the container exits that happened while both the agent and the container engine were running.
+
+    `store` persists the exits, and the next agent process gets them back as `known`.
+    """
+
+    def __init__(self, known: Sequence[str] = (), store: Callable[[list[str]], object] = list) -> None:
+        self._known = list(known)
+        self._store = store
+        self._up_since_ms: dict[Path, int] = {}
+
+    def mark_engine_up(self, socket: Path) -> None:
+        self._up_since_ms.setdefault(socket, wall_ms())
+
+    def mark_engine_down(self, socket: Path) -> None:
+        self._up_since_ms.pop(socket, None)
+
+    def was_observed(self, container: Container) -> bool:
+        """Returns True if a container's last exit happened while this agent process could read the engine."""
+        up_since_ms = self._up_since_ms.get(container.engine.socket)
+        return up_since_ms is not None and _ended_ms(container) >= up_since_ms
+
+    def has_alerted(self, container: Container) -> bool:
+        """Returns True if a container's last exit is stored as a failure."""
+        return _key(container) in self._known
+
+    async def should_alert(self, container: Container, *, is_established: bool) -> bool:
+        """Returns True if the failure of a container without a restart policy should alert."""
+        if self.has_alerted(container):
+            return True
+        if not is_meant_to_run(container.details, is_established=is_established):
+            return False
+        return self.was_observed(container) and not await ended_with_engine(
+            container.engine, _ended_ms(container)
+        )
+
+    def record_alert(self, container: Container) -> None:
+        """Stores an exit that alerts, so that the alert survives a restart of the agent."""
+        is_settled = wall_ms() - _ended_ms(container) >= SHUTDOWN_MS
+        if is_settled and not self.has_alerted(container):
+            logger.debug("container %s was meant to keep running; storing its exit", container.name)
+            self._known = [*self._known, _key(container)][-KEPT_MAX:]
+            self._store(self._known)
+
+
+def _ended_ms(container: Container) -> int:
+    return parse_time_ms(container.state.get("FinishedAt")) or 0
+
+
+def _key(container: Container) -> str:
+    return f"{container.id[:12]} {_ended_ms(container)}"

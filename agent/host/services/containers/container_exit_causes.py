@@ -1,0 +1,266 @@
+"""Finds out why a container exited, from the engine's events and the container's log.
+
+The exit status alone doesn't distinguish a crash from a stop: `docker stop` often results in a non-zero status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Set
+from typing import NamedTuple
+
+from agent.host.services.containers.container_ends import WatchedEnds
+from agent.host.services.containers.container_inspection import Container, age_ms
+from agent.host.services.containers.container_logs import parse_log_line
+from agent.host.services.containers.container_state import (
+    container_state,
+    crash_reason,
+    end_event,
+    ended_as_if_stopped,
+    ended_on_request,
+    error_cause,
+    mapping,
+    parse_time_ms,
+)
+from agent.host.services.service import CRASH_SHOWN_MS, UNREAD_CRASH
+from agent.process.event_log import wall_ms
+from agent.process.system.cause_line import LINES_READ, cause_line
+from discovery.bounded_dict import BoundedDict
+from discovery.errors import Refused, Unreachable
+
+logger = logging.getLogger(__name__)
+
+EVENTS_BEFORE_S = 600
+"""Events are read from this many seconds before a container's exit."""
+EVENTS_AFTER_S = 5
+"""Events are read up to this many seconds after a container's exit."""
+EVENTS_TIMEOUT_S = 0.5
+END_TIMEOUT_S = 10.0
+"""Timeout for the events that distinguish a stop from a crash. Meanwhile the previous container list is shown."""
+CAUSE_CHARS = 200
+FIRST_START_MS = 10_000
+"""Time after its creation within which `podman run` has tried to start a container."""
+PODMAN_SAVES_ERRORS = (4, 4)
+PODMAN_CLEARS_ERRORS = (5, 3)
+"""Older versions may keep `State.Error` after a successful start, and store the errors of harmless stops in it."""
+
+
+class _Exit(NamedTuple):
+    """Cached classification of one container exit."""
+
+    finished_at: object
+    was_stopped: bool
+
+
+class ExitCauses:
+    """Looks up why containers exited, and caches the results so that polling doesn't repeat the requests."""
+
+    def __init__(self, ends: WatchedEnds) -> None:
+        self._ends = ends
+        self._exits: dict[str, _Exit] = {}
+        """Last unsuccessful exit of each container, by container id."""
+        self._exits_without_events = BoundedDict[str, int]()
+        """Time of the last exit whose events could not be read, by container id."""
+        self._podman_stops = BoundedDict[tuple[str, object], bool]()
+        """True for each exit that `podman stop` caused, by container id and exit time."""
+        self._unverified_stops = BoundedDict[tuple[str, object], bool]()
+        self._crashes: dict[str, str | None] = {}
+        """Reason of the last readable exit of each restarted container; None for a clean exit."""
+        self._log_lines = BoundedDict[str, tuple[object, str | None]]()
+        """Exit time and explanatory log line of each crashed container, by container id."""
+        self._failed_first_starts = BoundedDict[str, bool]()
+
+    async def start_error(self, container: Container) -> str | None:
+        """Returns why the last attempt to start a container failed; None if no failed attempt is known."""
+        state = container.state
+        if container_state(state)[0] not in ("stopped", "failed") or state.get("Status") == "dead":
+            return None
+        error = str(state.get("Error") or "")
+        version = container.engine.libpod_version
+        if not version or version >= PODMAN_CLEARS_ERRORS:
+            return error_cause(error) if error else None
+        if parse_time_ms(state.get("StartedAt")) is not None or "state improper" in error:
+            return None
+        if error:
+            return error_cause(error)
+        if version < PODMAN_SAVES_ERRORS and await self._has_failed_first_start(container):
+            return f"`podman start {container.name}` shows the error"
+        return None
+
+    async def _has_failed_first_start(self, container: Container) -> bool:
+        """Returns True if Podman cleaned up a container that never ran, right after creating the container."""
+        created_ms = parse_time_ms(container.details.get("Created"))
+        if created_ms is None or is_just_created(container):
+            return False
+        if container.id not in self._failed_first_starts:
+            until_s = (created_ms + FIRST_START_MS) / 1000
+            events = await _past_events(container, created_ms / 1000, until_s, END_TIMEOUT_S)
+            actions = {event.get("Action") for event in events or ()}
+            self._failed_first_starts[container.id] = "cleanup" in actions and "init" not in actions
+        return self._failed_first_starts[container.id]
+
+    def retain(self, ids: Set[str]) -> None:
+        """Drops the cached exits and crashes of containers that are not in `ids`."""
+        self._exits = {id_: last for id_, last in self._exits.items() if id_ in ids}
+        self._crashes = {id_: reason for id_, reason in self._crashes.items() if id_ in ids}
+
+    async def cause_in_log(self, container: Container) -> str | None:
+        """Returns the log line that explains why a container exited. The log is read once per exit."""
+        ended_at = container.state.get("FinishedAt")
+        cached_for, line = self._log_lines.get(container.id, (None, None))
+        if cached_for == ended_at:
+            return line
+        with contextlib.suppress(Refused, Unreachable, TimeoutError):
+            async with asyncio.timeout(EVENTS_TIMEOUT_S):
+                raw_lines = container.engine.logs(container.id, LINES_READ, False, container.has_tty, None)
+                lines = [parse_log_line(raw) async for raw in raw_lines]
+            cause = cause_line((each["at_ms"], each["line"]) for each in lines)
+            line = cause[:CAUSE_CHARS] or None
+            self._log_lines[container.id] = ended_at, line
+        return line
+
+    async def recent_crash(self, container: Container, since_ms: int | None = None) -> str | None:
+        """Returns the crash reason if the engine restarted a crashed container within the last minute, else None.
+
+        Crashes before `since_ms` are ignored. After a restart, only the engine's events have the exit status.
+        """
+        started_ms = parse_time_ms(container.state.get("StartedAt")) or 0
+        if not container.restarts or wall_ms() - started_ms > CRASH_SHOWN_MS:
+            return None
+        since_s = (since_ms or started_ms - CRASH_SHOWN_MS) / 1000
+        events = await _past_events(container, since_s, wall_ms() / 1000)
+        if events is not None:
+            self._crashes[container.id] = crash_reason(events)
+        return self._crashes.get(container.id, UNREAD_CRASH)
+
+    async def was_stopped(self, container: Container) -> bool:
+        """Returns True if a container's unsuccessful exit was caused by a stop request rather than a crash."""
+        ended_at = container.state.get("FinishedAt")
+        ended_ms = parse_time_ms(ended_at)
+        if container_state(container.state)[0] != "failed" or ended_ms is None:
+            return False
+        cached = self._exits.get(container.id)
+        if cached is not None and cached.finished_at == ended_at:
+            return cached.was_stopped
+        if await self.has_podman_stopped(container):
+            return True
+        return await self._was_stopped_by_events(container, ended_ms)
+
+    async def _was_stopped_by_events(self, container: Container, ended_ms: int) -> bool:
+        """Returns True if the engine's events around a container's exit indicate a stop request."""
+        until_ms = ended_ms + EVENTS_AFTER_S * 1000
+        # Until then the stop event may still arrive, so an earlier result isn't cached.
+        is_final = until_ms < wall_ms()
+        events = await self._events_around_exit(container, ended_ms, min(until_ms, wall_ms()))
+        if events is None and container.engine.is_libpod:
+            # Podman keeps its events, so a later poll can still find the stop. Until then this exit is a crash.
+            return False
+        if not events and is_final and self._may_guess(container):
+            # The events are lost or unreadable, so guess. Podman starts no container after a boot,
+            # which makes its restart policy useless as evidence.
+            policy = "no" if container.engine.is_libpod else container.policy
+            stopped = ended_as_if_stopped(container.state, policy)
+        elif not events:
+            return False
+        else:
+            parsed = (end_event(event, ended_ms) for event in events)
+            stopped = ended_on_request(container.details, [event for event in parsed if event is not None])
+        if is_final and events is not None:
+            logger.debug(
+                "container %s: stopped on request: %s (%d events)", container.name, stopped, len(events)
+            )
+            self._exits[container.id] = _Exit(container.state.get("FinishedAt"), stopped)
+        return stopped
+
+    def _may_guess(self, container: Container) -> bool:
+        """Returns True if an exit without events may be taken for a stop, because engines forget old events."""
+        if self._ends.has_alerted(container):
+            return False  # the loss of evidence is no recovery
+        # Docker can drop an event within seconds. If Podman has none for a recent exit, its log is off or broken.
+        return not (container.engine.is_libpod and self._ends.was_observed(container))
+
+    async def _events_around_exit(
+        self, container: Container, ended_ms: int, until_ms: int
+    ) -> list[dict[str, object]] | None:
+        # Only the first attempt per exit gets the long timeout; otherwise every poll would be slow.
+        has_waited = self._exits_without_events.get(container.id) == ended_ms
+        timeout_s = EVENTS_TIMEOUT_S if has_waited else END_TIMEOUT_S
+        events = await _past_events(container, ended_ms / 1000 - EVENTS_BEFORE_S, until_ms / 1000, timeout_s)
+        if events is None:
+            self._exits_without_events[container.id] = ended_ms
+        return events
+
+    async def has_podman_stopped(self, container: Container) -> bool:
+        """Returns True if `podman stop` caused a container's exit. Podman 5 sets a flag instead of sending an event."""
+        if not container.engine.is_libpod or container.state.get("OOMKilled"):
+            return False
+        key = (container.id, container.state.get("FinishedAt"))
+        if key not in self._podman_stops:
+            # Only the first attempt per exit gets the long timeout; otherwise every poll would be slow.
+            timeout_s = EVENTS_TIMEOUT_S if key in self._unverified_stops else END_TIMEOUT_S
+            has_mark = await self._has_stop_mark(container, timeout_s)
+            if has_mark is None:
+                logger.debug("container %s: can't verify Podman's stop flag", container.name)
+                self._unverified_stops[key] = True
+                # The flag may stem from a reload signal, so trust it only with the exit status of a forced stop.
+                return self._may_guess(container) and ended_as_if_stopped(container.state, "no")
+            self._podman_stops[key] = has_mark
+        return self._podman_stops[key]
+
+    async def _has_stop_mark(self, container: Container, timeout_s: float) -> bool | None:
+        """Returns True if Podman flags a container as `StoppedByUser`, and there was no `podman kill` since its start.
+
+        `podman kill` also sets the flag, even for a signal that only makes the program reload its configuration.
+        Returns None if the flag is set, but the events are unreadable.
+        """
+        try:
+            details = mapping(await container.engine.get(f"/libpod/containers/{container.id}/json"))
+        except Refused:
+            return False
+        if not mapping(details.get("State")).get("StoppedByUser"):
+            return False
+        started_s = (parse_time_ms(container.state.get("StartedAt")) or 0) / 1000
+        # Every run has a start and a cleanup, so an empty response means that the events are lost.
+        actions = ["start", "kill", "cleanup"]
+        events = await _past_events(container, started_s, wall_ms() / 1000, timeout_s, event=actions)
+        if events is None or not (events or self._may_guess(container)):
+            return None
+        return not any(event.get("Action") == "kill" for event in events)
+
+
+def is_just_created(container: Container) -> bool:
+    """Returns True for a container that has never run, and whose first start may be in progress."""
+    created_ago_ms = age_ms(container.details.get("Created"))
+    has_run = parse_time_ms(container.state.get("StartedAt")) is not None
+    return not has_run and created_ago_ms is not None and created_ago_ms < FIRST_START_MS
+
+
+async def ended_by_itself(container: Container) -> bool:
+    """Returns True if Docker's events prove that nobody requested a container's last exit. Podman's events can't."""
+    ended_ms = parse_time_ms(container.state.get("FinishedAt"))
+    if container.engine.is_libpod or ended_ms is None:
+        return False
+    events = await _past_events(container, ended_ms / 1000 - EVENTS_BEFORE_S, wall_ms() / 1000, END_TIMEOUT_S)
+    if not events or not any(event.get("Action") == "die" for event in events):
+        return False
+    return not ended_on_request(
+        container.details, filter(None, (end_event(event, ended_ms) for event in events))
+    )
+
+
+async def _past_events(
+    container: Container,
+    since_s: float,
+    until_s: float,
+    timeout_s: float = EVENTS_TIMEOUT_S,
+    **filters: list[str],
+) -> list[dict[str, object]] | None:
+    """Returns a container's events between two Unix times; None if the request fails or times out."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await container.engine.past_events(container.id, since_s, until_s, **filters)
+    except (Refused, Unreachable, TimeoutError, ValueError) as error:
+        logger.debug("container %s: can't read events: %s", container.name, type(error).__name__)
+        return None

@@ -1,0 +1,159 @@
+"""Reports an engine's containers to the model of expected services, and applies its verdicts."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from math import inf
+
+import msgspec
+
+from agent.host.changes import host_parts
+from agent.host.services.containers.container_exit_causes import ended_by_itself
+from agent.host.services.containers.container_inspection import Container, age_ms
+from agent.host.services.containers.container_state import FIRST_CLEANUP_MS, PODMAN_CLEANUP_MS, parse_time_ms
+from agent.host.services.containers.container_units import BootRules, ended_with_engine, is_host_stopping
+from agent.host.services.expectations import (
+    BOOT_GRACE_MS,
+    EXPECTED_AFTER_MS,
+    NOT_BACK,
+    Boot,
+    Expectations,
+    Observation,
+    with_verdict,
+)
+from agent.host.services.restart_loops import LOOP_REASON, RestartLoops, Run
+from agent.host.services.service import Service
+
+logger = logging.getLogger(__name__)
+
+RESTART_DELAY_MAX_MS = 60_000
+"""Limit of Docker's backoff between restarts."""
+LOST_STATUS = 255
+"""Exit status that Docker records for a container that was running when the host lost power."""
+
+
+class ExpectedContainers:
+    """Expected containers of one engine, which `source` identifies."""
+
+    def __init__(self, source: str, expectations: Expectations) -> None:
+        self._source = source
+        self._expectations = expectations
+        self._loops = RestartLoops()
+        self.due_s = inf
+        """Monotonic time at which a verdict can change although no container does."""
+
+    async def apply(self, listed: Sequence[tuple[Container, Service]], rules: BootRules) -> list[Service]:
+        """Returns the rows of a complete container list, with missing containers failed and notes added."""
+        boot = Boot(*host_parts.boot())
+        self.due_s = inf
+        observations = {row.name: await self._observe(each, row, rules, boot) for each, row in listed}
+        verdicts = self._expectations.update(self._source, boot, observations)
+        runs = {row.name: _latest_run(each, row) for each, row in listed}
+        looping = self._loops.update({name: run for name, run in runs.items() if run is not None})
+        if self._loops.suspects():
+            self.due_s = time.monotonic()
+        rows = [_as_looping(row) if row.name in looping else row for _, row in listed]
+        return [with_verdict(row, verdicts.get(row.name)) for row in rows]
+
+    def release(self, name: str) -> None:
+        self._expectations.record_stop(self._source, name)
+
+    def is_established(self, name: str) -> bool:
+        """Returns True if a container is expected, or was until a recent stop."""
+        known = self._expectations.remembered(self._source).get(name)
+        return known is not None and known.is_established
+
+    def forget(self) -> None:
+        self._expectations.forget(self._source)
+
+    def _recheck_in(self, delay_ms: int) -> None:
+        if delay_ms > 0:
+            self.due_s = min(self.due_s, time.monotonic() + delay_ms / 1000)
+
+    async def _observe(self, container: Container, row: Service, rules: BootRules, boot: Boot) -> Observation:
+        is_watched_elsewhere = row.wanted_as is not None or container.unit in rules.units
+        if row.may_exit or is_watched_elsewhere:
+            return Observation("released")
+        if row.state == "running":
+            # Engines use the wall clock, which often jumps just after a boot.
+            run_ms = min(row.since_ms or 0, boot.age_ms)
+            self._recheck_in(EXPECTED_AFTER_MS - run_ms)
+            return Observation("running", run_ms, ends_at_boot=container.policy not in (rules.policies or ()))
+        known = self._expectations.remembered(self._source).get(row.name)
+        if known is None:
+            return Observation("released")
+        if row.state not in ("stopped", "failed") or (row.bad and not row.one_off):
+            return Observation("unknown")  # in transition, or already reported as failed
+        started_ago_ms = age_ms(container.state.get("StartedAt"))
+        if started_ago_ms is None:
+            return Observation("released")  # recreated under the same name, and not started
+        if known.boot != boot.id and started_ago_ms > boot.age_ms:
+            self._recheck_in(BOOT_GRACE_MS - boot.age_ms)
+            return _after_boot(container, rules, boot)
+        if known.missing and known.boot == boot.id and container.policy != "no":
+            return Observation("unknown")  # the engine soon forgets the events behind that verdict
+        if await is_host_stopping(container.engine):
+            logger.debug("container %s stopped with its host, and stays remembered", row.name)
+            return Observation("unknown")
+        if not known.is_expected:
+            return _stopped(row)
+        return await self._after_exit(container, row, rules)
+
+    async def _after_exit(self, container: Container, row: Service, rules: BootRules) -> Observation:
+        """Classifies an expected container that has exited since the boot."""
+        engine = container.engine
+        if container.policy not in (rules.policies or ()):
+            return _stopped(row)
+        ended_ago_ms = row.since_ms or 0
+        if ended_ago_ms < FIRST_CLEANUP_MS:  # this may be the first half of a restart
+            self._recheck_in(FIRST_CLEANUP_MS - ended_ago_ms)
+            return Observation("unknown")
+        if await ended_with_engine(engine, parse_time_ms(container.state.get("FinishedAt")) or 0):
+            return Observation("unknown")
+        if await ended_by_itself(container):
+            return Observation("ended", reason="exited without a stop request, and was not restarted")
+        return _stopped(row)
+
+
+def _stopped(row: Service) -> Observation:
+    return Observation("stopped", down_ms=row.since_ms or 0)
+
+
+def _latest_run(container: Container, row: Service) -> Run | None:
+    """Returns the latest run of a container that its engine keeps restarting; None for any other container."""
+    started_ms = parse_time_ms(container.state.get("StartedAt"))
+    ended_ms = parse_time_ms(container.state.get("FinishedAt"))
+    if not row.restarts or row.wanted_as is not None or started_ms is None or ended_ms is None:
+        return None
+    if row.state == "running":
+        return Run(row.restarts, started_ms, row.since_ms or 0, delay_ms=max(0, started_ms - ended_ms))
+    # Podman has no state `restarting`: between two runs, a container has simply exited.
+    is_between_runs = container.engine.is_libpod and (row.since_ms or 0) < PODMAN_CLEANUP_MS
+    if row.state == "restarting" or is_between_runs:
+        return Run(row.restarts, started_ms, ended_ms - started_ms, delay_ms=RESTART_DELAY_MAX_MS)
+    return None
+
+
+def _as_looping(row: Service) -> Service:
+    """Marks a container in a restart loop. A container that crashes keeps its exit status as the reason."""
+    if row.bad and row.reason != "ended":
+        return row
+    state = row.state if row.state == "running" else "restarting"
+    return msgspec.structs.replace(row, state=state, reason=LOOP_REASON, bad=True, is_looping=True)
+
+
+def _after_boot(container: Container, rules: BootRules, boot: Boot) -> Observation:
+    """Classifies a container that ran before the boot, and hasn't started since."""
+    policy = container.policy
+    if policy in (rules.policies or ()):
+        # Engines skip such a container only after a requested stop, which the agent may have missed.
+        was_stopped = policy == "unless-stopped" and container.state.get("ExitCode") != LOST_STATUS
+        return Observation("released" if was_stopped else "pending")
+    if policy == "no":
+        return Observation("noted", reason=f"{NOT_BACK}: no restart policy")
+    if rules.policies is None and boot.age_ms < BOOT_GRACE_MS:
+        return Observation("unknown")  # systemd is often too busy to respond during a boot
+    reason = f"{NOT_BACK}: {container.engine.name} doesn't apply the restart policy {policy} at boot"
+    return Observation("noted", reason=reason)

@@ -1,0 +1,179 @@
+"""Inspects Docker and Podman containers, and gives typed access to the result."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from agent.host.services.containers.container_state import container_state, mapping, parse_time_ms
+from agent.host.services.containers.container_units import BootRules
+from agent.host.services.containers.docker_api import DockerApi
+from agent.process.event_log import wall_ms
+from discovery.errors import Refused
+from discovery.member import addr_text
+
+PUBLISHED_MAX = 32
+"""Limits the size of a row for a container that publishes a range of ports."""
+STORAGE_ID = re.compile(r"[0-9a-f]{64}")
+
+
+class Container(NamedTuple):
+    """Container as its engine describes it."""
+
+    engine: DockerApi
+    id: str
+    name: str
+    details: Mapping[str, object]
+    """Complete JSON response of the engine's inspect endpoint, as `docker inspect` prints it."""
+
+    @property
+    def state(self) -> Mapping[str, object]:
+        return mapping(self.details.get("State"))
+
+    @property
+    def pid(self) -> int | None:
+        pid = self.state.get("Pid")
+        return pid if isinstance(pid, int) and pid > 0 else None
+
+    @property
+    def has_tty(self) -> bool:
+        return bool(mapping(self.details.get("Config")).get("Tty"))
+
+    def label(self, key: str) -> str:
+        """Returns the value of a label; empty if the container lacks that label."""
+        labels = mapping(mapping(self.details.get("Config")).get("Labels"))
+        return str(labels.get(key) or "")
+
+    @property
+    def image_name(self) -> str | None:
+        """Image reference from which the container was created, such as `postgres:16`."""
+        return str(mapping(self.details.get("Config")).get("Image") or "") or None
+
+    @property
+    def image(self) -> str:
+        """Name and short id of the container's image. The id is included because a tag can move to another image."""
+        name = mapping(self.details.get("Config")).get("Image")
+        return f"{name} ({str(self.details.get('Image')).removeprefix('sha256:')[:12]})"
+
+    @property
+    def storage_ids(self) -> tuple[str, ...]:
+        """Ids that name the folders of the container's log, writable layer and anonymous volumes."""
+        places = [self.id, mapping(mapping(self.details.get("GraphDriver")).get("Data")).get("UpperDir")]
+        mounts = self.details.get("Mounts")
+        if isinstance(mounts, list):
+            places += [mapping(mount).get("Name") for mount in mounts]
+        return tuple(STORAGE_ID.findall(" ".join(map(str, places))))
+
+    @property
+    def paused(self) -> bool:
+        return self.state.get("Status") == "paused"
+
+    @property
+    def restarts(self) -> int | None:
+        """Number of automatic restarts since the container was last started manually."""
+        count = self.details.get("RestartCount")
+        return count if isinstance(count, int) else None
+
+    @property
+    def policy(self) -> str:
+        """Restart policy: `no`, `always`, `unless-stopped` or `on-failure`."""
+        policy = mapping(mapping(self.details.get("HostConfig")).get("RestartPolicy"))
+        return str(policy.get("Name") or "no")
+
+    @property
+    def unit(self) -> str | None:
+        """systemd unit that runs the container, from Podman's label; None without that label."""
+        return self.label("PODMAN_SYSTEMD_UNIT") or None
+
+    @property
+    def published_ports(self) -> tuple[int, ...]:
+        """Host ports that are forwarded to the container."""
+        return tuple(sorted({port for _, _, port in self._port_bindings()}))
+
+    @property
+    def published_addresses(self) -> dict[str, str]:
+        """Maps container ports, such as `80/tcp`, to an address at which the host reaches them."""
+        loopbacks = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
+        addresses: dict[str, str] = {}
+        for inner, address, port in islice(self._port_bindings(), PUBLISHED_MAX):
+            if port != 0:  # 0 gets another port at each start
+                addresses.setdefault(inner, addr_text((loopbacks.get(address, address), port)))
+        return addresses
+
+    def _port_bindings(self) -> Iterator[tuple[str, str, int]]:
+        """Yields the container port, host address and host port of each forwarding."""
+        for inner, bindings in mapping(mapping(self.details.get("HostConfig")).get("PortBindings")).items():
+            if not isinstance(bindings, list):
+                continue
+            for binding in map(mapping, bindings):
+                port = str(binding.get("HostPort"))
+                if port.isdecimal():
+                    yield inner, str(binding.get("HostIp") or ""), int(port)
+
+    @property
+    def joined_namespaces(self) -> dict[str, str]:
+        """Maps each namespace that is borrowed (`network`, `PID namespace`) to the owning container's name or id."""
+        config = mapping(self.details.get("HostConfig"))
+        modes = {"network": str(config.get("NetworkMode")), "PID namespace": str(config.get("PidMode"))}
+        return {
+            kind: mode.removeprefix("container:")
+            for kind, mode in modes.items()
+            if mode.startswith("container:")
+        }
+
+    def dependents(self, others: Sequence[Container]) -> list[Container]:
+        """Returns the running containers that use this container's network or PID namespace."""
+        references = {self.name, self.id, self.id[:12]}
+        found = [
+            other
+            for other in others
+            if other.pid and references.intersection(other.joined_namespaces.values())
+        ]
+        return sorted(found, key=lambda other: other.name)
+
+    def starts_at_boot(self, rules: BootRules) -> bool | None:
+        """Returns True if the container starts when the host boots; None if that is unknown."""
+        if self.unit in rules.units:
+            return True
+        if self.policy not in ("always", "unless-stopped"):
+            return False
+        if self.policy == "unless-stopped" and container_state(self.state)[0] in ("stopped", "failed"):
+            return False
+        return None if rules.policies is None else self.policy in rules.policies
+
+
+async def inspect_all(engine: DockerApi) -> list[Container]:
+    listed = await engine.get("/containers/json", all="1")
+    ids = [
+        str(container["Id"])
+        for container in listed or ()
+        if isinstance(container, dict) and container.get("Id")
+    ]
+    found = await asyncio.gather(*(inspect_container(engine, id_) for id_ in ids))
+    return [container for container in found if container is not None]
+
+
+async def inspect_container(engine: DockerApi, name: str) -> Container | None:
+    """Inspects a container by name or id; None if the engine has no such container."""
+    from urllib.parse import quote
+
+    try:
+        details = await engine.get(f"/containers/{quote(name, safe='')}/json")
+    except Refused as error:
+        if error.code == "unknown":
+            return None
+        raise
+    if not isinstance(details, dict) or not details.get("Id"):
+        return None
+    return Container(
+        engine, str(details["Id"]), str(details.get("Name") or details["Id"]).lstrip("/"), details
+    )
+
+
+def age_ms(text: object) -> int | None:
+    """Returns the milliseconds since a timestamp of a container engine; None if the timestamp is unset or invalid."""
+    at_ms = parse_time_ms(text)
+    return None if at_ms is None else max(0, wall_ms() - at_ms)

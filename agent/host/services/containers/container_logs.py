@@ -1,0 +1,60 @@
+"""Reads and follows the log of a container."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from agent.core.api.logs import SentLine
+from agent.host.log_query import escaped
+from agent.host.services.containers.container_inspection import Container
+from agent.host.services.containers.container_state import mapping, parse_time_ms
+from agent.process.host_text import host_text
+from agent.process.masking import Source, mask
+from discovery.errors import Refused
+
+RESTART_CHECK_S = 2.0
+"""Interval of polling for a restart, while the log of an exited container is followed."""
+
+
+async def read_container_log(
+    container: Container,
+    find: Callable[[str], Awaitable[Container | None]],
+    limit: int,
+    follow: bool,
+    since_ms: int | None,
+) -> AsyncIterator[SentLine]:
+    """Yields a container's log lines, oldest first.
+
+    With `follow`, continues across restarts until `find(name)` no longer finds the container.
+    """
+    name = container.name
+    if mapping(mapping(container.details.get("HostConfig")).get("LogConfig")).get("Type") == "none":
+        raise Refused("unsupported", f"{name}: its log driver is none, so its output is not stored")
+    tty = container.has_tty
+    log_sent = False
+    while True:
+        started_at = container.state.get("StartedAt")
+        if not log_sent or container.state.get("Status") == "running":
+            since = parse_time_ms(started_at) if log_sent else since_ms
+            async for raw in container.engine.logs(container.id, limit, follow, tty, since):
+                yield parse_log_line(raw)
+            log_sent = True
+        if not follow:
+            return
+        # The engine closes the stream when the container exits, so wait for the next start.
+        while container.state.get("StartedAt") == started_at:
+            await asyncio.sleep(RESTART_CHECK_S)
+            found = await find(name)
+            if found is None:
+                return
+            container = found
+
+
+def parse_log_line(raw: bytes) -> SentLine:
+    """Splits a line of a container's log into its leading timestamp and its text."""
+    stamp, space, text = host_text(raw).rstrip("\r").partition(" ")
+    at_ms = parse_time_ms(stamp) if space or stamp else None
+    if at_ms is None:
+        text = f"{stamp}{space}{text}"
+    return {"at_ms": at_ms, "line": mask(Source.CONTAINER_LOG, escaped(text))}

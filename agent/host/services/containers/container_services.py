@@ -1,0 +1,516 @@
+"""Lists the Docker and Podman containers of this host, and finds them by name."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Set
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from agent.core.api.logs import SentLine
+from agent.core.daemon_health import DaemonHealth
+from agent.core.lists.daemons import PAUSED_REASON
+from agent.core.lists.listing import Report, Unread
+from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
+from agent.host.services.containers.compose import (
+    all_dependencies,
+    project_of,
+    service_of,
+    start_orders,
+    with_dependencies,
+)
+from agent.host.services.containers.container_ends import WatchedEnds
+from agent.host.services.containers.container_exit_causes import ExitCauses, is_just_created
+from agent.host.services.containers.container_inspection import (
+    STORAGE_ID,
+    Container,
+    age_ms,
+    inspect_all,
+    inspect_container,
+)
+from agent.host.services.containers.container_logs import read_container_log
+from agent.host.services.containers.container_state import (
+    PODMAN_CLEANUP_MS,
+    container_health,
+    container_state,
+    failing_since_ms,
+    may_exit,
+    parse_time_ms,
+    read_health_check,
+)
+from agent.host.services.containers.container_units import (
+    BootRules,
+    has_program,
+    read_boot_rules,
+    running_engines,
+    was_stopped_cleanly,
+)
+from agent.host.services.containers.docker_api import DockerApi
+from agent.host.services.containers.engine_sockets import status_command
+from agent.host.services.expectations import Expectations
+from agent.host.services.service import KILLED_UNWARNED, Service, State, aged, not_looked_up, with_crash
+from agent.process.event_log import wall_ms
+from agent.process.system.path_calls import find_program
+from discovery.errors import Refused, Unreachable
+
+if TYPE_CHECKING:
+    from agent.host.services.containers.container_expectations import ExpectedContainers
+    from agent.host.services.containers.swarm import Swarm
+
+logger = logging.getLogger(__name__)
+
+PODMAN_SERVICE = "/sys/fs/cgroup/system.slice/podman.service"
+LIST_TIMEOUT_S = 3.0
+"""Timeout for listing containers or looking one up. After a timeout, the host's other services are still shown."""
+OWNER_WAIT_S = 0.4
+"""Time that `qd du` waits for a new container list. An alert's details have to arrive within seconds."""
+NAMES_FRESH_S = 60.0
+"""Time for which the list of processes may show the old name of a container that was renamed."""
+
+
+class _Listed(NamedTuple):
+    """Container as of the last successful poll of its engine. The row of a Swarm slot has no id and no image."""
+
+    id: str
+    image: str
+    row: Service
+    storage_ids: tuple[str, ...]
+
+
+class LookUp(NamedTuple):
+    """Result of searching all container engines for a container name."""
+
+    container: Container | None
+    notes: list[str]
+    """If no container was found: a message for each engine that could not be queried."""
+    answered: bool
+    """False if an engine is stopped or unresponsive, so the container may exist although it wasn't found."""
+    has_engine: bool = True
+
+    def required(self, name: str) -> Container:
+        """Returns the container that was found.
+
+        If none was found, raises Refused `no_answer` if the lookup got no response, and otherwise `unknown`.
+        """
+        if self.container is not None:
+            return self.container
+        if not self.answered:
+            raise not_looked_up(name, self.notes)
+        raise Refused("unknown", "; ".join([f"{name}: no such container", *self.notes]))
+
+
+class Containers:
+    """Containers that the agent's user may access."""
+
+    def __init__(
+        self,
+        wanted_as: Callable[[], dict[str, str]],
+        stopped_by: Callable[[str], str | None],
+        ends: WatchedEnds | None = None,
+        expectations: Expectations | None = None,
+    ) -> None:
+        self._expectations = expectations or Expectations()
+        self._expected: dict[Path, ExpectedContainers] = {}
+        self._swarms: dict[Path, Swarm] = {}
+        self._had_program: dict[Path, bool] = {}
+        """For each engine that has responded: False if its program is out of sight, as for an agent in a container."""
+        self._watched_ends = ends or WatchedEnds()
+        self._wanted_as = wanted_as
+        """Returns a map from container name to the daemon in the spec that manages the container."""
+        self._stopped_by = stopped_by
+        self.exit_causes = ExitCauses(self._watched_ends)
+        self._needs_polling = False
+        """True if an engine didn't respond to the last poll, or a container has a health check or crashed recently."""
+        self.images: dict[str, str] = {}
+        """Image of each container as of the last poll, by container name."""
+        self.names: dict[str, str] = {}
+        """Name of each container as of the last poll, by container id."""
+        self._search = Reading[list[str]]("containers", [])
+        """Result of engine discovery: a message for each engine that is stopped or that the agent may not access."""
+        self._engines: dict[Path, Reading[list[_Listed]]] = {}
+        self._unsettled_by_engine: dict[Path, set[str]] = {}
+        self.transitions: dict[tuple[str, str], State] = {}
+        """State to show while a command of `ContainerControl` is in flight, by container id and verb."""
+
+    @property
+    def needs_polling(self) -> bool:
+        """True if the next poll may have a different result although no container has started or exited."""
+        return self._needs_polling or any(each.due_s <= time.monotonic() for each in self._expected.values())
+
+    def release(self, name: str) -> None:
+        """Stops expecting a container to run, because an operator has stopped it."""
+        for expected in self._expected.values():
+            expected.release(name)
+
+    async def owner_of(self, path: str) -> str | None:
+        """Returns the name of the container whose log, writable layer or anonymous volume is at a path, or None."""
+        ids = set(STORAGE_ID.findall(path))
+        if not ids:
+            return None
+        if time.monotonic() - self._search.tried_at >= LIST_TIMEOUT_S:
+            await self.rows(OWNER_WAIT_S)
+        listed = (each for reading in self._engines.values() for each in reading.value)
+        return next((each.row.name for each in listed if not ids.isdisjoint(each.storage_ids)), None)
+
+    @property
+    def unsettled(self) -> set[str]:
+        """Names of containers that exited a moment ago and don't count as failed yet: Podman may still report a stop."""
+        return {name for names in self._unsettled_by_engine.values() for name in names}
+
+    async def rows(self, wait_s: float | None = None) -> Report[Service]:
+        """Lists all containers. For an engine that doesn't respond, returns its last known containers."""
+        await self._poll_engines(wait_s or LIST_TIMEOUT_S)
+        rows: dict[str, _Listed] = {}
+        for reading in self._engines.values():
+            for each in reading.value:
+                rows.setdefault(each.row.name, each._replace(row=aged(each.row, reading.ago_ms)))
+        self.names = {
+            each.id: each.row.name for reading in self._engines.values() for each in reading.value if each.id
+        }
+        self.images = {name: each.image for name, each in rows.items() if each.id}
+        has_stale_engine = any(reading.ago_ms for reading in self._engines.values())
+        has_health_status = any(each.row.health for each in rows.values())
+        self._needs_polling = bool(self._search.reason) or has_stale_engine or has_health_status
+        self.exit_causes.retain(self.names.keys())
+        return Report([each.row for each in rows.values()], unread=self.unread())
+
+    def last_rows(self) -> list[Service]:
+        """Returns the containers as they were last listed, without a request to an engine."""
+        return [each.row for reading in self._engines.values() for each in reading.value]
+
+    async def _poll_engines(self, wait_s: float) -> None:
+        """Discovers the running engines, then refreshes the container list of every engine seen so far."""
+        with self._search.attempt():
+            engines, notes, _ = await running_engines()
+            self._search.succeed(notes)
+            running = {engine.socket: engine for engine in engines}
+            for engine in engines:
+                self._engines.setdefault(engine.socket, Reading(engine.name, []))
+            refreshes = (
+                reading.refresh(partial(self._read, socket, running.get(socket)), wait_s)
+                for socket, reading in self._engines.items()
+            )
+            await asyncio.gather(*refreshes)
+
+    async def _read(self, socket: Path, engine: DockerApi | None) -> None:
+        """Reads the containers of the engine at `socket`. `engine` is None if that engine no longer runs."""
+        reading = self._engines.get(socket)
+        if reading is None:  # a concurrent poll has dropped the engine
+            return
+        try:
+            if engine is None:
+                raise Unreachable(f"{reading.source}: it has stopped; {status_command(socket)}")
+            containers = await inspect_all(engine)
+        except Unreachable as error:
+            logger.debug("%s: can't list containers: %s", reading.source, error)
+            # An unreadable engine reports no stop, so its exited containers count as failed.
+            self._unsettled_by_engine.pop(socket, None)
+            # A timeout doesn't show that the engine has exited, but a refused connection does.
+            if engine is None or isinstance(error.__cause__, ConnectionRefusedError):
+                self._watched_ends.mark_engine_down(socket)
+                if await self._is_uninstalled(socket, has_socket=engine is not None):
+                    self._drop_engine(socket)
+                    return
+            has_ever_responded = reading.read_at != NEVER
+            if has_ever_responded and await self._retire_engine(socket):
+                return
+            raise
+        self._watched_ends.mark_engine_up(socket)
+        if socket not in self._had_program:
+            self._had_program[socket] = await has_program(engine.name)
+        unsettled = {each.name for each in containers if _is_unsettled(each)}
+        listed = await self._describe_all(engine, containers)
+        self._unsettled_by_engine[socket] = unsettled - self._known_to_fail(reading.value, containers)
+        reading.succeed(listed)
+
+    def _known_to_fail(self, previous: list[_Listed], containers: list[Container]) -> set[str]:
+        """Returns the names of containers that had failed at the previous poll, or were restarted since."""
+        failed = {each.row.name for each in previous if each.row.bad} - self.unsettled
+        restarts = {each.id: each.row.restarts or 0 for each in previous}
+        # A container that crashes several times a second has always just exited, and would never settle.
+        restarted = {each.name for each in containers if (each.restarts or 0) > restarts.get(each.id, inf)}
+        return failed | restarted
+
+    async def _is_uninstalled(self, socket: Path, *, has_socket: bool) -> bool:
+        """Returns True if an engine that is down was uninstalled. Removing its package may leave the socket behind."""
+        name = DockerApi(socket).name
+        if await has_program(name):
+            return False
+        if self._had_program.get(socket, True):
+            return True
+        # The server program was never visible, so its absence proves nothing.
+        return not has_socket and not await find_program(name)
+
+    def _drop_engine(self, socket: Path) -> None:
+        logger.debug("the engine at %s is not installed; dropping its containers", socket)
+        self._engines.pop(socket, None)
+        self._had_program.pop(socket, None)
+        self._swarms.pop(socket, None)
+        if socket in self._expected:
+            self._expected.pop(socket).forget()
+
+    async def _retire_engine(self, socket: Path) -> bool:
+        """Stops expecting responses from an engine that was deliberately stopped; returns True if so.
+
+        The failed containers of a stopped engine stay listed as failed.
+        """
+        reading = self._engines[socket]
+        engine = DockerApi(socket)
+        if await was_stopped_cleanly(engine):
+            reading.value = [each for each in reading.value if each.row.bad]
+            self._swarms.pop(socket, None)
+            reading.fail(f"{engine.name} is stopped, so its containers are not shown", is_absent=True)
+            return True
+        return False
+
+    def unread(self) -> list[Unread]:
+        """Returns an entry for each container engine that could not be read at the last poll."""
+        engines = (each for reading in self._readings() for each in reading.unread())
+        found = {each.source: each for each in (*self._search.unread(), *engines)}
+        for note in self._search.value:
+            source = next(
+                (name for name in ("docker", "podman") if note.startswith(name)), self._search.source
+            )
+            # Discovery explains a stopped engine better, but must not hide a real failure.
+            if source in found and not found[source].is_absent:
+                continue
+            # Several notes can name no engine, so each of those gets its own key.
+            key = note if source == self._search.source else source
+            found[key] = Unread(source, note, is_absent=True)
+        return list(found.values())
+
+    def sources(self) -> list[str]:
+        return [each.source for each in self._readings() if each.read_at != NEVER]
+
+    def _readings(self) -> list[Reading[Any]]:
+        managers = [swarm.manager for swarm in self._swarms.values() if swarm.manager.value is not None]
+        return [*self._engines.values(), *managers]
+
+    def log_container(self, slot: str) -> str | None:
+        """Returns the name of the container with the log of a Swarm slot's last crash, or None."""
+        names = (swarm.log_container(slot) for swarm in self._swarms.values())
+        return next(filter(None, names), None)
+
+    async def has_unresponsive_engine(self) -> bool:
+        """Pings the container engines, and returns True if one fails to respond.
+
+        A hung engine changes no file, so only a request detects it.
+        """
+        for socket, reading in list(self._engines.items()):
+            engine = DockerApi(socket)
+            if reading.reason:  # already known to be unreadable
+                continue
+            if engine.is_podman and not os.path.isdir(PODMAN_SERVICE):  # noqa: PTH112
+                continue  # a request would start Podman's socket-activated service
+            try:
+                async with asyncio.timeout(LIST_TIMEOUT_S):
+                    await engine.get("/containers/json", limit="1")
+            except (Refused, Unreachable, TimeoutError):
+                logger.debug("%s didn't respond to a ping", engine.name)
+                return True
+        return False
+
+    async def learn_names(self, ids: Set[str]) -> list[Unread]:
+        """Refreshes `names` if it is stale or misses one of `ids`. Returns the unreadable engines if an id stays unknown.
+
+        A request starts Podman's service, so cached names are used where possible.
+        """
+        is_stale = time.monotonic() - self._search.tried_at >= NAMES_FRESH_S
+        has_unknown_id = bool(ids - self.names.keys())
+        if ids and (has_unknown_id or is_stale):
+            await self.rows()
+        return self.unread() if ids - self.names.keys() else []
+
+    async def failed(self) -> list[Service]:
+        """Returns the containers that crashed, are missing, fail their health check or have a note."""
+        report = await self.rows(READ_TIMEOUT_S + 1)
+        return [row for row in report.rows if (row.bad or row.note) and row.name not in self.unsettled]
+
+    async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_Listed]:
+        """Builds the service row of each inspected container of one engine."""
+        units = {container.unit for container in listed if container.unit}
+        may_start_at_boot = bool(units) or any(container.policy != "no" for container in listed)
+        rules = await read_boot_rules(engine, units) if may_start_at_boot else BootRules(None)
+        stopped = await asyncio.gather(*map(self.exit_causes.was_stopped, listed))
+        crashes = await asyncio.gather(*map(self.exit_causes.recent_crash, listed))
+        joiners = [container for container in listed if container.joined_namespaces]
+        orders = start_orders(listed)
+        found = []
+        for each, was_stopped, crash in zip(listed, stopped, crashes, strict=True):
+            row = with_crash(self.describe(each, rules, was_stopped), crash)
+            dependents = tuple(other.name for other in each.dependents(joiners))
+            row = msgspec.structs.replace(row, dependents=dependents, start_order=orders.get(each.id))
+            row = await self._with_failure_details(engine, each, row)
+            found.append((each, row))
+        slots: list[Service] = []
+        if not engine.is_podman:
+            swarm = self._swarm_of(engine)
+            slots = await swarm.rows(engine, found)
+            found = [(each, swarm.without_task_failure(each, row)) for each, row in found]
+        rows = await self._expected_of(engine).apply(found, rules)
+        rows = with_dependencies(rows, all_dependencies(listed, orders))
+        containers = [
+            _Listed(each.id, each.image, row, each.storage_ids)
+            for each, row in zip(listed, rows, strict=True)
+        ]
+        return containers + [_Listed("", "", row, ()) for row in slots]
+
+    def _swarm_of(self, engine: DockerApi) -> Swarm:
+        from agent.host.services.containers.swarm import Swarm  # late: many hosts have no Docker
+
+        if engine.socket not in self._swarms:
+            self._swarms[engine.socket] = Swarm(self.exit_causes)
+        return self._swarms[engine.socket]
+
+    def _expected_of(self, engine: DockerApi) -> ExpectedContainers:
+        from agent.host.services.containers.container_expectations import (
+            ExpectedContainers,  # late: many hosts have no engine
+        )
+
+        if engine.socket not in self._expected:
+            self._expected[engine.socket] = ExpectedContainers(f"engine {engine.socket}", self._expectations)
+        return self._expected[engine.socket]
+
+    async def _with_failure_details(self, engine: DockerApi, container: Container, row: Service) -> Service:
+        """Decides if a failed container without a restart policy alerts, and adds the log line that explains a failure."""
+        error = await self.exit_causes.start_error(container) if row.wanted_as is None else None
+        if error is not None and not self._stopped_by(row.name):
+            return _with_start_error(row, error)
+        if row.one_off and row.state == "failed":
+            is_established = self._expected_of(engine).is_established(row.name)
+            if not await self._watched_ends.should_alert(container, is_established=is_established):
+                return row
+            row = msgspec.structs.replace(row, one_off=False)
+        if row.state == "failed":
+            self._watched_ends.record_alert(container)
+        if row.health == "unhealthy":  # the reason already quotes the health check
+            return row
+        # A program that was killed without warning had no time to log a cause.
+        if row.bad and row.reason and not row.reason.endswith(KILLED_UNWARNED):
+            return msgspec.structs.replace(row, log_line=await self.exit_causes.cause_in_log(container))
+        return row
+
+    def _effective_state(self, container: Container, was_stopped: bool) -> tuple[State, str | None, bool]:
+        """Returns a container's (state, reason, has failed). An unsuccessful exit after a stop request is `stopped`."""
+        state, reason, bad = container_state(container.state)
+        stopped_by = None if container.state.get("OOMKilled") else self._stopped_by(container.name)
+        is_requested_stop = state == "failed" and bool(was_stopped or stopped_by)
+        if not is_requested_stop:
+            return state, reason, bad
+        if not stopped_by and container.name in self._wanted_as():
+            # This node may have stopped the container itself; the adopting daemon has the reason.
+            return "stopped", None, False
+        how = f" ({reason})" if reason and reason != "killed by SIGKILL" else ""
+        return "stopped", f"stopped by {stopped_by or 'somebody on its host'}{how}", False
+
+    def describe(self, container: Container, rules: BootRules, was_stopped: bool) -> Service:
+        """Converts an inspected container to a service row. `was_stopped`: a stop request caused its last exit."""
+        state, reason, bad = self._effective_state(container, was_stopped)
+        health = container_health(container.state) if state == "running" else None
+        in_flight = [shown for (id_, _), shown in self.transitions.items() if id_ == container.id]
+        if state == "running" and in_flight:
+            state = in_flight[0]  # Docker reports a stopping container as running until it has exited
+        since = container.state.get("StartedAt" if state == "running" else "FinishedAt")
+        enabled = container.starts_at_boot(rules)
+        unhealthy_since_ms = failing_since_ms(container.state) if state == "running" else None
+        return Service(
+            name=container.name,
+            kind="container",
+            state=state,
+            reason=reason,
+            since_ms=age_ms(since),
+            pid=container.pid,
+            restarts=container.restarts,
+            enabled=enabled,
+            by_hand=state == "running" and enabled is False,
+            health=None if health is None else health[0].value,
+            wanted_as=self._wanted_as().get(container.name),
+            bad=bad or (health is not None and health[0] is DaemonHealth.UNHEALTHY),
+            one_off=container.policy == "no",
+            ports=container.published_ports,
+            published=container.published_addresses or None,
+            project=project_of(container),
+            compose_service=service_of(container),
+            image=container.image_name,
+            engine=container.engine.name,
+            note=PAUSED_REASON if container.paused and container.name not in self._wanted_as() else None,
+            unhealthy_ms=max(0, wall_ms() - unhealthy_since_ms) if unhealthy_since_ms else None,
+            may_exit=may_exit(container.name, container.details),
+            health_check=read_health_check(container.state) if state == "running" else None,
+        )
+
+    async def find(self, name: str) -> Container | None:
+        """Finds a container by name in any engine that responds."""
+        return (await self.look_up(name)).container
+
+    async def look_up(
+        self, name: str, timeout_s: float = LIST_TIMEOUT_S, *, first_start: bool = False
+    ) -> LookUp:
+        """Searches all engines for a container name, with a timeout of `timeout_s` per engine.
+
+        With `first_start`, the request may socket-activate a Docker that hasn't run since the boot.
+        """
+        try:
+            engines, notes, answered = await running_engines(first_start=first_start)
+        except OSError as error:
+            return LookUp(None, [str(error)], False)
+        leftovers = 0
+        for engine in engines:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    found = await inspect_container(engine, name)
+            except (Refused, Unreachable) as error:
+                is_down = isinstance(error.__cause__, ConnectionRefusedError)
+                if is_down and await self._is_uninstalled(engine.socket, has_socket=True):
+                    leftovers += 1
+                    continue
+                if not isinstance(error, Refused):
+                    answered = False
+                notes.append(str(error))
+            except TimeoutError:
+                answered = False
+                notes.append(
+                    f"{engine.name}: no answer within {timeout_s:g} s; {status_command(engine.socket)}"
+                )
+            else:
+                # The engine also matches id prefixes, so compare the name.
+                if found is not None and found.name == name:
+                    return LookUp(found, [], True)
+        return LookUp(None, notes, answered, len(engines) > leftovers)
+
+    async def read_log(
+        self, name: str, limit: int, follow: bool, since_ms: int | None = None
+    ) -> AsyncIterator[SentLine]:
+        """Log lines of a container, oldest first."""
+        container = (await self.look_up(name)).required(name)
+        async for line in read_container_log(container, self.find, limit, follow, since_ms):
+            yield line
+
+
+def _with_start_error(row: Service, error: str) -> Service:
+    """Marks a container that can't start as failed. A mistyped `docker run` without a restart policy doesn't alert."""
+    is_compose_service = row.project is not None and not row.may_exit
+    return msgspec.structs.replace(
+        row,
+        state="failed",
+        reason=f"can't start: {error}",
+        since_ms=None,  # engines don't record the time of a failed start
+        bad=True,
+        one_off=row.one_off and not is_compose_service,
+    )
+
+
+def _is_unsettled(container: Container) -> bool:
+    """Returns True if Podman may still report a container's stop or start error, or restart the container."""
+    if container.engine.is_libpod and is_just_created(container):
+        return True
+    ended_ms = parse_time_ms(container.state.get("FinishedAt")) or 0
+    failed = container_state(container.state)[0] == "failed"
+    return failed and container.engine.is_libpod and wall_ms() - ended_ms < PODMAN_CLEANUP_MS

@@ -1,0 +1,290 @@
+"""Client for the Docker API over its Unix socket, for Docker and Podman: HTTP/1.1 with one request per connection."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import h11
+
+from agent.host.log_query import ALL_LINES
+from agent.host.services.containers.container_state import error_cause
+from agent.host.services.containers.engine_sockets import denied_access, status_command
+from agent.process.host_text import host_json
+from discovery.errors import Refused, Unreachable
+
+CONNECT_TIMEOUT_S = 5.0
+"""Timeout for connecting to an engine's socket. The first connection has to wait for Podman's service to start."""
+ANSWER_TIMEOUT_S = 30.0
+"""Timeout for an engine's response to a query. Commands and streams have no timeout: a container may take minutes to
+stop, and Podman sends no response to a log request until there is a first line.
+"""
+BODY_MAX_BYTES = 16 << 20
+HEAD_MAX_BYTES = 64 << 10
+READ_BYTES = 64 << 10
+FRAME_MAX_BYTES = 1 << 20
+PIECE_BYTES = 16 << 10
+"""Size of the pieces in which Docker stores a long line."""
+_HEADERS = [("Host", "localhost"), ("Connection", "close"), ("Content-Length", "0")]
+_TIME = re.compile(rb"\A\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d) ")
+
+
+class DockerApi:
+    """API of one container engine."""
+
+    def __init__(self, socket: Path) -> None:
+        self.socket = socket
+        self._version: str | None = None
+        """API version prefix of each request path, such as `/v1.41`; None before the first request."""
+        self._libpod_version: str | None = None
+
+    @property
+    def is_libpod(self) -> bool:
+        """Returns True once the engine has said that it is Podman, whose events differ from Docker's."""
+        return self._libpod_version is not None
+
+    @property
+    def libpod_version(self) -> tuple[int, ...]:
+        """Podman's version, such as (5, 4, 2); empty for Docker."""
+        return tuple(map(int, re.findall(r"\d+", self._libpod_version or "")[:3]))
+
+    @property
+    def is_podman(self) -> bool:
+        return "podman" in str(self.socket)
+
+    @property
+    def name(self) -> str:
+        return "podman" if self.is_podman else "docker"
+
+    async def get(self, path: str, **query: str) -> Any:
+        """Sends a GET request and returns the decoded JSON, or None for an empty body. An error status raises Refused."""
+        try:
+            async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                return await self._send("GET", path, query)
+        except TimeoutError as error:
+            raise Unreachable(f"{self.name}: no answer within {ANSWER_TIMEOUT_S:g} s") from error
+
+    async def post(self, path: str, **query: str) -> None:
+        """Sends a command and returns when the engine has carried it out, however long that takes."""
+        await self._send("POST", path, query)
+
+    async def _send(self, method: str, path: str, query: dict[str, str]) -> Any:
+        async with self._request(method, path, query) as body:
+            whole = b""
+            async for part in body:
+                whole += part
+                if len(whole) > BODY_MAX_BYTES:
+                    raise Unreachable(f"{self.name}: the response is too long")
+        try:
+            return host_json(whole) if whole.strip() else None
+        except ValueError as error:
+            raise Unreachable(f"{self.name}: the response is not JSON") from error
+
+    async def events(
+        self, since_s: int | None = None, **filters: list[str]
+    ) -> AsyncIterator[dict[str, object]]:
+        """Streams the engine's events, from now on or from the Unix time `since_s`."""
+        query = {"filters": json.dumps(filters)}
+        if since_s is not None:
+            query["since"] = str(since_s)
+        async with self._request("GET", "/events", query) as body:
+            incomplete = b""
+            async for part in body:
+                *lines, incomplete = (incomplete + part).split(b"\n")
+                for line in lines:
+                    with contextlib.suppress(ValueError):
+                        if isinstance(event := host_json(line), dict):
+                            yield event
+                if len(incomplete) > BODY_MAX_BYTES:
+                    raise Unreachable(f"{self.name}: an event is too long")
+
+    async def past_events(
+        self, container: str, since_s: float, until_s: float, **more: list[str]
+    ) -> list[dict[str, object]]:
+        """Returns a container's events between two Unix times, as far as the engine retains them. `more` adds filters."""
+        filters = json.dumps({"type": ["container"], "container": [container], **more})
+        query = {"since": f"{since_s:.3f}", "until": f"{until_s:.3f}", "filters": filters}
+        async with self._request("GET", "/events", query) as body:
+            lines = b"".join([part async for part in body]).split(b"\n")
+        events = (host_json(line) for line in lines if line.strip())
+        return [event for event in events if isinstance(event, dict)]
+
+    async def logs(
+        self, container: str, limit: int, follow: bool, tty: bool, since_ms: int | None = None
+    ) -> AsyncIterator[bytes]:
+        """Yields a container's stdout and stderr lines in order, each prefixed with its timestamp."""
+        # Podman allocates memory in proportion to a numeric `tail`.
+        tail = "all" if limit >= ALL_LINES else str(limit)
+        query = {
+            "stdout": "1",
+            "stderr": "1",
+            "timestamps": "1",
+            "tail": tail,
+            "follow": str(int(follow)),
+        }
+        if since_ms is not None:
+            query["since"] = f"{since_ms / 1000:.3f}"
+        async with self._request("GET", f"/containers/{quote(container)}/logs", query) as body:
+            async for line in _read_log_lines(body, tty):
+                yield _without_inner_times(line) if tty else line
+
+    async def _versioned(self, path: str) -> str:
+        """Prefixes a request path with the engine's API version, because unversioned requests are deprecated."""
+        if self._version is None:
+            try:
+                async with asyncio.timeout(ANSWER_TIMEOUT_S), self._exchange("GET", "/_ping") as response:
+                    _, headers, _ = response
+                    version = headers.get("api-version", "")
+                    self._libpod_version = headers.get("libpod-api-version")
+            except TimeoutError as error:
+                raise Unreachable(f"{self.name}: no answer within {ANSWER_TIMEOUT_S:g} s") from error
+            self._version = f"/v{version}" if version else ""
+        return (f"/v{self._libpod_version}" if path.startswith("/libpod/") else self._version) + path
+
+    @contextlib.asynccontextmanager
+    async def _request(
+        self, method: str, path: str, query: dict[str, str]
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Sends a request and yields the response body as a stream. An error status raises Refused."""
+        target = await self._versioned(path) + (f"?{urlencode(query)}" if query else "")
+        async with self._exchange(method, target) as (status, _, body):
+            if status == 304:  # the container is already started or stopped
+                yield _empty_body()
+            elif status >= 300:
+                text = b"".join([part async for part in body])[:4096]
+                raise Refused(
+                    "unknown" if status == 404 else "failed", f"{self.name}: {_error_text(text, status)}"
+                )
+            else:
+                yield body
+
+    @contextlib.asynccontextmanager
+    async def _exchange(
+        self, method: str, target: str
+    ) -> AsyncIterator[tuple[int, dict[str, str], AsyncIterator[bytes]]]:
+        """Sends a request over a new connection, and yields the response's status, headers and body."""
+        parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_MAX_BYTES)
+        try:
+            request = parser.send(h11.Request(method=method, target=target.encode(), headers=_HEADERS))
+        except h11.LocalProtocolError as error:
+            raise Refused("failed", f"{self.name}: {target!r} is not a valid request path") from error
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                reader, writer = await asyncio.open_unix_connection(self.socket)
+        except PermissionError as error:
+            raise Refused("not_permitted", f"{self.name}: {denied_access(self.socket)}") from error
+        except (OSError, TimeoutError) as error:
+            raise Unreachable(
+                f"{self.name}: no answer at {self.socket}; {status_command(self.socket)}"
+            ) from error
+        try:
+            writer.write(request)
+            status, headers = await _read_head(reader, parser)
+            yield status, headers, _read_body(reader, parser)
+        except (h11.RemoteProtocolError, OSError) as error:
+            raise Unreachable(
+                f"{self.name}: the connection closed during the response", maybe_arrived=True
+            ) from error
+        finally:
+            writer.close()
+
+
+async def _next_event(reader: asyncio.StreamReader, parser: h11.Connection) -> object:
+    """Returns the next part of a response. Raises h11.RemoteProtocolError if the response is truncated or malformed."""
+    while True:
+        event = parser.next_event()
+        if event is not h11.NEED_DATA:
+            return event
+        parser.receive_data(await reader.read(READ_BYTES))
+
+
+async def _read_head(reader: asyncio.StreamReader, parser: h11.Connection) -> tuple[int, dict[str, str]]:
+    """Returns the status and the headers of a response, skipping interim (1xx) responses."""
+    while True:
+        try:
+            event = await _next_event(reader, parser)
+        except h11.RemoteProtocolError as error:
+            _, is_closed = parser.trailing_data
+            if is_closed:  # truncated, so the engine may have carried out the request
+                raise
+            raise Unreachable("containers: the program at this socket does not speak HTTP") from error
+        if isinstance(event, h11.Response):
+            headers = {name.decode(): value.decode("latin-1") for name, value in event.headers}
+            return event.status_code, headers
+
+
+async def _read_body(reader: asyncio.StreamReader, parser: h11.Connection) -> AsyncIterator[bytes]:
+    while True:
+        event = await _next_event(reader, parser)
+        if not isinstance(event, h11.Data):
+            return
+        yield bytes(event.data)
+
+
+async def _empty_body() -> AsyncIterator[bytes]:
+    return
+    yield b""
+
+
+async def _read_log_lines(body: AsyncIterator[bytes], tty: bool) -> AsyncIterator[bytes]:
+    """Splits the body of a log response into lines. Without a TTY, stdout and stderr are multiplexed in frames."""
+    chunks = ((0, chunk) async for chunk in body) if tty else _read_frames(body)
+    incomplete: dict[int, bytes] = {}
+    async for stream, chunk in chunks:
+        line_start = incomplete.pop(stream, b"")
+        if line_start and not tty:
+            # The engine stores a long line in pieces, and prefixes each piece with a timestamp.
+            chunk = _TIME.sub(b"", chunk, 1)
+        *lines, rest = (line_start + chunk).split(b"\n")
+        if len(rest) > FRAME_MAX_BYTES:  # bounds the memory for output without newlines
+            lines.append(rest)
+            rest = b""
+        incomplete[stream] = rest
+        for line in lines:
+            yield line
+    for rest in filter(None, incomplete.values()):
+        yield rest
+
+
+def _without_inner_times(line: bytes) -> bytes:
+    """Removes the timestamps that Docker inserts every 16 KiB into a long log line of a container with a TTY."""
+    if len(line) <= PIECE_BYTES:
+        return line
+    timestamp = _TIME.match(line)
+    if timestamp is None:
+        return line
+    pieces = [timestamp[0]]
+    rest = line
+    while rest:
+        rest = _TIME.sub(b"", rest, 1)
+        pieces.append(rest[:PIECE_BYTES])
+        rest = rest[PIECE_BYTES:]
+    return b"".join(pieces)
+
+
+async def _read_frames(body: AsyncIterator[bytes]) -> AsyncIterator[tuple[int, bytes]]:
+    """Yields (stream id, payload) for each frame of a Docker log. Header: 1 byte stream id, 3 zeros, 4 bytes length."""
+    buffer = b""
+    async for part in body:
+        buffer += part
+        while len(buffer) >= 8:
+            size = int.from_bytes(buffer[4:8], "big")
+            if len(buffer) < 8 + size:
+                break
+            yield buffer[0], buffer[8 : 8 + size]
+            buffer = buffer[8 + size :]
+
+
+def _error_text(text: bytes, status: int) -> str:
+    message = None
+    with contextlib.suppress(ValueError):
+        response = host_json(text)
+        if isinstance(response, dict):
+            message = response.get("message") or response.get("cause")
+    return error_cause(str(message)) if message else f"HTTP status {status}"

@@ -1,0 +1,161 @@
+"""Finds the API sockets of Docker and Podman on this host, and explains why a socket can't be used."""
+
+from __future__ import annotations
+
+import contextlib
+import grp
+import os
+import shutil
+import stat
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.host.services.process_table import user_of
+from agent.host.services.systemd.systemd_dbus import USER_FOLDERS, runtime_folder
+from agent.process.host_text import host_text
+from agent.process.machine import machine
+from agent.process.system.os_info import user_home
+from discovery.wording import some_names
+
+FOLDERS = "a folder of the container engines"
+DOCKER = (Path("/run/docker.sock"), Path("/var/run/docker.sock"))
+PODMAN = Path("/run/podman/podman.sock")
+SERVER_PATH = "/usr/sbin:/usr/bin:/usr/local/bin:/snap/docker/current/bin"
+PODMAN_DATA = Path("/var/lib/containers/storage/libpod")
+"""Folder that Podman makes for its first container."""
+
+
+class EngineSockets(NamedTuple):
+    """Container engine sockets that exist, and a message with a fix for each engine whose containers can't be shown."""
+
+    found: list[Path]
+    notes: list[str]
+
+
+def find_engines(*, explain_missing: bool = True) -> EngineSockets:
+    """Finds the sockets of Docker and Podman, or only the socket in `DOCKER_HOST` if that is set. Does blocking I/O.
+
+    `explain_missing` also searches for containers that no socket shows, which costs more than finding the sockets.
+    """
+    if machine().is_isolated:
+        return EngineSockets([], [])
+    if configured := os.environ.get("DOCKER_HOST", ""):
+        return _configured_socket(configured)
+    uid = os.geteuid()
+    found, notes = _default_sockets(uid)
+    if not explain_missing:
+        return EngineSockets(found, notes)
+    has_podman_socket = any("podman" in str(path) for path in found)
+    if not has_podman_socket:
+        note = _podman_note(uid, bool(found))
+        if note:
+            notes.append(note)
+    if uid == 0:
+        users = _users_with_containers()
+        if users:
+            notes.append(of_other_users(users))
+    return EngineSockets(found, notes)
+
+
+def _default_sockets(uid: int) -> EngineSockets:
+    """Finds the engine sockets at their default paths, the user's rootless engines first."""
+    runtime = runtime_folder()
+    own = [] if uid == 0 else [runtime / "docker.sock", runtime / "podman/podman.sock"]
+    found: list[Path] = []
+    notes: list[str] = []
+    for path in (*own, *DOCKER, PODMAN):
+        try:
+            # Most of these paths don't exist, and one `stat` shows that more cheaply than resolving them.
+            if not stat.S_ISSOCK(path.stat().st_mode):
+                continue
+            real = path.resolve(strict=True)
+            if real not in found:
+                found.append(real)
+        except PermissionError:
+            notes.append(denied_access(path))
+        except OSError:
+            continue
+    return EngineSockets(found, notes)
+
+
+def is_installed(engine: str) -> bool:
+    """Returns True if the server program of `docker` or `podman` exists. Does blocking I/O."""
+    # Debian 13 has Docker's client in a separate package, which stays when the server is removed.
+    program = "dockerd" if engine == "docker" else engine
+    return bool(shutil.which(program) or shutil.which(program, path=SERVER_PATH))
+
+
+def _users_with_containers() -> list[int]:
+    """Returns the uids of non-root users who have started a Podman container since the boot, or run rootless Docker."""
+    with contextlib.suppress(OSError):
+        folders = (
+            folder for folder in USER_FOLDERS.iterdir() if folder.name.isdecimal() and folder.name != "0"
+        )
+        return [
+            int(folder.name)
+            for folder in folders
+            if any(folder.glob("containers/*-containers/*")) or (folder / "docker.sock").is_socket()
+        ]
+    return []
+
+
+def of_other_users(uids: Iterable[int]) -> str:
+    """Returns the note that the rootless containers of the users `uids` are not shown."""
+    names = sorted(set(map(user_of, uids)))
+    return f"containers of user {some_names(names)} are not shown; an agent that runs as that user shows them"
+
+
+def denied_access(socket: Path) -> str:
+    """Returns the error message, with a fix, for an engine socket that the agent's user may not open."""
+    problem = f"{host_text(socket)} can't be opened by the agent's user, so its containers are not shown"
+    try:
+        status = socket.stat()
+        group = host_text(grp.getgrgid(status.st_gid).gr_name)
+        group_grants_access = status.st_gid != 0 and status.st_mode & 0o060 == 0o060
+    except (OSError, KeyError):
+        group_grants_access = False
+    if not group_grants_access:
+        return f"{problem}; an agent that runs as root shows them"
+    user = user_of(os.geteuid())
+    return f"{problem}; run `usermod -aG {group} {user}` (equivalent to root access) and restart the agent"
+
+
+def status_command(socket: Path) -> str:
+    """Returns a hint that names the `systemctl status` command for diagnosing an unresponsive engine."""
+    manager = "systemctl --user" if socket.is_relative_to("/run/user") else "systemctl"
+    return f"`{manager} status {'podman.socket' if 'podman' in str(socket) else 'docker'}` shows why"
+
+
+def _configured_socket(configured: str) -> EngineSockets:
+    path = Path(configured.removeprefix("unix://"))
+    if not path.is_absolute():
+        reason = "the agent reads containers only through a Unix socket of its own host"
+        return EngineSockets(
+            [], [f"DOCKER_HOST is {configured}: {reason}; start it without DOCKER_HOST, or with unix:///PATH"]
+        )
+    try:
+        if path.resolve(strict=True).is_socket():
+            return EngineSockets([path.resolve()], [])
+        reason = "not a socket"
+    except OSError as error:
+        reason = (error.strerror or "it can't be read").lower()
+    return EngineSockets(
+        [], [f"DOCKER_HOST is {configured}: {reason}, so no containers are shown; start the agent without it"]
+    )
+
+
+def _podman_note(uid: int, other_engine: bool) -> str | None:
+    """Returns a note on how to enable Podman's API socket; None if Podman isn't installed or seems unused."""
+    home = Path(os.environ.get("XDG_DATA_HOME") or user_home() / ".local/share")
+    data = PODMAN_DATA if uid == 0 else home / "containers/storage/libpod"
+    if shutil.which("podman") is None:
+        return None
+    # Beside another engine, or for a non-root agent, Podman matters only if it has ever had a container.
+    if (other_engine or uid != 0) and not data.exists():
+        return None
+    command = "systemctl" if uid == 0 else "systemctl --user"
+    return (
+        f"podman is installed, but its API socket is off, so its containers are not shown; run `{command} "
+        f"enable --now podman.socket`"
+    )

@@ -1,0 +1,49 @@
+"""Searches the journal of a host for a text, in the lines of all its services at once."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import AsyncGenerator
+
+from agent.host.services.systemd.journalctl import JournalLine, parse_entry, read_entries
+from agent.process.host_text import host_json
+from agent.process.machine import machine
+from discovery.errors import Refused
+
+UNIT_FIELDS = ("UNIT", "USER_UNIT", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT")
+"""Journal fields that name an entry's service. systemd sets the first two in its own messages about a service."""
+
+
+async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tuple[str, JournalLine], None]:
+    """Yields (unit, line) for each journal line of a service that contains `text`, newest first.
+
+    An all-lowercase `text` matches case-insensitively. Containers are skipped, because they have their own logs.
+    Yields nothing if journalctl isn't available.
+    """
+    if machine().is_isolated:
+        return
+    options = ["--reverse", f"--grep={re.escape(text)}"]
+    if since_ms is not None:
+        options.append(f"--since=@{since_ms // 1000}")
+    with contextlib.suppress(OSError, Refused):
+        async with contextlib.aclosing(read_entries(("CONTAINER_NAME", *UNIT_FIELDS), options)) as entries:
+            async for raw in entries:
+                if raw is None:  # an oversized entry
+                    continue
+                unit = _service_of(raw)
+                if unit is not None:
+                    for line in reversed(parse_entry(raw)):
+                        yield unit, line
+
+
+def _service_of(raw: bytes) -> str | None:
+    """Returns the name of the service that wrote a line, or that the line is about."""
+    try:
+        entry = host_json(raw)
+    except ValueError:
+        return None
+    if not isinstance(entry, dict) or "CONTAINER_NAME" in entry:
+        return None
+    names = (entry.get(field) for field in UNIT_FIELDS)
+    return next((name for name in names if isinstance(name, str) and name.endswith(".service")), None)

@@ -1,0 +1,326 @@
+"""Connection to systemd's manager over D-Bus.
+
+The D-Bus library is loaded on the first request on a host with a bus. Each request opens its own connection, so none
+stays open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote, unquote
+
+from agent.process.machine import machine
+from agent.process.system.path_calls import call_on_path
+from agent.spec.unit_names import SUFFIX
+from discovery.errors import Refused, Unreachable
+
+logger = logging.getLogger(__name__)
+
+LINGER = Path("/var/lib/systemd/linger")
+"""Folder with a file for each user whose services run without a login."""
+USER_FOLDERS = Path("/run/user")
+"""Parent of each user's runtime directory, which holds the user's sockets."""
+NAME = "org.freedesktop.systemd1"
+ROOT = "/org/freedesktop/systemd1"
+MANAGER = f"{NAME}.Manager"
+UNIT = f"{NAME}.Unit"
+LOGIND = "org.freedesktop.login1"
+PROPERTIES = "org.freedesktop.DBus.Properties"
+SOCKETS = "a folder of D-Bus"
+SILENT = "systemd doesn't answer over D-Bus"
+CONNECT_TIMEOUT_S = 3.0
+CALLS_AT_ONCE = 64
+"""Limit of concurrent calls per D-Bus connection. More can fill the socket, which dbus-fast treats as a disconnect."""
+CALL_TIMEOUT_S = 10.0
+PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-startup)?(-[0-9a-f]+)?\.service")
+"""Names of the units that run the health checks of Podman's containers."""
+UNKNOWN_UNIT_ERRORS = frozenset({f"{NAME}.NoSuchUnit", f"{NAME}.LoadFailed"})
+PERMISSION_ERRORS = frozenset(
+    [
+        "org.freedesktop.DBus.Error.AccessDenied",
+        "org.freedesktop.DBus.Error.InteractiveAuthorizationRequired",
+        "org.freedesktop.DBus.Error.AuthFailed",
+    ]
+)
+SignalHandler = Callable[[str, str, str, list[Any]], None]
+"""Called for each signal with its path, interface, member and body."""
+
+
+class Bus(NamedTuple):
+    """Address of a service manager on D-Bus: the system's manager, or this user's own."""
+
+    address: str
+    own: bool
+    """True for a user's manager, False for the system's."""
+    uid: int | None = None
+    """The lingering user whose manager a root agent reads through its private socket; None for a real bus."""
+
+    @property
+    def path(self) -> Path | None:
+        """Socket path in the address; None if the address has none."""
+        for part in self.address.partition(":")[2].split(","):
+            key, _, value = part.partition("=")
+            if key == "path":
+                return Path(unquote(value))
+        return None
+
+
+async def find_buses() -> list[Bus]:
+    """Buses that exist on this host: the system's, preceded by the user's own if the user is not root."""
+    with contextlib.suppress(OSError):
+        return await call_on_path(SOCKETS, _existing_buses)
+    return []
+
+
+async def find_bus(*, own: bool) -> Bus | None:
+    """Returns the user's (`own`) or the system's bus; None if it doesn't exist. Raises OSError if the check fails."""
+    return next((bus for bus in await call_on_path(SOCKETS, _existing_buses) if bus.own == own), None)
+
+
+def _existing_buses() -> list[Bus]:
+    if machine().is_isolated:
+        return []
+    found = []
+    if os.geteuid() != 0:
+        found.append(Bus(f"unix:path={quote(str(runtime_folder()))}/bus", True))
+    system = os.environ.get("DBUS_SYSTEM_BUS_ADDRESS") or "unix:path=/run/dbus/system_bus_socket"
+    found.append(Bus(system, False))
+    return [bus for bus in found if (path := bus.path) is None or path.exists()]
+
+
+async def is_user_bus_missing() -> bool:
+    """Returns True if this user has a service manager that can't be reached, because the user's D-Bus is missing."""
+
+    if machine().is_isolated:
+        return False
+
+    def is_missing() -> bool:
+        return (runtime_folder() / "systemd").exists() and not (runtime_folder() / "bus").exists()
+
+    with contextlib.suppress(OSError):
+        return os.geteuid() != 0 and await call_on_path(SOCKETS, is_missing)
+    return False
+
+
+def runtime_folder() -> Path:
+    """Returns the runtime directory of the agent's user, normally /run/user/UID. Does blocking I/O."""
+    # After `su`, the variable still names the previous user's directory.
+    of_login = os.environ.get("XDG_RUNTIME_DIR", "")
+    return Path(of_login if os.access(of_login, os.X_OK) else f"/run/user/{os.geteuid()}")
+
+
+class UnitRow(NamedTuple):
+    """Loaded systemd unit with its states and D-Bus object path, as in `systemctl list-units`."""
+
+    name: str
+    load: str
+    active: str
+    sub: str
+    path: str
+
+
+class SystemdConnection:
+    """Open D-Bus connection to a systemd instance, as created by `connect` or `open_systemd`."""
+
+    def __init__(self, bus: Bus, connection: Any) -> None:
+        self.bus = bus
+        self._connection = connection
+        self._slots = asyncio.Semaphore(CALLS_AT_ONCE)
+        self.signal_handlers: list[SignalHandler] = []
+
+    async def call(
+        self, path: str, interface: str, member: str, signature: str = "", *body: Any
+    ) -> list[Any]:
+        """Calls a D-Bus method of systemd and returns the response body.
+
+        An error response raises Refused `unknown`, `not_permitted` or `failed`, with systemd's message.
+        """
+        return await self._send(NAME, path, interface, member, signature, *body)
+
+    async def _send(
+        self, destination: str, path: str, interface: str, member: str, signature: str = "", *body: Any
+    ) -> list[Any]:
+        from dbus_fast import Message, MessageType
+
+        message = Message(
+            destination=destination,
+            path=path,
+            interface=interface,
+            member=member,
+            signature=signature,
+            body=list(body),
+        )
+        try:
+            async with asyncio.timeout(CALL_TIMEOUT_S), self._slots:
+                response = await self._connection.call(message)
+        except (TimeoutError, EOFError, OSError) as error:
+            logger.debug("D-Bus call %s on %s failed: %s", member, path, type(error).__name__)
+            raise Unreachable(f"systemd: no answer to {member} over D-Bus", maybe_arrived=True) from error
+        if response.message_type == MessageType.ERROR:
+            error_text = str(response.body[0]) if response.body else str(response.error_name)
+            raise Refused(_refusal_code(response.error_name), error_text.splitlines()[0][:300])
+        response_body: list[Any] = response.body
+        return response_body
+
+    async def services(self, *states: str, suffixes: Sequence[str] = (SUFFIX,)) -> list[UnitRow]:
+        """Lists the loaded units whose names end in `suffixes`, optionally only those in the given states or substates.
+
+        Podman's health check units are left out, because their results are shown with the containers.
+        """
+        patterns = [f"*{suffix}" for suffix in suffixes]
+        (listed,) = await self.call(ROOT, MANAGER, "ListUnitsByPatterns", "asas", [*states], patterns)
+        return [
+            UnitRow(row[0], row[2], row[3], row[4], row[6])
+            for row in listed
+            if row[2] != "not-found" and not PODMAN_CHECK.fullmatch(row[0])
+        ]
+
+    async def unit_files(self) -> dict[Path, str]:
+        """Lists the files of all installed services, with their state: `enabled`, `disabled`, …"""
+        (listed,) = await self.call(ROOT, MANAGER, "ListUnitFilesByPatterns", "asas", [], ["*.service"])
+        return {Path(path): state for path, state in listed}
+
+    async def load_unit(self, name: str) -> str:
+        """Object path of a unit, which is loaded if necessary. A unit that does not exist has a path too."""
+        (path,) = await self.call(ROOT, MANAGER, "LoadUnit", "s", name)
+        return str(path)
+
+    async def jobs(self) -> dict[str, str]:
+        """Lists the units that are being started or stopped, each with `running` or `waiting`."""
+        (listed,) = await self.call(ROOT, MANAGER, "ListJobs")
+        return {unit: state for _, unit, _, state, *_ in listed}
+
+    async def inhibitors(self) -> list[tuple[str, str, str, str]]:
+        """Lists the inhibitor locks that logind knows: what each inhibits, who has it, why, and its mode."""
+        (listed,) = await self._send(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager", "ListInhibitors")
+        return [(what, who, why, mode) for what, who, why, mode, *_ in listed]
+
+    async def activatable_names(self) -> list[str]:
+        """Lists the bus names whose services D-Bus starts on demand."""
+        bus = "org.freedesktop.DBus"
+        (names,) = await self._send(bus, "/org/freedesktop/DBus", bus, "ListActivatableNames")
+        return list(names)
+
+    async def ping(self) -> None:
+        """Raises Unreachable if systemd or its bus doesn't respond."""
+        with contextlib.suppress(Refused):
+            await self.call(ROOT, "org.freedesktop.DBus.Peer", "Ping")
+
+    async def keep_loaded(self, name: str) -> None:
+        """Keeps a unit loaded while this connection is open. Otherwise systemd forgets how an unused unit exited."""
+        with contextlib.suppress(Refused):  # an ordinary user may not do this with the system's units
+            await self.call(ROOT, MANAGER, "RefUnit", "s", name)
+
+    async def get(self, path: str, interface: str, name: str) -> Any:
+        (value,) = await self.call(path, PROPERTIES, "Get", "ss", interface, name)
+        return value.value
+
+    async def get_all(self, path: str, *names: str) -> list[Any]:
+        """Reads several properties of a unit concurrently. Each name includes its interface, as in `Unit.ActiveState`."""
+        properties = (name.partition(".") for name in names)
+        return list(
+            await asyncio.gather(*(self.get(path, f"{NAME}.{of}", name) for of, _, name in properties))
+        )
+
+    async def subscribe(self, *rules: str) -> None:
+        """Subscribes to the manager's signals that match these rules."""
+        await self.call(ROOT, MANAGER, "Subscribe")
+        for rule in rules:
+            await self._change_match("AddMatch", rule)
+
+    async def remove_match(self, rule: str) -> None:
+        await self._change_match("RemoveMatch", rule)
+
+    async def add_match(self, rule: str) -> None:
+        await self._change_match("AddMatch", rule)
+
+    async def _change_match(self, member: str, rule: str) -> None:
+        bus = "org.freedesktop.DBus"
+        await self._send(
+            bus, "/org/freedesktop/DBus", bus, member, "s", f"type='signal',sender='{NAME}',{rule}"
+        )
+
+    def handle_message(self, message: Any) -> None:
+        """Passes a signal to all signal handlers."""
+        from dbus_fast import MessageType
+
+        if message.message_type == MessageType.SIGNAL:
+            for handler in tuple(self.signal_handlers):
+                handler(message.path or "", message.interface or "", message.member or "", message.body)
+
+    async def wait_closed(self) -> None:
+        """Returns when the connection is lost."""
+        try:
+            await self._connection.wait_for_disconnect()
+        except Exception as error:  # dbus-fast re-raises whichever error closed the connection
+            logger.debug("D-Bus connection lost: %s", type(error).__name__)
+
+    def close(self) -> None:
+        self._connection.disconnect()
+
+
+def _refusal_code(error_name: str) -> str:
+    """Maps the name of a D-Bus error to the code of a `Refused` exception."""
+    if error_name in PERMISSION_ERRORS:
+        return "not_permitted"
+    if error_name in UNKNOWN_UNIT_ERRORS:
+        return "unknown"
+    return "failed"
+
+
+async def connect(bus: Bus, timeout_s: float | None = None) -> SystemdConnection:
+    """Opens a D-Bus connection to systemd, which the caller closes. Raises Unreachable if the bus doesn't respond."""
+    try:
+        message_bus = await asyncio.to_thread(_load_message_bus)
+        async with asyncio.timeout(timeout_s or CONNECT_TIMEOUT_S):
+            if bus.uid is not None and bus.path is not None:
+                from agent.host.services.systemd.user_connection import connect_to_user
+
+                return SystemdConnection(bus, await connect_to_user(bus.path, bus.uid))
+            connection = await message_bus(bus_address=bus.address).connect()
+    except ImportError as error:
+        raise Unreachable("systemd: the package dbus-fast is not installed here") from error
+    except (TimeoutError, EOFError, OSError, ValueError) as error:
+        raise Unreachable(f"systemd: no answer at {bus.address}") from error
+    except Exception as error:  # the library's own errors of authentication and of addresses
+        logger.debug("can't connect to D-Bus: %s", type(error).__name__)
+        raise Unreachable(f"systemd: {bus.address}: {type(error).__name__}: {error}") from error
+    manager = SystemdConnection(bus, connection)
+    connection.add_message_handler(manager.handle_message)
+    return manager
+
+
+def _load_message_bus() -> Any:
+    """Imports the D-Bus library. Called in a thread, because the import takes about 0.2 s."""
+    from dbus_fast.aio import MessageBus
+
+    return MessageBus
+
+
+@contextlib.asynccontextmanager
+async def open_systemd(bus: Bus, connect_s: float | None = None) -> AsyncIterator[SystemdConnection]:
+    """Opens a D-Bus connection to systemd for the duration of the context."""
+    manager = await connect(bus, connect_s)
+    try:
+        yield manager
+    finally:
+        manager.close()
+
+
+async def is_systemd_silent() -> bool:
+    """Returns True if this host has a system bus, but systemd doesn't respond to a ping."""
+    try:
+        for bus in await find_buses():
+            if not bus.own:
+                async with open_systemd(bus) as manager:
+                    await manager.ping()
+    except Unreachable:
+        return True
+    return False

@@ -1,0 +1,366 @@
+"""Lists the systemd services of this host, and keeps the last result for times when systemd doesn't respond."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.core.api.logs import SentLine
+from agent.core.lists.listing import Report, Unread
+from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
+from agent.host.log_query import LogQuery
+from agent.host.services.expectations import Expectations
+from agent.host.services.process_table import user_of
+from agent.host.services.service import CRASHED, Outcome, Service, aged, unit_state, with_crash
+from agent.host.services.systemd.journalctl import (
+    FailureMessages,
+    may_read_journal,
+    no_permission,
+    read_journal,
+)
+from agent.host.services.systemd.run_history import RunHistory
+from agent.host.services.systemd.systemd_dbus import (
+    SystemdConnection,
+    UnitRow,
+    find_bus,
+    is_user_bus_missing,
+    open_systemd,
+)
+from agent.host.services.systemd.unit_control import UnitControl, find_unit
+from agent.host.services.systemd.unit_crashes import UnitCrashes
+from agent.host.services.systemd.unit_details import UnitOutput, find_output
+from agent.host.services.systemd.unit_ends import monotonic_us
+from agent.host.services.systemd.unit_rows import UnitDescriber, with_installed_services
+from agent.process.machine import machine
+from agent.process.masking import Source, mask
+from agent.spec.unit_names import OTHER_SUFFIXES, SUFFIX
+from discovery.errors import Refused, Unreachable
+
+if TYPE_CHECKING:
+    from agent.host.services.systemd.timer_runs import TimerRuns
+    from agent.host.services.systemd.unit_watch import UnitWatch
+
+LIST_TIMEOUT_S = 4.5
+"""Timeout for listing units. After a timeout, the host's other services are still shown."""
+SETTLED_MS = 60_000
+"""Age of a unit's failure after which all related log lines have reached the journal."""
+FAILED_STATES = ("failed", "auto-restart", "auto-restart-queued")
+NO_SYSTEMD = "systemd doesn't answer, so its units are not shown"
+ACTIVE_STATES = frozenset({"running", "restarting", "starting", "stopping", "failed"})
+
+ListUnits = Callable[[SystemdConnection], Awaitable[list[Service]]]
+
+
+class SystemdServices:
+    """systemd services of this host. A non-root agent lists system and user services, but controls only the user's."""
+
+    def __init__(
+        self,
+        wanted_as: Callable[[], dict[str, str]],
+        expectations: Expectations | None = None,
+        uid: int | None = None,
+        runs: RunHistory | None = None,
+    ) -> None:
+        self._wanted_as = wanted_as
+        """Returns a map from unit name to the daemon in the spec that manages the unit."""
+        failure_messages = FailureMessages(uid)
+        self._describer = UnitDescriber(failure_messages)
+        self._control = UnitControl(failure_messages)
+        self._crashes = UnitCrashes()
+        self._expectations = expectations or Expectations()
+        self._watches: dict[bool, UnitWatch] = {}
+        self._run_history = runs or RunHistory()
+        self._timer_runs: dict[bool, TimerRuns] = {}
+        self._readings: dict[str, dict[bool, Reading[list[Service]]]] = {}
+        """Last result of each kind of request, for the user's systemd (key True) and the system's (key False)."""
+
+    async def rows(self, every: bool, wait_s: float | None = None) -> Report[Service]:
+        """Lists the failed, recently crashed and adopted services; with `every`, all installed services."""
+        request = "all" if every else "short"
+        found = await self._read(request, partial(self._rows, every=every), wait_s)
+        for own, reading in self._readings[request].items():
+            if any(row.bad for row in reading.value) and not await may_read_journal(own=own):
+                note = f"the log lines that say why a service failed are missing: {no_permission()}"
+                return found._replace(notes=[note])
+        return found
+
+    async def named(self, names: Iterable[str]) -> Report[Service]:
+        """Returns a row for each unit in `names` that exists, whatever its state."""
+        return await self._read("named", partial(self._named, names=names))
+
+    async def _named(self, manager: SystemdConnection, names: Iterable[str]) -> list[Service]:
+        rows = []
+        for name in names:
+            if not name.endswith((SUFFIX, *OTHER_SUFFIXES)):
+                continue
+            with contextlib.suppress(Refused):  # a container's name may have a unit suffix, yet be invalid
+                path = await manager.load_unit(name)
+                load, active, sub = await manager.get_all(
+                    path, "Unit.LoadState", "Unit.ActiveState", "Unit.SubState"
+                )
+                if load == "not-found" and active == "inactive":
+                    continue
+                unit = UnitRow(name, load, active, sub, path)
+                rows.append(await self._describer.describe(manager, unit, self._wanted_as().get(name)))
+        wanted = {row.name for row in rows}
+        if not rows:
+            return []
+        rows = await self._with_failed_runs(manager, await self._watch(manager, rows), has_all_failures=False)
+        return [row for row in rows if row.name in wanted]
+
+    async def _with_failed_runs(
+        self,
+        manager: SystemdConnection,
+        rows: list[Service],
+        *,
+        has_all_failures: bool = True,
+        is_asked: bool = False,
+    ) -> list[Service]:
+        """Returns `rows` with the remembered failures of timer jobs marked or added."""
+        from agent.host.services.systemd.timer_runs import TimerRuns  # a host without systemd doesn't need it
+
+        own = manager.bus.own
+        if own not in self._timer_runs:
+            self._timer_runs[own] = TimerRuns(self._source(own=own), self._run_history)
+        if has_all_failures:
+            await self._timer_runs[own].update(manager, rows, is_asked=is_asked)
+        return self._timer_runs[own].apply(rows, self._wanted_as())
+
+    async def _watch(
+        self, manager: SystemdConnection, rows: list[Service], *, with_notes: bool = False
+    ) -> list[Service]:
+        """Returns `rows` with the missing, looping and noted units marked or added."""
+        from agent.host.services.systemd.unit_watch import UnitWatch  # a host without systemd doesn't need it
+
+        own = manager.bus.own
+        if own not in self._watches:
+            self._watches[own] = UnitWatch(self._source(own=own), self._expectations, self._describer)
+        started = self._crashes.started(manager.bus)
+        return await self._watches[own].apply(manager, rows, started, with_notes=with_notes)
+
+    @property
+    def is_due(self) -> bool:
+        """True if the units should be polled although none has started or stopped."""
+        return any(watch.is_due for watch in self._watches.values())
+
+    async def states(self) -> Report[Service]:
+        """Lists only the names and states of loaded services, which takes one D-Bus call per systemd instance."""
+        return await self._read("states", _states)
+
+    async def failed(self, *, is_unchanged: bool = False) -> list[Service]:
+        """Returns the failed units, including crashed services that systemd is about to restart or just restarted.
+
+        `is_unchanged` means that no unit has started or stopped since the last call, so old failures come from the
+        cache. Reading a failure takes ten D-Bus calls, and hosts accumulate hundreds.
+        """
+        report = await self._read(
+            "failed", partial(self._failed, is_unchanged=is_unchanged), READ_TIMEOUT_S + 1
+        )
+        return list(report.rows)
+
+    def unread(self, request: str | None = "failed") -> list[Unread]:
+        """Returns the systemd instances that didn't respond to the latest request of this kind (None: of any kind)."""
+        if request is None:
+            readings = self._all_readings()
+        else:
+            readings = list(self._readings.get(request, {}).values())
+        readings.sort(key=lambda reading: max(reading.tried_at, reading.late_at))
+        latest_by_source = {reading.source: reading for reading in readings}
+        return [each for reading in latest_by_source.values() for each in reading.unread()]
+
+    def sources(self) -> set[str]:
+        """Returns the names of the systemd instances that have responded at least once."""
+        return {reading.source for reading in self._all_readings() if reading.read_at != NEVER}
+
+    def _all_readings(self) -> list[Reading[list[Service]]]:
+        return [reading for by_bus in self._readings.values() for reading in by_bus.values()]
+
+    def _source(self, *, own: bool) -> str:
+        return "systemd --user" if own else "systemd"
+
+    def _instances(self) -> tuple[bool, ...]:
+        """Returns `own` for each instance to read. A user unit comes first, and hides a system unit of the same name."""
+        return (True, False) if os.geteuid() else (False,)
+
+    async def _refresh(
+        self, reading: Reading[list[Service]], list_units: ListUnits, wait_s: float, *, own: bool
+    ) -> None:
+        await reading.refresh(partial(_query_manager, reading, list_units, own=own), wait_s)
+        # Removing dbus-user-session leaves a dead socket until the next boot, which needs the same advice.
+        if own and reading.is_absent:
+            reading.reason = _no_user_bus()
+
+    async def _read(
+        self, request: str, list_units: ListUnits, wait_s: float | None = None
+    ) -> Report[Service]:
+        """Runs `list_units` on each systemd instance. An unresponsive instance contributes its last known services."""
+        found: dict[str, Service] = {}
+        unread: list[Unread] = []
+        readings = self._readings.setdefault(request, {})
+        for own in self._instances():
+            reading = readings.setdefault(own, Reading(self._source(own=own), []))
+            await self._refresh(reading, list_units, wait_s or LIST_TIMEOUT_S, own=own)
+            failed = self._readings.get("failed", {}).get(own, reading)
+            for row in _freshest_rows(reading, failed):
+                found.setdefault(row.name, row)
+            age_ms = failed.age_ms if reading.age_ms is None else reading.age_ms
+            unread += [msgspec.structs.replace(each, age_ms=age_ms) for each in reading.unread()]
+        return Report(list(found.values()), unread=unread)
+
+    async def _failed(self, manager: SystemdConnection, is_unchanged: bool) -> list[Service]:
+        """Lists the failed and recently crashed units of one systemd instance."""
+        units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
+        last = self._readings["failed"][manager.bus.own]
+        crashes = await self._crashes.recent(manager)
+        restarted, crashes = await _restarted_units(manager, crashes, last.value)
+        units += restarted
+        cached = _old_failures(last) if is_unchanged and not last.reason else {}
+        rows = [
+            await self._describer.describe(manager, unit, None) for unit in units if unit.name not in cached
+        ]
+        if cached:
+            cached = _old_failures(last)  # again, so that the ages include the time of the calls above
+            rows += [cached[unit.name] for unit in units if unit.name in cached]
+        rows = [with_crash(row, crashes.get(row.name)) for row in rows]
+        rows = await self._with_failed_runs(manager, await self._watch(manager, rows))
+        return [row for row in rows if row.bad]
+
+    async def _rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
+        adopted = self._wanted_as()
+        loaded = {unit.name: unit for unit in await manager.services()}
+        crashes = await self._crashes.recent(manager)
+
+        def needs_details(unit: UnitRow) -> bool:
+            state = unit_state(unit.active, unit.sub)
+            has_problem = state in ("failed", "restarting") or unit.name in crashes
+            return has_problem or unit.name in adopted or (every and state in ACTIVE_STATES)
+
+        describe = partial(self._describer.describe, manager)
+        detailed = filter(needs_details, loaded.values())
+        rows = await asyncio.gather(*(describe(unit, adopted.get(unit.name)) for unit in detailed))
+        rows = [with_crash(row, crashes.get(row.name)) for row in rows]
+        # Mounts, sockets and timers are listed only when they have failed.
+        others = await manager.services("failed", suffixes=OTHER_SUFFIXES)
+        rows += await asyncio.gather(*(describe(unit, None) for unit in others))
+        if every:
+            rows = await with_installed_services(manager, rows, loaded)
+        rows = await self._watch(manager, rows, with_notes=True)
+        return await self._with_failed_runs(manager, rows, is_asked=True)
+
+    async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:
+        """Starts, stops or restarts a unit. Raises Refused if the command is not allowed or fails."""
+        source = self._source(own=os.geteuid() != 0)
+        verdict = self._expectations.verdicts(source).get(name)
+        if verb == "start" and verdict is not None and verdict.is_missing and await _has_no_processes(name):
+            verb = "restart"  # systemd ignores the start of an init script that it still considers active
+        outcome = await self._control.control(verb, name, own_unit, node)
+        if verb == "stop":
+            self._expectations.record_stop(source, name, monotonic_us())
+        return outcome
+
+    async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
+        """Yields the lines of a unit's journal that match `query`, oldest first."""
+        bus = None
+        own_name = name
+        with contextlib.suppress(Refused):  # the journal may be readable while systemd doesn't respond
+            found = await find_unit(name)
+            if found is not None:
+                bus, own_name = found
+        output = UnitOutput()
+        if bus is not None and own_name.endswith(SUFFIX):
+            with contextlib.suppress(Refused, Unreachable):
+                async with open_systemd(bus) as manager:
+                    output = await find_output(manager, own_name)
+        if output.note and not query.selects:
+            yield {"at_ms": None, "line": mask(Source.UNIT_LOG, output.note)}
+        async with contextlib.aclosing(
+            read_journal(own_name, query, own=bus is not None and bus.own, namespace=output.namespace)
+        ) as lines:
+            async for line in lines:
+                row: SentLine = {"at_ms": line.at_ms, "line": line.line}
+                yield row if query.from_line is None else {**row, "number": line.number}
+
+
+async def _has_no_processes(name: str) -> bool:
+    """Returns True if a service is active although all of its processes have exited."""
+    found = await find_unit(name)
+    if found is None:
+        return False
+    async with open_systemd(found[0]) as manager:
+        return any(unit.name == name for unit in await manager.services("exited"))
+
+
+async def _query_manager(reading: Reading[list[Service]], list_units: ListUnits, *, own: bool) -> None:
+    """Runs `list_units` on the user's (`own`) or the system's systemd, and stores the result in `reading`."""
+    bus = await find_bus(own=own)
+    if bus is not None:
+        async with open_systemd(bus, READ_TIMEOUT_S / 3) as manager:
+            reading.succeed(await list_units(manager))
+    elif not own and not machine().is_isolated:
+        reading.fail(NO_SYSTEMD, is_absent=reading.read_at == NEVER)
+    elif await is_user_bus_missing():
+        reading.fail(_no_user_bus(), is_absent=True)
+    else:  # a user's systemd exits at the last logout, so there are no user services
+        reading.succeed([])
+
+
+def _freshest_rows(reading: Reading[list[Service]], failed: Reading[list[Service]]) -> list[Service]:
+    """Returns the rows of `reading`. If they are stale and `failed` is newer, the failures are taken from `failed`."""
+    rows = [aged(row, reading.ago_ms) for row in reading.value]
+    if reading.ago_ms and failed.read_at > reading.read_at:
+        failures = [aged(row, failed.age_ms) for row in failed.value]
+        return failures + [row for row in rows if not row.bad]
+    return rows
+
+
+async def _restarted_units(
+    manager: SystemdConnection, recent_crashes: Mapping[str, str], previous: list[Service]
+) -> tuple[list[UnitRow], dict[str, str]]:
+    """Returns the units that systemd restarted after a crash, and the crash reasons by unit name.
+
+    A crash in `previous`, the last poll's failures, counts until the service is up, however long its start takes.
+    """
+    crashes = dict(recent_crashes)
+    starting = {
+        row.name: (row.reason or "").removeprefix(CRASHED) for row in previous if row.state == "starting"
+    }
+    if not crashes and not starting:
+        return [], crashes
+    units = await manager.services()
+    for unit in units:
+        if unit.name in starting and unit_state(unit.active, unit.sub) == "starting":
+            crashes.setdefault(unit.name, starting[unit.name])
+    return [unit for unit in units if unit.name in crashes], crashes
+
+
+async def _states(manager: SystemdConnection) -> list[Service]:
+    states = {unit.name: unit_state(unit.active, unit.sub) for unit in await manager.services()}
+    return [Service(name=name, kind="unit", state=now, bad=now == "failed") for name, now in states.items()]
+
+
+def _old_failures(last: Reading[list[Service]]) -> dict[str, Service]:
+    """Returns the units in `last` that failed over SETTLED_MS ago and need no rereading, with their ages updated."""
+    return {
+        row.name: msgspec.structs.replace(row, since_ms=row.since_ms + (last.age_ms or 0))
+        for row in last.value
+        if row.state == "failed" and row.since_ms is not None and row.since_ms > SETTLED_MS
+    }
+
+
+async def user_bus_notes() -> list[str]:
+    """Returns a note if `systemctl --user` services can't be listed because dbus-user-session isn't installed."""
+    return [_no_user_bus()] if await is_user_bus_missing() else []
+
+
+def _no_user_bus() -> str:
+    uid = os.geteuid()
+    return (
+        f"the services that {user_of(uid)} starts with `systemctl --user` are not shown; install the package "
+        f"dbus-user-session there, then run `systemctl restart user@{uid}` as root"
+    )

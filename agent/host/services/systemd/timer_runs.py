@@ -1,0 +1,276 @@
+"""Records the runs of one systemd instance's timer jobs, and shows their remembered failures in the service rows."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Container
+from math import inf
+
+from msgspec.structs import replace
+
+from agent.host.services.service import Service
+from agent.host.services.systemd.run_history import (
+    NOT_STARTED,
+    Failure,
+    Run,
+    RunHistory,
+    after_failure,
+    after_success,
+)
+from agent.host.services.systemd.run_journal import failed_units, finished_runs, was_stopped
+from agent.host.services.systemd.systemd_dbus import MANAGER, PODMAN_CHECK, ROOT, SystemdConnection
+from agent.host.services.systemd.unit_crashes import last_crash, manager_changed_ns
+from agent.host.services.systemd.unit_details import read_job
+from agent.host.services.timer_jobs import TimerJob
+from agent.process.event_log import wall_ms
+from agent.process.system.path_calls import call_on_path
+from agent.spec.unit_names import SUFFIX
+from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
+
+SEARCH_EVERY_S = 20.0
+"""Interval of searching the journal while a client asks, or while units change and a failure is remembered."""
+IDLE_SEARCH_EVERY_S = 300.0
+"""The interval otherwise. It finds failures between two polls, and failed starts, which change no unit."""
+OVERLAP_MS = 10_000
+"""Time that journald may need to store an entry."""
+EXITED_CODE = 1
+
+
+class TimerRuns:
+    """Keeps a timer's service failed until a run succeeds. `source` names the systemd instance in `history`."""
+
+    def __init__(self, source: str, history: RunHistory) -> None:
+        self._source = source
+        self._history = history
+        self._lock = asyncio.Lock()
+        self._jobs: dict[str, TimerJob] = {}
+        """Schedules of the jobs that have a remembered failure."""
+        self._failed: set[str] = set()
+        self._aborted: dict[str, str] = {}
+        """Id of each job's last run that a stop request ended."""
+        self._changed_ns: int | None = None
+        self._tried_s = -inf
+        self._searched_ms: int | None = None
+
+    async def update(self, manager: SystemdConnection, rows: list[Service], *, is_asked: bool) -> None:
+        """Records the runs since the last call. `rows` must include all failed units. `is_asked`: by a client."""
+        async with self._lock:
+            failed = {row.name for row in rows if row.state == "failed" and row.bad}
+            changed_ns = await call_on_path(
+                "the folder of systemd's units", lambda: manager_changed_ns(manager.bus)
+            )
+            should_search = self._is_search_due(failed, changed_ns, is_asked)
+            if not should_search and not self._is_due(failed):
+                return
+            now_ms = wall_ms()
+            since_ms = self._history.recorded_since_ms(now_ms)
+            if self._searched_ms is not None:
+                since_ms = min(self._searched_ms, now_ms) - OVERLAP_MS
+            remembered = set(self._history.failures(self._source))
+            is_local = changed_ns is not None  # Otherwise this journal belongs to another systemd.
+            found = await self._search(manager, since_ms) if should_search and is_local else None
+            logged = set(found or ())
+            if found is not None and self._searched_ms is None:
+                logged |= remembered  # A job may have succeeded just before a shutdown.
+            for name in sorted(remembered | logged | (failed - self._failed)):
+                if name.endswith(SUFFIX) and not PODMAN_CHECK.fullmatch(name):
+                    with contextlib.suppress(Refused):  # The unit has just disappeared.
+                        await self._update_job(
+                            manager, name, since_ms if name in logged else None, name in failed
+                        )
+            self._failed = failed
+            if should_search:
+                self._changed_ns = changed_ns
+                self._tried_s = time.monotonic()
+            if found is not None:
+                self._searched_ms = now_ms
+
+    def _is_due(self, failed: set[str]) -> bool:
+        """Returns True if the states of the failed and remembered jobs have to be read."""
+        failures = self._history.failures(self._source).values()
+        # A job's state may change a moment after the folder, so a failed job is always read again.
+        has_open_failure = any(each.succeeded_ms is None and each.unscheduled_ms is None for each in failures)
+        has_expired_failure = any(each.has_expired(wall_ms()) for each in failures)
+        return has_open_failure or has_expired_failure or failed != self._failed
+
+    def _is_search_due(self, failed: set[str], changed_ns: int | None, is_asked: bool) -> bool:
+        has_changed = changed_ns != self._changed_ns
+        if has_changed and self._is_due(failed):
+            return True
+        is_urgent = is_asked or (has_changed and bool(self._history.failures(self._source)))
+        return time.monotonic() - self._tried_s >= (SEARCH_EVERY_S if is_urgent else IDLE_SEARCH_EVERY_S)
+
+    async def _search(self, manager: SystemdConnection, since_ms: int) -> set[str] | None:
+        try:
+            return await failed_units(manager.bus, since_ms)
+        except (OSError, Refused) as error:
+            logger.debug("can't search the journal for failed runs: %s", type(error).__name__)
+            return None
+
+    async def _update_job(
+        self, manager: SystemdConnection, name: str, since_ms: int | None, is_failed: bool
+    ) -> None:
+        """Updates one unit's record from its state, and with `since_ms` also from the journal."""
+        before = self._history.failures(self._source).get(name)
+        path = await manager.load_unit(name)
+        job = await read_job(manager, path)
+        if before is None and (job is None or not job.is_scheduled):
+            return
+        failure = before
+        if not await _runs_to_completion(manager, path):
+            failure = None
+        elif job is not None:
+            runs = [] if since_ms is None else await _logged_runs(manager, name, since_ms, before)
+            latest = await _latest_run(manager, path, job, is_failed)
+            if latest is not None and not await self._is_false_recovery(manager, name, before, latest):
+                runs.append(latest)
+            failure = await _with_runs(manager, name, job, before, runs)
+        if failure is not None:
+            failure = await _with_schedule(manager, failure, job)
+        if failure is not None and failure.has_expired(wall_ms()):
+            failure = None
+        if failure != before:
+            logger.debug(
+                "timer job %s: alerts: %s", name, failure is not None and failure.should_alert(wall_ms())
+            )
+        self._history.put(self._source, name, failure)
+        self._jobs.pop(name, None)
+        if failure is not None and job is not None:
+            self._jobs[name] = job
+
+    async def _is_false_recovery(
+        self, manager: SystemdConnection, name: str, failure: Failure | None, run: Run
+    ) -> bool:
+        """Returns True if a run would resolve `failure` only because the job exited cleanly at a stop request."""
+        if not run.ok or failure is None or failure.succeeded_ms is not None or run.id == failure.run_id:
+            return False
+        if self._aborted.get(name) == run.id:
+            return True
+        # With RemainAfterExit=, a completed run ends with a stop too.
+        (remains,) = await manager.get_all(await manager.load_unit(name), "Service.RemainAfterExit")
+        try:
+            if remains or not await was_stopped(manager.bus, name, run):
+                return False
+        except (OSError, Refused) as error:
+            logger.debug("can't tell whether %s was stopped: %s", name, type(error).__name__)
+            return False
+        self._aborted[name] = run.id
+        return True
+
+    def apply(self, rows: list[Service], adopted: Container[str]) -> list[Service]:
+        """Returns `rows` with the remembered failures. A unit that the spec adopts is evaluated by its daemon."""
+        by_name = {row.name: row for row in rows}
+        for name, failure in self._history.failures(self._source).items():
+            if name not in adopted:
+                row = by_name.get(name, Service(name=name, kind="unit", state="stopped"))
+                by_name[name] = _with_failure(row, failure, self._jobs.get(name), wall_ms())
+        return list(by_name.values())
+
+
+async def _runs_to_completion(manager: SystemdConnection, path: str) -> bool:
+    """Returns False for a removed or masked unit, and for a daemon that a timer starts: neither will ever succeed."""
+    load, kind, restart, file_state = await manager.get_all(
+        path, "Unit.LoadState", "Service.Type", "Service.Restart", "Unit.UnitFileState"
+    )
+    if load in ("not-found", "masked"):
+        return False
+    is_plain_command = kind in ("simple", "exec", "idle") and restart == "no" and file_state != "enabled"
+    return bool(kind == "oneshot" or is_plain_command)
+
+
+async def _logged_runs(
+    manager: SystemdConnection, name: str, since_ms: int, last: Failure | None
+) -> list[Run]:
+    """Returns the runs in the journal that are newer than the record `last`."""
+    try:
+        runs = await finished_runs(manager.bus, name, since_ms)
+    except (OSError, Refused) as error:
+        logger.debug("can't read the runs of %s: %s", name, type(error).__name__)
+        return []
+    return [run for run in runs if last is None or run.at_ms > last.at_ms]
+
+
+async def _latest_run(manager: SystemdConnection, path: str, job: TimerJob, is_failed: bool) -> Run | None:
+    """Returns the run whose result systemd still has, if any."""
+    run_id, ended_us, code, active, result = await manager.get_all(
+        path,
+        "Unit.InvocationID",
+        "Unit.StateChangeTimestamp",
+        "Service.ExecMainCode",
+        "Unit.ActiveState",
+        "Service.Result",
+    )
+    has_failed = is_failed and active == "failed"
+    has_succeeded = job.has_succeeded and result == "success" and code == EXITED_CODE
+    if not run_id or not (has_failed or has_succeeded):
+        return None
+    return Run(bytes(run_id).hex(), ended_us // 1000, ok=not has_failed)
+
+
+async def _with_runs(
+    manager: SystemdConnection, name: str, job: TimerJob, failure: Failure | None, runs: list[Run]
+) -> Failure | None:
+    reason = ""
+    for run in runs:
+        if failure is not None and run.id == failure.run_id:
+            continue  # After `reset-failed`, the failed run even looks like a success.
+        if failure is not None and failure.run_id.startswith(NOT_STARTED) and run.at_ms <= failure.at_ms:
+            continue  # After a failed start, the unit still has the result of the previous run.
+        if run.start_error:
+            failure = after_failure(failure, run, run.start_error, job, wall_ms())
+        elif not run.ok:
+            reason = reason or await _last_reason(manager, name, run) or job.failure or "see its log"
+            failure = after_failure(failure, run, reason, job, wall_ms())
+        elif failure is not None:
+            failure = after_success(failure, run)
+    return failure
+
+
+async def _last_reason(manager: SystemdConnection, name: str, run: Run) -> str | None:
+    try:
+        return await last_crash(name, run.at_ms - OVERLAP_MS, own=manager.bus.own, uid=manager.bus.uid)
+    except TimeoutError:
+        logger.debug("reading the journal of %s timed out", name)
+        return None
+
+
+async def _with_schedule(manager: SystemdConnection, failure: Failure, job: TimerJob | None) -> Failure:
+    """Records whether the job's timer was stopped. During a boot or shutdown, an inactive timer shows no intent."""
+    if job is not None and job.is_scheduled:
+        return replace(failure, unscheduled_ms=None)
+    if await manager.get(ROOT, MANAGER, "SystemState") not in ("running", "degraded"):
+        return failure
+    return replace(failure, unscheduled_ms=failure.unscheduled_ms or wall_ms())
+
+
+def _with_failure(row: Service, failure: Failure, job: TimerJob | None, now_ms: int) -> Service:
+    """Returns a job's row as failed, or with a note about its last failure."""
+    since_ms = max(0, now_ms - failure.since_ms)
+    has_succeeded = failure.succeeded_ms is not None
+    last_run = "succeeded" if has_succeeded else "failed"
+    if failure.should_alert(now_ms):
+        if row.bad:
+            reason = row.reason
+        elif has_succeeded:
+            reason = f"{failure.reason}; it failed repeatedly, but the latest run succeeded"
+        elif job is not None and job.is_running:
+            reason = f"{failure.reason}; a new run is in progress"
+        else:
+            reason = f"{failure.reason}; no run has succeeded since"
+        return replace(row, state="failed", bad=True, reason=reason, since_ms=since_ms, last_run=last_run)
+    if row.bad and (has_succeeded or failure.unscheduled_ms is not None):
+        return row  # systemd's own verdict stands.
+    if has_succeeded:
+        return replace(
+            row, note=f"a run failed, and a later one succeeded: {failure.reason}", last_run="succeeded"
+        )
+    outlook = "it will run again soon" if failure.unscheduled_ms is None else "its timer is stopped"
+    note = f"{failure.reason}; {outlook}"
+    return replace(
+        row, state="failed", bad=False, reason=note, note=note, since_ms=since_ms, last_run="failed"
+    )

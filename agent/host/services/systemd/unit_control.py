@@ -1,0 +1,249 @@
+"""Finds systemd units by name, and starts, stops and restarts them for an operator."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from typing import Any
+
+from agent.host.services.service import (
+    EXITED,
+    START_CHECK_S,
+    Outcome,
+    State,
+    check_not_protected,
+    not_looked_up,
+    unit_reason,
+    unit_state,
+)
+from agent.host.services.systemd.journalctl import FailureMessages, with_message
+from agent.host.services.systemd.systemd_dbus import (
+    MANAGER,
+    ROOT,
+    UNIT,
+    Bus,
+    SystemdConnection,
+    find_buses,
+    open_systemd,
+)
+from agent.host.services.systemd.unit_crashes import last_crash
+from agent.host.services.systemd.unit_details import trigger_note, unmet_condition
+from agent.host.services.systemd.unit_rows import RESULT_PROPERTIES
+from agent.process.event_log import wall_ms
+from agent.spec.unit_names import SUFFIX
+from discovery.errors import Refused, Unreachable
+
+logger = logging.getLogger(__name__)
+
+JOB_TIMEOUT_S = 20.0
+"""Time that an operation waits for its systemd job. A longer job is reported as accepted and continues."""
+STOP_CHECK_S = 1.0
+"""Interval of polling a service that is still stopping after JOB_TIMEOUT_S."""
+JOB_METHODS = {"start": "StartUnit", "stop": "StopUnit", "restart": "RestartUnit"}
+JOB_RESULTS = {
+    "canceled": "cancelled by another command",
+    "dependency": "a unit that it needs did not start",
+    "timeout": "it took too long",
+}
+
+
+async def find_unit(name: str) -> tuple[Bus, str] | None:
+    """Returns the bus of the systemd instance that has a unit, and the unit's canonical name; None if there is none.
+
+    Raises Refused `no_answer` if an instance that may have the unit doesn't respond.
+    """
+    errors = []
+    for bus in await find_buses():
+        try:
+            async with open_systemd(bus) as manager:
+                path = await manager.load_unit(name)
+                state, own_name = await manager.get_all(path, "Unit.LoadState", "Unit.Id")
+                if state not in ("not-found", "bad-setting", "error"):
+                    return bus, str(own_name)
+        except Refused:
+            continue
+        except Unreachable as error:
+            # A user bus that fails at once is only a leftover socket.
+            if not bus.own or isinstance(error.__cause__, TimeoutError):
+                errors.append(str(error))
+    if errors:
+        raise not_looked_up(name, [*errors, "`systemctl status dbus` on its host shows why"])
+    return None
+
+
+async def check_controllable(name: str, own_unit: str | None, node: str) -> Bus:
+    """Checks that this agent may start and stop a unit, and returns the unit's bus.
+
+    Raises Refused `unknown` if the unit doesn't exist, `off_limits` if the unit is protected or isn't a service, or
+    `not_permitted` for a system unit if the agent isn't root.
+    """
+    found_unit = await find_unit(name)
+    if found_unit is None:
+        raise Refused("unknown", f"{node}/{name}: no such unit")
+    if not name.endswith(SUFFIX):
+        raise Refused(
+            "off_limits",
+            f"{name} isn't a service, so `qd` doesn't start or stop it; "
+            f"`qd run {node} -- systemctl restart {name}` does",
+        )
+    bus = found_unit[0]
+    async with open_systemd(bus) as manager:
+        names, fragment = await manager.get_all(
+            await manager.load_unit(name), "Unit.Names", "Unit.FragmentPath"
+        )
+    check_not_protected([name, *names, *([fragment] if fragment else [])], own_unit, node)
+    if not bus.own and os.geteuid() != 0:
+        raise Refused(
+            "not_permitted",
+            f"{name} is a system unit, and the agent of {node} runs as an ordinary user; only "
+            f"an agent that runs as root can do this",
+        )
+    return bus
+
+
+class UnitControl:
+    """Applies an operator's start, stop and restart commands to systemd services."""
+
+    def __init__(self, failure_messages: FailureMessages) -> None:
+        self._failure_messages = failure_messages
+        self._late_stops: set[asyncio.Task[None]] = set()
+
+    async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:
+        """Starts, stops or restarts a unit. Raises Refused if the command is not allowed or fails."""
+        bus = await check_controllable(name, own_unit, node)
+        async with open_systemd(bus) as manager:
+            path = await manager.load_unit(name)
+            if verb != "stop" and await manager.get(path, UNIT, "LoadState") == "masked":
+                systemctl = "systemctl --user" if bus.own else "systemctl"
+                fix = f"`qd run {node} -- {systemctl} unmask {name}` allows it again"
+                raise Refused("failed", f"{name} is masked on {node}, so it can't be started; {fix}")
+            # `result` is the command's outcome (done, accepted or failed), and `state` is the unit's state
+            # afterwards.
+            result, state, reason = await _run_job(manager, path, verb, name)
+            logger.debug("%s %s: %s, the unit is %s", verb, name, result, state)
+            if verb == "stop" and result != "failed":
+                if state == "stopping":
+                    self._watch_late_stop(bus, name)
+                if note := await trigger_note(manager, name, node):
+                    reason = f"{reason or f'{name} is stopped'}, but {note}"
+                return result, state, reason
+            # systemd reports success for a start that it skipped because of a condition.
+            if state == "stopped" and (condition := await unmet_condition(manager, path)):
+                raise Refused("failed", f"{name} did not {verb}: {condition} is not met on {node}")
+            failure = await self._find_failure(manager, path, name, result, reason)
+        if failure is not None:
+            raise Refused("failed", f"{name} did not {verb}: {failure}; `qd logs {node}/{name}` shows more")
+        return result, state, reason
+
+    def _watch_late_stop(self, bus: Bus, name: str) -> None:
+        task = asyncio.get_running_loop().create_task(_clear_failure_after_stop(bus, name))
+        self._late_stops.add(task)
+        task.add_done_callback(self._late_stops.discard)
+
+    async def _find_failure(
+        self, manager: SystemdConnection, path: str, name: str, result: str, reason: str | None
+    ) -> str | None:
+        """Returns why a command on a unit failed, given its systemd job's result and reason; None if it succeeded."""
+        if not reason:
+            # systemd may already have restarted a crashed service, in which case only the journal shows the crash.
+            started_ms = wall_ms() - round(START_CHECK_S * 1000)
+            with contextlib.suppress(TimeoutError):  # then the result of the job decides
+                crash = await last_crash(name, started_ms, own=manager.bus.own)
+                if crash is not None:
+                    return crash
+        if result != "failed":
+            return None
+        failure = unit_reason(*await manager.get_all(path, *RESULT_PROPERTIES)) or reason or "it exited"
+        changed = await manager.get(path, UNIT, "StateChangeTimestampMonotonic")
+        message = await self._failure_messages.message_of(name, changed, own=manager.bus.own)
+        return with_message(failure, message)
+
+
+async def _read_state(manager: SystemdConnection, path: str) -> State:
+    return unit_state(*await manager.get_all(path, "Unit.ActiveState", "Unit.SubState"))
+
+
+async def _clear_failure(manager: SystemdConnection, name: str) -> None:
+    """Resets the failed state of a service, as `systemctl reset-failed` does."""
+    with contextlib.suppress(Refused):
+        await manager.call(ROOT, MANAGER, "ResetFailedUnit", "s", name)
+
+
+async def _clear_failure_after_stop(bus: Bus, name: str) -> None:
+    """Waits until a slow service has stopped, and resets its failed state if systemd had to kill it."""
+    with contextlib.suppress(Refused, Unreachable):
+        async with open_systemd(bus) as manager:
+            path = await manager.load_unit(name)
+            state = "stopping"
+            while state == "stopping":
+                await asyncio.sleep(STOP_CHECK_S)
+                state = await _read_state(manager, path)
+            if state == "failed":
+                await _clear_failure(manager, name)
+
+
+class _JobResults:
+    """Collects the results of systemd jobs from `JobRemoved` signals."""
+
+    def __init__(self) -> None:
+        self.by_job: dict[str, str] = {}
+        self._job_removed = asyncio.Event()
+
+    def handle_signal(self, _path: str, _interface: str, member: str, body: list[Any]) -> None:
+        if member == "JobRemoved" and len(body) == 4:
+            _id, job, _unit, result = body
+            self.by_job[job] = result
+            self._job_removed.set()
+
+    async def wait_for(self, job: str) -> None:
+        """Returns when a systemd job has finished, or after JOB_TIMEOUT_S."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(JOB_TIMEOUT_S):
+                while job not in self.by_job:
+                    self._job_removed.clear()
+                    await self._job_removed.wait()
+
+
+async def _run_job(manager: SystemdConnection, path: str, verb: str, name: str) -> Outcome:
+    """Runs a systemd start, stop or restart job, and returns (`done`, `accepted` or `failed`, state, reason).
+
+    The reason is None if the job itself went as expected.
+    """
+    results = _JobResults()
+    await manager.keep_loaded(name)
+    manager.signal_handlers.append(results.handle_signal)
+    await manager.subscribe(f"interface='{MANAGER}',member='JobRemoved'")
+    before = await _read_state(manager, path)
+    if verb != "stop" and before == "failed":
+        await _clear_failure(manager, name)  # allows a start after too many failures
+    if verb == "start" and before == "running":
+        return "done", "running", f"{name} is already running"
+    if verb == "stop" and before in ("stopped", "failed"):
+        return "done", "stopped", f"{name} was not running"
+    (job,) = await manager.call(ROOT, MANAGER, JOB_METHODS[verb], "ss", name, "replace")
+    await results.wait_for(job)
+    if verb != "stop" and results.by_job.get(job) == "done":
+        await asyncio.sleep(START_CHECK_S)  # a misconfigured program crashes within this time
+    state = await _read_state(manager, path)
+    return await _finish_job(manager, verb, name, results.by_job.get(job), state)
+
+
+async def _finish_job(
+    manager: SystemdConnection, verb: str, name: str, job_result: str | None, state: State
+) -> Outcome:
+    """Derives a command's outcome from the unit's state and the systemd job's result, which is None while the job runs."""
+    if job_result is None:
+        return "accepted", state, f"{name}: systemd is still working on it"
+    if verb == "stop" and state == "failed":
+        # A requested stop is not a failure, even if systemd had to kill the service.
+        await _clear_failure(manager, name)
+        return "done", "stopped", None
+    if job_result != "done":
+        return "failed", state, JOB_RESULTS.get(job_result, f"its job ended with {job_result}")
+    if state in ("failed", "restarting"):
+        return "failed", state, None
+    if verb != "stop" and state == "stopped":
+        return "done", state, f"{name} {EXITED}"
+    return "done", state, None

@@ -1,0 +1,286 @@
+"""Reads details of a systemd unit: whether it starts at boot, its unmet conditions, triggers, timers and log target."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import itertools
+import logging
+import re
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from agent.host.services.service import unit_reason
+from agent.host.services.systemd.systemd_dbus import SystemdConnection
+from agent.host.services.timer_jobs import TimerJob
+from agent.process.host_text import host_text
+from agent.process.system.path_calls import call_on_path
+from agent.spec.unit_names import SUFFIX
+from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
+
+TRIGGER_TIMES = {
+    "socket": "at the next connection",
+    "timer": "when it is due",
+    "path": "when its path changes",
+}
+"""Phrase for messages that says when a socket, timer or path unit starts its service."""
+REPEATING = frozenset({"OnUnitActiveUSec", "OnUnitInactiveUSec"})
+"""Monotonic timer settings that fire repeatedly. Others, such as OnBootSec=, only delay a single start."""
+UNSET_US = 2**63
+UNIT_LINKS = Path("/etc/systemd/system")
+BY_OTHERS = frozenset({"static", "indirect", "generated"})
+"""States of unit files that are not enabled themselves, as systemctl(1) explains them. Other units may start the unit."""
+RUNTIME_FOLDER = Path("/run/systemd")
+ENABLED_DURING_BOOT = ("ceph-osd@",)
+"""Prefixes of units that a service enables with `--runtime` at every boot, as ceph-volume does."""
+BOOT_TARGETS = frozenset(
+    {"default.target", "graphical.target", "multi-user.target", "basic.target", "sysinit.target"}
+)
+
+
+async def starts_with_host(manager: SystemdConnection, path: str) -> bool | None:
+    """Returns True if a unit starts when its host boots, and None if the unit has no file.
+
+    The state of the unit file doesn't settle this. A disabled unit starts if an enabled one wants it, and a unit that is
+    enabled only for a missing service doesn't. Activation by a socket or a timer doesn't count.
+    """
+    (file_state,) = await manager.get_all(path, "Unit.UnitFileState")
+    if not file_state:
+        return None
+    name = _unit_name(path)
+    if not await _can_be_pulled_in(name, file_state):
+        return False
+    if await _is_wanted_at_boot(manager, path, {name}):
+        return True
+    if file_state != "enabled":
+        return False
+    # systemd doesn't report the link from a service that is missing.
+    is_enabled_for_a_service = await _has_link(UNIT_LINKS, f"*{SUFFIX}.*", name)
+    return not is_enabled_for_a_service
+
+
+async def _can_be_pulled_in(name: str, file_state: str) -> bool:
+    """Returns True if a unit and the links to it will exist at the next boot."""
+    if file_state != "enabled-runtime":
+        return file_state in {"enabled", "disabled", "linked", *BY_OTHERS}
+    # A reboot undoes `systemctl enable --runtime`, but a generator writes its links again. Debian starts
+    # postgresql@15-main and postfix@- that way.
+    return name.startswith(ENABLED_DURING_BOOT) or await _has_link(RUNTIME_FOLDER, "generator*/*", name)
+
+
+async def _is_wanted_at_boot(manager: SystemdConnection, path: str, seen: set[str]) -> bool:
+    """Returns True if a boot target, a device or an enabled unit pulls a unit in, also through other units.
+
+    A scope doesn't outlast a boot. The scope of a login wants `user@UID.service`, which requires `user-runtime-dir@`.
+    """
+    dependents = await manager.get_all(path, "Unit.WantedBy", "Unit.RequiredBy", "Unit.BoundBy")
+    names = {name for name in itertools.chain(*dependents) if not name.endswith(".scope")} - seen
+    if any(name in BOOT_TARGETS or not name.endswith((SUFFIX, ".target")) for name in names):
+        return True
+    seen |= names
+    for name in sorted(names):
+        other = await manager.load_unit(name)
+        file_state, aliases = await manager.get_all(other, "Unit.UnitFileState", "Unit.Names")
+        if file_state == "enabled" or "default.target" in aliases:
+            return True
+        if await _can_be_pulled_in(name, file_state) and await _is_wanted_at_boot(manager, other, seen):
+            return True
+    return False
+
+
+async def _has_link(root: Path, folders: str, name: str) -> bool:
+    """Returns True if a folder below `root` that matches the pattern `folders` links to a unit."""
+    pattern = f"{folders}/{glob.escape(name)}"
+    try:
+        return await call_on_path(root, lambda: any(root.glob(pattern)))
+    except OSError as error:
+        logger.debug("can't search %s for links to %s: %s", root, name, error)
+        return False
+
+
+def _unit_name(path: str) -> str:
+    """Decodes the name of a unit from its D-Bus object path."""
+    return re.sub(r"_([0-9a-f]{2})", lambda code: chr(int(code[1], 16)), path.rpartition("/")[2])
+
+
+class UnitOutput(NamedTuple):
+    """Place where a service writes its output, if that isn't the usual journal."""
+
+    namespace: str = ""
+    """Journal namespace of the service, from `LogNamespace=`; empty for the default journal."""
+    note: str = ""
+    """Notice shown above a service's log if its output doesn't go to the journal."""
+
+
+async def find_output(manager: SystemdConnection, name: str) -> UnitOutput:
+    """Finds where a service writes its output."""
+    to, pid, namespace = await manager.get_all(
+        await manager.load_unit(name), "Service.StandardOutput", "Service.MainPID", "Service.LogNamespace"
+    )
+    if to == "null":
+        return UnitOutput(namespace, f"… {name} discards its output, by StandardOutput=null in its unit")
+    if to not in ("file", "append", "truncate"):
+        return UnitOutput(namespace)
+    file = "the file that StandardOutput= in its unit names"
+    with contextlib.suppress(OSError):
+        file = host_text(Path(f"/proc/{pid}/fd/1").readlink())
+    return UnitOutput(namespace, f"… {name} writes its output to {file}, not to the journal")
+
+
+async def unmet_condition(manager: SystemdConnection, path: str) -> str:
+    """Returns the unmet condition that prevented a service's last start, in unit file syntax; empty if there was none."""
+    for kind in ("Condition", "Assert"):
+        tried_at, held, conditions = await manager.get_all(
+            path, f"Unit.{kind}TimestampMonotonic", f"Unit.{kind}Result", f"Unit.{kind}s"
+        )
+        if tried_at and not held:
+            text = condition_text(conditions)
+            if text:  # empty if an ExecCondition= failed
+                return text
+    result, commands = await manager.get_all(path, "Service.Result", "Service.ExecCondition")
+    if result == "exec-condition":
+        return " and ".join(f"ExecCondition={' '.join(command[1])}" for command in commands if command[-1])
+    return ""
+
+
+async def has_unmet_condition(manager: SystemdConnection, path: str) -> bool:
+    """Returns True if a `Condition…=` prevented the last start of a unit. An unmet `Assert…=` is an error instead."""
+    tried_at, held = await manager.get_all(path, "Unit.ConditionTimestampMonotonic", "Unit.ConditionResult")
+    return bool(tried_at) and not held
+
+
+def condition_text(conditions: list[Any]) -> str:
+    """Formats the failed entries of a unit's `Conditions` or `Asserts` property in unit file syntax.
+
+    Each entry is (name, is OR-ed with others, is negated, value, result). A negative result means failed.
+    """
+    unmet = [row for row in conditions if row[4] < 0]
+    mandatory = [row for row in unmet if not row[1]]
+    return " and ".join(
+        f"{name}={'|' if trigger else ''}{'!' if negated else ''}{value}"
+        for name, trigger, negated, value, _ in mandatory or unmet
+    )
+
+
+class _Timer(NamedTuple):
+    """State of a repeating systemd timer."""
+
+    name: str
+    is_active: bool
+    activated_us: int
+    last_trigger_us: int
+    random_delay_us: int
+    due_ms: list[int]
+
+
+def is_repeating(calendar: Sequence[object], monotonic: Sequence[tuple[str, int, int]]) -> bool:
+    """Returns True if a timer with these values of TimersCalendar and TimersMonotonic fires repeatedly."""
+    return bool(calendar) or any(setting in REPEATING for setting, *_ in monotonic)
+
+
+async def _read_timer(manager: SystemdConnection, name: str) -> _Timer | None:
+    """Reads the state of a timer unit; None if the timer fires only once."""
+    timer = await manager.load_unit(name)
+    (
+        state,
+        entered_us,
+        calendar,
+        monotonic,
+        delay_us,
+        at_us,
+        after_us,
+        last_us,
+    ) = await manager.get_all(
+        timer,
+        *("Unit.ActiveState", "Unit.ActiveEnterTimestamp"),
+        *("Timer.TimersCalendar", "Timer.TimersMonotonic"),
+        "Timer.RandomizedDelayUSec",
+        *("Timer.NextElapseUSecRealtime", "Timer.NextElapseUSecMonotonic", "Timer.LastTriggerUSec"),
+    )
+    if not is_repeating(calendar, monotonic):
+        return None
+    return _Timer(
+        name=name,
+        is_active=state == "active",
+        activated_us=entered_us,
+        last_trigger_us=last_us,
+        random_delay_us=delay_us,
+        due_ms=_due_ms(at_us, after_us),
+    )
+
+
+async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
+    """Reads the schedule and last result of a timer-driven service; None if no timer starts the service repeatedly."""
+    (triggers,) = await manager.get_all(path, "Unit.TriggeredBy")
+    timers: list[_Timer] = []
+    for name in triggers:
+        if not name.endswith(".timer"):
+            continue
+        with contextlib.suppress(Refused):
+            timer = await _read_timer(manager, str(name))
+            if timer is not None:
+                timers.append(timer)
+    if not timers:
+        return None
+    active, pid, result, status, code, began_us = await manager.get_all(
+        path,
+        "Unit.ActiveState",
+        "Service.MainPID",
+        "Service.Result",
+        "Service.ExecMainStatus",
+        "Service.ExecMainCode",
+        "Service.ExecMainStartTimestamp",
+    )
+    active_timers = [timer for timer in timers if timer.is_active]
+    # `began_us` is when the service's process started, `last_trigger_us` when a timer fired, and `activated_us` when
+    # the timer itself was started. A time of 0 means never, and a pid of 0 means no process.
+    last_start_us = max(began_us, *(timer.last_trigger_us for timer in timers))
+    scheduled_us = min((timer.activated_us for timer in active_timers), default=0)
+    return TimerJob(
+        timers=tuple(timer.name for timer in timers),
+        is_scheduled=bool(active_timers),
+        is_running=pid != 0,
+        began_ms=last_start_us // 1000 or None,
+        failure=unit_reason(result, status, code) or "",
+        due_ms=min((due_ms for timer in active_timers for due_ms in timer.due_ms), default=None),
+        spread_ms=max(timer.random_delay_us for timer in timers) // 1000,
+        scheduled_ms=scheduled_us // 1000 or None,
+        # systemd also reports "success" for a service that has never run, or is still running.
+        has_succeeded=bool(began_us) and not pid and result == "success" and active != "activating",
+    )
+
+
+def _due_ms(at_us: int, after_us: int) -> list[int]:
+    """Converts a timer's next wall-clock (`at_us`) and monotonic (`after_us`) deadlines, where set, to Unix milliseconds."""
+    found = [at_us] if 0 < at_us < UNSET_US else []
+    if 0 < after_us < UNSET_US:
+        found.append(after_us + (time.time_ns() - time.monotonic_ns()) // 1000)
+    return [each // 1000 for each in found]
+
+
+async def active_triggers(manager: SystemdConnection, name: str) -> list[str]:
+    """Returns the sockets, timers and paths that start a service again after it was stopped."""
+    found = []
+    (triggers,) = await manager.get_all(await manager.load_unit(name), "Unit.TriggeredBy")
+    for trigger in triggers:
+        with contextlib.suppress(Refused):
+            state, sub = await manager.get_all(
+                await manager.load_unit(trigger), "Unit.ActiveState", "Unit.SubState"
+            )
+            if state == "active" and sub != "elapsed":  # an elapsed timer is never due again
+                found.append(str(trigger))
+    return found
+
+
+async def trigger_note(manager: SystemdConnection, name: str, node: str) -> str:
+    """Returns a warning that a socket, timer or path unit will reactivate a stopped service; empty if none will."""
+    if not (triggers := await active_triggers(manager, name)):
+        return ""
+    when = TRIGGER_TIMES.get(triggers[0].rpartition(".")[2], "later")
+    systemctl = "systemctl --user" if manager.bus.own else "systemctl"
+    stop_all = f"`qd run {node} -- {systemctl} stop {' '.join(triggers)} {name}`"
+    return f"{triggers[0]} starts it again {when}; {stop_all} stops both"

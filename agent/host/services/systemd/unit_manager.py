@@ -1,0 +1,220 @@
+"""Starts, stops and observes adopted units: existing systemd services that the spec manages.
+
+A D-Bus connection stays open as long as any such unit is watched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from agent.host.services.adoption_rules import FINISHED, UNMET, ObservedState, as_job
+from agent.host.services.manager_watch import ManagerWatch
+from agent.host.services.own_cgroup import own_unit
+from agent.host.services.service import check_not_protected, unit_reason, unit_state
+from agent.host.services.systemd.journalctl import FailureMessages, with_message
+from agent.host.services.systemd.systemd_dbus import (
+    MANAGER,
+    PROPERTIES,
+    ROOT,
+    SILENT,
+    SystemdConnection,
+    connect,
+    find_buses,
+)
+from agent.host.services.systemd.unit_details import active_triggers, read_job, unmet_condition
+from agent.process.event_log import wall_ms
+from discovery.errors import Refused, Unreachable
+
+logger = logging.getLogger(__name__)
+
+PING_EVERY_S = 30.0
+"""Interval of pinging systemd. A hung D-Bus keeps its connections open, and otherwise looks like an idle bus."""
+
+
+class SystemdManager(ManagerWatch):
+    """`ServiceManager` for systemd units. A root agent uses the system instance, any other agent its user instance."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__()
+        self._node = node
+        self._manager: SystemdConnection | None = None
+        self._watches_changed = asyncio.Event()
+        """Set when units were added to or removed from the watch, or systemd has read its files again."""
+        self._paths: dict[str, frozenset[str]] = {}
+        """Object paths of each watched unit and of its timers. An alias has the path of the unit that it stands for."""
+        self._jobs: dict[str, tuple[str, ...]] = {}
+        """Timer names of each watched timer-driven service, by service name."""
+        self._failure_messages = FailureMessages()
+
+    async def _receive_changes(self) -> None:
+        bus = next((bus for bus in await find_buses() if bus.own or os.geteuid() == 0), None)
+        if bus is None:
+            return
+        manager = await connect(bus)
+        logger.debug("connected to systemd to watch %d units", len(self._callbacks))
+        closed = asyncio.ensure_future(manager.wait_closed())
+        try:
+            manager.signal_handlers.append(self._handle_signal)
+            await manager.subscribe(f"interface='{MANAGER}',member='Reloading'")
+            self._paths = {}
+            while not closed.done():
+                self._watches_changed.clear()
+                await self._update_matches(manager)
+                self._manager = manager
+                self._notify_all()
+                await self._wait_for_watch_change(manager, closed)
+        finally:
+            closed.cancel()
+            self._manager = None
+            manager.close()
+
+    async def _wait_for_watch_change(self, manager: SystemdConnection, closed: asyncio.Future[None]) -> None:
+        """Waits until the set of watched units changes or the connection closes, and pings systemd meanwhile."""
+        changed = asyncio.ensure_future(self._watches_changed.wait())
+        events: list[asyncio.Future[Any]] = [closed, changed]
+        try:
+            while True:
+                done, _ = await asyncio.wait(
+                    events, timeout=PING_EVERY_S, return_when=asyncio.FIRST_COMPLETED
+                )
+                if done:
+                    return
+                await manager.ping()
+        finally:
+            changed.cancel()
+
+    async def _update_matches(self, manager: SystemdConnection) -> None:
+        """Subscribes to the changes of exactly the watched units."""
+        paths: dict[str, frozenset[str]] = {}
+        for name in tuple(self._callbacks):
+            with contextlib.suppress(Refused):  # not a valid name
+                path = await manager.load_unit(name)
+                (triggers,) = await manager.get_all(path, "Unit.TriggeredBy")
+                timers = [each for each in triggers if each.endswith(".timer")]
+                for unit in (name, *timers):
+                    await manager.keep_loaded(unit)
+                paths[name] = frozenset([path, *[await manager.load_unit(each) for each in timers]])
+        before = set[str]().union(*self._paths.values())
+        after = set[str]().union(*paths.values())
+        for path in before ^ after:
+            rule = f"interface='{PROPERTIES}',member='PropertiesChanged',path='{path}'"
+            if path in before:
+                await manager.remove_match(rule)
+            else:
+                await manager.add_match(rule)
+        self._paths = paths
+
+    def watch(self, name: str, callback: Callable[[], None]) -> None:
+        super().watch(name, callback)
+        self._watches_changed.set()
+
+    def unwatch(self, name: str) -> None:
+        super().unwatch(name)
+        self._watches_changed.set()
+
+    def _handle_signal(self, path: str, interface: str, member: str, body: list[Any]) -> None:
+        if member == "Reloading":
+            self._watches_changed.set()  # an alias may belong to another unit now
+        elif member == "PropertiesChanged":
+            for name, callback in tuple(self._callbacks.items()):
+                if path in self._paths.get(name, ()):
+                    callback()
+
+    def _connected(self) -> SystemdConnection:
+        if self._manager is None:
+            raise Unreachable(SILENT)
+        return self._manager
+
+    async def observe(self, name: str) -> ObservedState:
+        manager = self._connected()
+        path = await manager.load_unit(name)
+        # `own_name` is the unit's canonical name; `name` may be an alias. `job_id` is systemd's pending operation on
+        # the unit (0 if none), and `changed` is the time of the last state change (0 if never).
+        own_name, load, active, sub, changed, (job_id, _) = await manager.get_all(
+            path,
+            *("Unit.Id", "Unit.LoadState", "Unit.ActiveState", "Unit.SubState"),
+            *("Unit.StateChangeTimestampMonotonic", "Unit.Job"),
+        )
+        if load == "not-found":
+            return ObservedState(False)
+        result, status, code, pid, restarts = await manager.get_all(
+            path,
+            *("Service.Result", "Service.ExecMainStatus", "Service.ExecMainCode"),
+            *("Service.MainPID", "Service.NRestarts"),
+        )
+        state = unit_state(active, sub)
+        if job_id and state == "stopped":
+            state = "starting"  # the start is queued, or a restart is between its stop and its start
+        since_ms = (
+            round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000 - changed / 1000) if changed else None
+        )
+        clean = state not in ("failed", "restarting") and result in ("success", "exec-condition")
+        reason = unit_reason(result, status, code) or ""
+        if state in ("failed", "restarting"):
+            message = await self._failure_messages.message_of(own_name, changed, own=manager.bus.own)
+            reason = with_message(reason, message)
+        observed = ObservedState(
+            exists=True,
+            state=state,
+            reason=reason,
+            pid=pid or None,
+            since_ms=since_ms,
+            restarts=restarts,
+            restart_expected=state == "restarting",
+            clean=clean,
+            masked=load == "masked",
+            own_name=own_name,
+            ended_at=str(changed) if state in ("failed", "stopped") else "",
+        )
+        # Unlike `job_id`, `job` is the schedule of a timer-driven service; None for any other service.
+        if (job := await read_job(manager, path)) is not None:
+            self._jobs[name] = job.timers
+            return as_job(observed, job._replace(failure=reason if job.failure else ""), wall_ms())
+        if state == "stopped":
+            return observed._replace(idle_reason=await self._idle_reason(manager, path))
+        return observed
+
+    async def _idle_reason(self, manager: SystemdConnection, path: str) -> str:
+        """Returns why a service is inactive without a stop: an unmet condition or a finished oneshot. Otherwise empty."""
+        if condition := await unmet_condition(manager, path):
+            return UNMET.format(condition)
+        kind, began_at = await manager.get_all(
+            path, "Service.Type", "Service.ExecMainStartTimestampMonotonic"
+        )
+        return FINISHED if kind == "oneshot" and began_at else ""
+
+    async def start(self, name: str, triggers: Sequence[str] = ()) -> None:
+        await self._check_allowed(name)
+        with contextlib.suppress(Refused):
+            await self._connected().call(ROOT, MANAGER, "ResetFailedUnit", "s", name)
+        # A timer-driven service is started through its timers, so that it doesn't run off schedule.
+        units = self._jobs.get(name) or (name,)
+        for unit in dict.fromkeys([*triggers, *units]):
+            logger.debug("starting %s", unit)
+            await self._connected().call(ROOT, MANAGER, "StartUnit", "ss", unit, "replace")
+
+    async def stop(self, name: str) -> Sequence[str]:
+        await self._check_allowed(name)
+        triggers = await active_triggers(self._connected(), name)
+        for unit in (*triggers, name):
+            logger.debug("stopping %s", unit)
+            await self._connected().call(ROOT, MANAGER, "StopUnit", "ss", unit, "replace")
+        return triggers
+
+    async def kill(self, name: str) -> None:
+        await self._check_allowed(name)
+        logger.debug("killing %s", name)
+        await self._connected().call(ROOT, MANAGER, "KillUnit", "ssi", name, "all", 9)
+
+    async def _check_allowed(self, name: str) -> None:
+        manager = self._connected()
+        names, fragment = await manager.get_all(
+            await manager.load_unit(name), "Unit.Names", "Unit.FragmentPath"
+        )
+        check_not_protected([name, *names, *([fragment] if fragment else [])], own_unit(), self._node)

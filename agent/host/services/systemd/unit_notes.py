@@ -1,0 +1,108 @@
+"""Finds stopped timers, hanging timer jobs and failed reloads.
+
+These never alert, so they are read only when a client or report asks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+
+from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow
+from agent.host.services.systemd.unit_details import REPEATING, has_unmet_condition
+from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
+
+RELOAD_FAILED = "its last reload failed, so a restart may fail too"
+TIMER_STOPPED = "the timer is enabled, but won't fire until it is started"
+RUNS_MISSED = "still running, so its timer has missed a run"
+
+MINUTE_US = 60_000_000
+HOUR_US = 60 * MINUTE_US
+DAY_US = 25 * HOUR_US
+"""The longest day, at the end of daylight saving time."""
+LONG_RUN_US = 3 * MINUTE_US
+"""A shorter run gets no note, however frequent its timer is."""
+CALENDAR_GAPS_US = {
+    r"\*-\*-\* \*:\*:": MINUTE_US,
+    r"\*-\*-\* \*:": HOUR_US,
+    r"\*-\*-\* ": DAY_US,
+    r"\S+ \*-\*-\* ": 7 * DAY_US,
+}
+"""Upper bounds of the time between two runs, by the start of a normalized `OnCalendar=`; see systemd.time(7)."""
+
+
+async def read_notes(manager: SystemdConnection, now_us: int) -> dict[str, str]:
+    """Returns the notes by unit name. `now_us` is the monotonic time."""
+    services, timers = await asyncio.gather(
+        manager.services("active", "activating"), manager.services("inactive", suffixes=(".timer",))
+    )
+    units = [*services, *timers]
+    notes = await asyncio.gather(*(_read_note(manager, unit, now_us) for unit in units))
+    return {unit.name: note for unit, note in zip(units, notes, strict=True) if note}
+
+
+async def _read_note(manager: SystemdConnection, unit: UnitRow, now_us: int) -> str | None:
+    try:
+        if unit.name.endswith(".timer"):
+            return TIMER_STOPPED if await _should_be_active(manager, unit.path) else None
+        if unit.active == "activating":
+            return RUNS_MISSED if await _has_missed_a_run(manager, unit, now_us) else None
+        (result,) = await manager.get_all(unit.path, "Service.ReloadResult")
+    except Refused as error:
+        logger.debug("can't read %s: %s", unit.name, error)
+        return None
+    return None if result == "success" else RELOAD_FAILED
+
+
+async def _should_be_active(manager: SystemdConnection, path: str) -> bool:
+    file_state, (job_id, _), wanted_by = await manager.get_all(
+        path, "Unit.UnitFileState", "Unit.Job", "Unit.WantedBy"
+    )
+    # mdadm enables its timers for a service that runs only on hosts with an array.
+    is_for_a_service = bool(wanted_by) and not any(name.endswith(".target") for name in wanted_by)
+    if file_state != "enabled" or job_id or is_for_a_service:
+        return False
+    return not await has_unmet_condition(manager, path)
+
+
+async def _has_missed_a_run(manager: SystemdConnection, unit: UnitRow, now_us: int) -> bool:
+    """Returns True if a oneshot has run for longer than its timer's interval. Other types may be daemons."""
+    if not unit.sub.startswith("start"):
+        return False  # The unit is waiting for a restart.
+    kind, began_us, triggers = await manager.get_all(
+        unit.path, "Service.Type", "Unit.InactiveExitTimestampMonotonic", "Unit.TriggeredBy"
+    )
+    running_us = now_us - began_us
+    if kind != "oneshot" or not began_us or running_us < LONG_RUN_US:
+        return False
+    for name in triggers:
+        if name.endswith(".timer") and any(running_us > gap for gap in await _gaps_us(manager, name)):
+            logger.debug("%s has run for longer than the interval of %s", unit.name, name)
+            return True
+    return False
+
+
+async def _gaps_us(manager: SystemdConnection, timer: str) -> list[int]:
+    """Returns durations within which a timer should fire. systemd reports no next run while the job is running."""
+    state, calendar, monotonic, delay_us = await manager.get_all(
+        await manager.load_unit(timer),
+        "Unit.ActiveState",
+        "Timer.TimersCalendar",
+        "Timer.TimersMonotonic",
+        "Timer.RandomizedDelayUSec",
+    )
+    if state != "active":
+        return []
+    gaps_us: list[int] = []
+    for _, schedule, _ in calendar:
+        gaps_us += [gap_us for pattern, gap_us in CALENDAR_GAPS_US.items() if re.match(pattern, schedule)]
+    for setting, interval_us, _ in monotonic:
+        if setting == "OnUnitInactiveUSec":
+            # The pause between two runs says nothing about the length of a run.
+            gaps_us.append(max(interval_us, DAY_US))
+        elif setting in REPEATING:
+            gaps_us.append(interval_us)
+    return [gap_us + delay_us for gap_us in gaps_us]

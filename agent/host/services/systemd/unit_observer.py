@@ -1,0 +1,189 @@
+"""Classifies a systemd service that was seen running and no longer does, for the model in `expectations`."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from os import CLD_EXITED
+
+from agent.host.services.expectations import EXPECTED_AFTER_MS, Boot, Observation, Remembered, Status
+from agent.host.services.service import signal_text, unit_reason, unit_state
+from agent.host.services.systemd.journalctl import with_message
+from agent.host.services.systemd.systemd_dbus import SystemdConnection
+from agent.host.services.systemd.unit_dependencies import crashed_dependency
+from agent.host.services.systemd.unit_details import active_triggers, has_unmet_condition, starts_with_host
+from agent.host.services.systemd.unit_ends import (
+    LONG_RESTART_DELAY_US,
+    UnitSnapshot,
+    cause_from_timestamps,
+    inactive_dependency,
+    monotonic_us,
+    read_snapshot,
+    stopped_dependency,
+)
+from agent.host.services.systemd.unit_lifetime import read_lifetime
+from agent.host.services.systemd.unit_rows import UnitDescriber
+from agent.process.system.cause_line import names_a_fault
+from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
+
+NEVER_IDLE = ("docker.service",)
+"""Services that have to run although they have a socket. While Docker is down, nothing reports its missing containers."""
+REQUIRES = "it requires {}, which is not active"
+STRANDED = "systemd stopped it when {} went down, and has not started it again"
+UNKNOWN_INTENT = "the agent can't tell from the journal whether the stop was requested"
+
+
+class UnitObserver:
+    """Observes the services of one systemd instance during one poll."""
+
+    def __init__(self, manager: SystemdConnection, describer: UnitDescriber, boot: Boot) -> None:
+        self._manager = manager
+        self._describer = describer
+        self._boot = boot
+
+    async def observe(self, name: str, known: Remembered) -> Observation:
+        try:
+            path = await self._manager.load_unit(name)
+            unit = await read_snapshot(self._manager, path)
+            observation = await self._classify(name, path, unit, known)
+            (changed_us,) = await self._manager.get_all(path, "Unit.StateChangeTimestampMonotonic")
+        except Refused as error:
+            logger.debug("can't observe %s: %s", name, error)
+            return Observation("unknown")
+        # If the unit changed meanwhile, the readings may mix two states, such as both halves of a restart.
+        return observation if changed_us == unit.changed_us else Observation("unknown")
+
+    async def _classify(self, name: str, path: str, unit: UnitSnapshot, known: Remembered) -> Observation:
+        state = unit_state(unit.active, unit.sub)
+        if state == "running" and unit.sub != "exited":
+            return Observation("running")
+        if not await self._is_meant_to_run(name, path):
+            return Observation("released")
+        if state == "restarting":
+            (delay_us,) = await self._manager.get_all(path, "Service.RestartUSec")
+            if delay_us >= LONG_RESTART_DELAY_US:
+                return await self._ended(name, unit, known)
+        if state in ("starting", "stopping", "restarting"):
+            return Observation("pending", reason=f"still {state}")
+        if unit.has_job and not self._is_settled(unit, known):
+            return Observation("pending", reason="waiting for other units; see `systemctl list-jobs`")
+        if _is_finished_task(unit):
+            return Observation("released")
+        if unit.sub == "exited":  # systemd keeps an init script active after its daemon has died
+            return await self._ended(name, unit, known)
+        return await self._classify_inactive(name, path, unit, known)
+
+    async def _classify_inactive(
+        self, name: str, path: str, unit: UnitSnapshot, known: Remembered
+    ) -> Observation:
+        if unit.result == "exec-condition" or await has_unmet_condition(self._manager, path):
+            return Observation("released")
+        if self._is_settled(unit, known):
+            status: Status = "stranded" if known.is_expected else "stopped"
+            return _down_since(known.stopped_us, status, known.missing or known.note)
+        cause = await self._describer.ends.cause(self._manager.bus, name, unit)
+        if cause == "requested":
+            return await self._classify_stop(name, path, unit)
+        if not unit.started_us and known.boot != self._boot.id:
+            return await self._not_started(path)
+        if cause == "itself" and cause_from_timestamps(unit) != "itself":
+            # A restart may have stopped the service, and then been unable to start it.
+            dependency = await inactive_dependency(self._manager, path)
+            if dependency is not None:
+                return Observation("ended", reason=REQUIRES.format(dependency))
+        if cause == "itself" or unit.active == "failed":
+            return await self._ended(name, unit, known)
+        if cause is None:
+            return Observation("unknown")
+        if not known.is_established:
+            return Observation("released")
+        return _down_since(unit.changed_us, "noted", UNKNOWN_INTENT)
+
+    def _is_settled(self, unit: UnitSnapshot, known: Remembered) -> bool:
+        """Returns True if a service hasn't started since a stop whose cause is known."""
+        return known.boot == self._boot.id and unit.started_us < known.stopped_us
+
+    async def _classify_stop(self, name: str, path: str, unit: UnitSnapshot) -> Observation:
+        """Classifies a service that a stop job has ended. systemd also creates such jobs by itself, for dependents."""
+        dependency = await crashed_dependency(self._manager, name, path)
+        if dependency is not None:
+            return _down_since(unit.changed_us, "stranded", STRANDED.format(dependency))
+        dependency = await stopped_dependency(self._manager, path, unit)
+        if dependency is not None:
+            return _down_since(unit.changed_us, "noted", f"systemd stopped it along with {dependency}")
+        return _down_since(unit.changed_us, "stopped")
+
+    async def _is_meant_to_run(self, name: str, path: str) -> bool:
+        """Returns True if a service is configured to start at boot, and is neither a task nor activated on demand."""
+        manager = self._manager
+        own_name, load, bus_name = await manager.get_all(path, "Unit.Id", "Unit.LoadState", "Service.BusName")
+        # An upgrade can rename a unit, and keep the old name as an alias.
+        if own_name != name or load in ("not-found", "masked"):
+            return False
+        if not await starts_with_host(manager, path):
+            return False
+        if await read_lifetime(manager, name, path) != "long_running":
+            return False
+        # CUPS and libvirtd start at boot, but exit when idle.
+        if name not in NEVER_IDLE and await active_triggers(manager, name):
+            return False
+        if manager.bus.uid is not None:  # a direct connection can't ask the user's bus what it activates
+            return not bus_name
+        return not (bus_name and bus_name in await manager.activatable_names())
+
+    async def _not_started(self, path: str) -> Observation:
+        """Classifies a service that systemd hasn't started since the boot, and isn't about to start."""
+        if not await self._is_wanted_in_this_boot(path):
+            return Observation("released")
+        (load,) = await self._manager.get_all(path, "Unit.LoadState")
+        if load != "loaded":
+            return Observation("pending", reason="its unit file is invalid")
+        dependency = await inactive_dependency(self._manager, path)
+        if dependency is not None:
+            return Observation("pending", reason=REQUIRES.format(dependency))
+        return Observation("pending", reason="systemd did not start it")
+
+    async def _is_wanted_in_this_boot(self, path: str) -> bool:
+        """Returns False for a service that is enabled only for an unused target, such as a graphical session."""
+        dependents = await self._manager.get_all(path, "Unit.WantedBy", "Unit.RequiredBy", "Unit.BoundBy")
+        for name in itertools.chain(*dependents):
+            other = await self._manager.load_unit(name)
+            active, (job_id, _) = await self._manager.get_all(other, "Unit.ActiveState", "Unit.Job")
+            if active != "inactive" or job_id or await starts_with_host(self._manager, other):
+                return True
+        return False
+
+    async def _ended(self, name: str, unit: UnitSnapshot, known: Remembered) -> Observation:
+        run_end_us = unit.changed_us if unit.sub == "exited" else unit.stopping_us
+        run_ms = max(0, run_end_us - unit.ready_us) // 1000
+        message = ""
+        if known.is_established or run_ms >= EXPECTED_AFTER_MS:
+            messages = self._describer.failure_messages
+            message = await messages.message_of(name, unit.changed_us, own=self._manager.bus.own)
+        # The last line that a killed or vanished process logged is rarely the cause.
+        has_exited = unit.code == CLD_EXITED
+        is_relevant = has_exited or names_a_fault(message)
+        return Observation("ended", run_ms, with_message(_end_text(unit), message if is_relevant else ""))
+
+
+def _down_since(stopped_us: int, status: Status, reason: str = "") -> Observation:
+    down_ms = (monotonic_us() - stopped_us) // 1000
+    return Observation(status, reason=reason, down_ms=down_ms, stopped_us=stopped_us)
+
+
+def _is_finished_task(unit: UnitSnapshot) -> bool:
+    """Returns True if the command of a `RemainAfterExit=yes` service has succeeded. A forking service is a daemon."""
+    return unit.sub == "exited" and unit.code == CLD_EXITED and unit.service_type != "forking"
+
+
+def _end_text(unit: UnitSnapshot) -> str:
+    failure = unit_reason(unit.result, unit.status, unit.code)
+    if failure is not None:
+        return failure
+    if unit.code == CLD_EXITED:
+        return f"exited unexpectedly with status {unit.status}"
+    if unit.code:
+        return f"killed by {signal_text(unit.status)}"
+    return "its processes have ended unexpectedly"

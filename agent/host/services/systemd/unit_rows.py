@@ -1,0 +1,212 @@
+"""Builds service rows from the D-Bus properties of systemd units."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+
+from agent.host.services.service import EXITED, Service, State, unit_reason, unit_state
+from agent.host.services.systemd.journalctl import FailureMessages, with_message
+from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow
+from agent.host.services.systemd.unit_details import BY_OTHERS, read_job, starts_with_host, unmet_condition
+from agent.host.services.systemd.unit_ends import UnitEnds, read_snapshot
+from agent.host.services.systemd.unit_lifetime import is_lost_at_reboot
+from agent.process.event_log import wall_ms
+from agent.process.system.path_calls import call_on_path
+from agent.spec.unit_names import SUFFIX
+from discovery.errors import Refused
+
+UNSET_COUNT = 2**63
+LISTED_STATES = frozenset(
+    [
+        *("enabled", "enabled-runtime", "disabled", "linked", "linked-runtime", "masked", "masked-runtime"),
+        *("transient", *BY_OTHERS),
+    ]
+)
+"""Unit file states, from systemctl(1), of services that are listed even while inactive. Aliases are not listed."""
+_STATE_PROPERTIES = (
+    "Unit.StateChangeTimestampMonotonic",
+    "Service.MainPID",
+    "Service.NRestarts",
+)
+RESULT_PROPERTIES = ("Service.Result", "Service.ExecMainStatus", "Service.ExecMainCode")
+
+
+class UnitDescriber:
+    """Converts loaded systemd units to service rows, with the journal's explanation for each failure."""
+
+    def __init__(self, failure_messages: FailureMessages) -> None:
+        self.failure_messages = failure_messages
+        self.ends = UnitEnds()
+
+    async def describe(self, manager: SystemdConnection, unit: UnitRow, wanted_as: str | None) -> Service:
+        """Returns the row of a loaded unit. If the unit disappears meanwhile, the row has only its name and state."""
+        state = unit_state(unit.active, unit.sub)
+        row = Service(
+            name=unit.name,
+            kind="unit",
+            state=state,
+            wanted_as=wanted_as,
+            bad=state in ("failed", "restarting"),
+        )
+        with contextlib.suppress(Refused):
+            if unit.name.endswith(SUFFIX):
+                return await self._describe_service(manager, unit, row)
+            if row.bad:
+                return await self._describe_other(manager, unit, row)
+        return row
+
+    async def _describe_service(self, manager: SystemdConnection, unit: UnitRow, row: Service) -> Service:
+        """Adds the reason, age, process and boot behaviour to the row of a `.service` unit."""
+        changed_us, pid, restarts = await manager.get_all(unit.path, *_STATE_PROPERTIES)
+        failure = None
+        if row.bad:
+            failure = unit_reason(*await manager.get_all(unit.path, *RESULT_PROPERTIES))
+        if failure and row.state == "restarting" and await _reached_runtime_limit(manager, unit.path):
+            failure = None
+        if row.state == "restarting" and pid:  # systemd restarted the service after it was listed
+            row = msgspec.structs.replace(row, state="running")
+        may_be_stopped = row.state == "failed" and row.wanted_as is None
+        was_stopped = may_be_stopped and await self.ends.failed_on_request(manager, unit.name, unit.path)
+        if was_stopped:
+            row = msgspec.structs.replace(row, state="stopped", bad=False)
+        has_failed = not was_stopped and (row.state == "failed" or failure is not None)
+        with contextlib.suppress(Refused):
+            reason = None
+            if has_failed:
+                message = await self.failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
+                reason = with_message(failure, message)
+            elif was_stopped:
+                reason = f"stopped on request ({failure})"
+            elif unit.sub == "exited" or row.state == "restarting":
+                reason = EXITED
+            reason = await _with_inactive_reason(manager, unit.path, row.state, reason)
+            since_ms = _age_ms(changed_us) if changed_us else None
+            enabled = await starts_with_host(manager, unit.path)
+            has_processes = row.state == "running" and unit.sub != "exited"
+            was_started_manually = (
+                has_processes and not enabled and await is_lost_at_reboot(manager, unit.name, unit.path)
+            )
+            return msgspec.structs.replace(
+                row,
+                reason=reason,
+                bad=has_failed,
+                since_ms=since_ms,
+                pid=pid or None,
+                # systemd reports a huge number for a count that isn't set.
+                restarts=restarts if restarts < UNSET_COUNT else None,
+                enabled=enabled,
+                by_hand=was_started_manually,
+            )
+        return row
+
+    async def _describe_other(self, manager: SystemdConnection, unit: UnitRow, row: Service) -> Service:
+        """Describes a failed mount, socket or timer, which has no process of its own."""
+        kind = unit.name.rpartition(".")[2].capitalize()
+        changed_us, result = await manager.get_all(
+            unit.path, "Unit.StateChangeTimestampMonotonic", f"{kind}.Result"
+        )
+        message = await self.failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
+        reason = message or unit_reason(result, 1, 1)
+        return msgspec.structs.replace(row, reason=reason, since_ms=_age_ms(changed_us))
+
+
+async def _reached_runtime_limit(manager: SystemdConnection, path: str) -> bool:
+    """Returns True if `RuntimeMaxSec=` ended a service's last run. systemd reports that like any other timeout."""
+    (result,) = await manager.get_all(path, "Service.Result")
+    if result != "timeout":
+        return False
+    (limit_us,) = await manager.get_all(path, "Service.RuntimeMaxUSec")
+    unit = await read_snapshot(manager, path)
+    (main_started_us,) = await manager.get_all(path, "Service.ExecMainStartTimestampMonotonic")
+    has_started = unit.ready_us >= main_started_us
+    return bool(has_started and 0 < limit_us <= unit.stopping_us - unit.ready_us)
+
+
+async def _with_inactive_reason(
+    manager: SystemdConnection, path: str, state: State, reason: str | None
+) -> str | None:
+    """Returns `reason` plus the timer schedule of an inactive service, or the unmet condition that blocks its start."""
+    if state not in ("failed", "stopped"):
+        return reason
+    job = await read_job(manager, path)
+    if job is not None:
+        return "; ".join(filter(None, (reason, job.status(wall_ms()))))
+    if state == "stopped":
+        condition = await unmet_condition(manager, path)
+        if condition:
+            return f"{condition} is not met"
+    return reason
+
+
+async def with_installed_services(
+    manager: SystemdConnection, rows: list[Service], loaded: Mapping[str, UnitRow]
+) -> list[Service]:
+    """Returns `rows` plus a row for each other installed service, all with their aliases."""
+    unit_files = await manager.unit_files()
+    paths = {path: state for path, state in unit_files.items() if not _is_masked_by_package(path, state)}
+    files = {path.name: state for path, state in paths.items()}
+    aliases = await _read_aliases(paths)
+    names = {name for name in (*loaded, *files) if not name.endswith("@.service")}  # without templates
+    inactive = names.difference(row.name for row in rows)
+    found = await asyncio.gather(
+        *(_inactive_row(manager, name, _file_state(name, files), loaded.get(name)) for name in inactive)
+    )
+    rows = rows + [row for row in found if row is not None]
+    return [msgspec.structs.replace(row, aliases=aliases.get(row.name, ())) for row in rows]
+
+
+def _is_masked_by_package(path: Path, file_state: str) -> bool:
+    """Returns True if a package ships a unit as masked, as opposed to an administrator masking it on this host."""
+    return file_state == "masked" and path.parts[1] in ("lib", "usr")
+
+
+async def _read_aliases(file_states: Mapping[Path, str]) -> dict[str, tuple[str, ...]]:
+    """Resolves the unit files that are alias symlinks, and returns the alias names by unit name."""
+    links = [path for path, state in file_states.items() if state == "alias"]
+    resolved = await call_on_path("a unit file", lambda: [(link, link.resolve()) for link in links])
+    aliases: dict[str, tuple[str, ...]] = {}
+    for link, target in resolved:
+        aliases[target.name] = (*aliases.get(target.name, ()), link.name)
+    return aliases
+
+
+def _file_state(name: str, files: Mapping[str, str]) -> str:
+    """Returns the state of a unit's file, or of the template file for an instance. Empty if there is no file."""
+    stem, at, _ = name.removesuffix(".service").partition("@")
+    return files.get(name) or files.get(f"{stem}@.service" if at else name) or ""
+
+
+async def _inactive_row(
+    manager: SystemdConnection, name: str, file_state: str, unit: UnitRow | None
+) -> Service | None:
+    """Describes a service that isn't running. Returns None for an alias, and for a static unit without a timer."""
+    if file_state not in LISTED_STATES:
+        return None
+    row = Service(name=name, kind="unit", state="stopped", enabled=file_state == "enabled")
+    if file_state.startswith("masked"):
+        row = msgspec.structs.replace(row, reason="masked: it can't be started")
+    if unit is None:  # not loaded, so only its file is known
+        return None if file_state == "static" else row
+    with contextlib.suppress(Refused):
+        job = await read_job(manager, unit.path)
+        if job is None and file_state == "static":
+            return None  # a helper that only other units start
+        if file_state != "enabled":  # an enabled unit may still pull this service in
+            row = msgspec.structs.replace(row, enabled=await starts_with_host(manager, unit.path))
+        if job is not None:
+            row = msgspec.structs.replace(row, reason=job.status(wall_ms()))
+        elif row.enabled and (condition := await unmet_condition(manager, unit.path)):
+            row = msgspec.structs.replace(row, reason=f"{condition} is not met")
+    return row
+
+
+def _age_ms(timestamp_us: int) -> int:
+    """Returns the milliseconds since a monotonic timestamp of systemd."""
+    now_ms = round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000)
+    return max(0, now_ms - timestamp_us // 1000)

@@ -1,0 +1,130 @@
+"""Finds the files and packages on which a systemd unit depends, to tell which changes may have broken the unit."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from agent.core.lists.list_spec import Row
+from agent.host.services.systemd.systemd_dbus import open_systemd
+from agent.host.services.systemd.unit_control import find_unit
+from agent.process.run_program import START_ERRORS, run_program
+from discovery.errors import Refused, Unreachable
+
+logger = logging.getLogger(__name__)
+
+UNITS_MAX = 8
+"""Number of failed units that are looked up. Each costs two runs of the package manager."""
+FRESH_S = 600.0
+WAIT_S = 1.5
+"""Time that a request waits for lookups. A slower lookup continues, and serves later requests."""
+QUERY_TIMEOUT_S = 20.0
+SHARED_FOLDER = re.compile(
+    r".*\.d|cron\..*|default|sysconfig|systemd|init|security|ssl|pki|network|ppp|logcheck|ufw|udev|dbus-1|apt|xdg|sv"
+    r"|runit|resolvconf|kernel|X11"
+)
+"""Folders in /etc to which unrelated packages add files."""
+_PATH = re.compile(r"(?<![\w/.])(?:-\w)?(/[\w.@+-]+(?:/[\w.@+-]+)+)")
+"""An absolute path below a top-level folder, also within `--config=PATH`, `-cPATH` or a shell command."""
+
+
+class UnitSources(NamedTuple):
+    paths: frozenset[str] = frozenset()
+    """Files, and folders with all their contents."""
+    package: str | None = None
+
+    def includes(self, kind: str, subject: str) -> bool:
+        """Returns True if a change of this kind and subject affects the unit."""
+        if kind == "package":
+            return subject.partition(":")[0] == self.package
+        if kind in ("file", "copy"):
+            return any(PurePosixPath(subject).is_relative_to(path) for path in self.paths)
+        return kind == "disk" and any(PurePosixPath(path).is_relative_to(subject) for path in self.paths)
+
+
+class FailedUnitSources:
+    """Cache of the sources of one host's failed units."""
+
+    def __init__(self) -> None:
+        self._lookups: dict[str, tuple[float, asyncio.Task[UnitSources]]] = {}
+
+    async def annotate(self, changes: list[Row], units: Mapping[str, str]) -> list[Row]:
+        """Adds `affects` to the changes that concern a failed unit. `units` maps each unit to its name in alerts."""
+        now = time.monotonic()
+        self._lookups = {unit: each for unit, each in self._lookups.items() if now - each[0] < FRESH_S}
+        tasks = {}
+        for unit in list(units)[:UNITS_MAX]:
+            if unit not in self._lookups:
+                self._lookups[unit] = (now, asyncio.create_task(read_sources(unit)))
+            tasks[units[unit]] = self._lookups[unit][1]
+        await asyncio.wait(tasks.values(), timeout=WAIT_S)
+        sources = {name: task.result() for name, task in tasks.items() if task.done()}
+        rows = []
+        for row in changes:
+            affects = [
+                name for name, each in sources.items() if each.includes(str(row["kind"]), str(row["subject"]))
+            ]
+            rows.append({**row, "affects": affects} if affects else row)
+        return rows
+
+
+async def read_sources(unit: str) -> UnitSources:
+    """Returns the paths in a service's commands, its environment files, and its package with its configuration."""
+    try:
+        found = await find_unit(unit)
+        if found is None:
+            return UnitSources()
+        async with open_systemd(found[0]) as manager:
+            fragment, script, before, commands, environment = await manager.get_all(
+                await manager.load_unit(unit),
+                *("Unit.FragmentPath", "Unit.SourcePath"),
+                *("Service.ExecStartPre", "Service.ExecStart", "Service.EnvironmentFiles"),
+            )
+    except (Refused, Unreachable) as error:
+        logger.debug("can't read the files of %s: %s", unit, type(error).__name__)
+        return UnitSources()
+    paths = {path for path, _is_optional in environment}
+    for _program, argv, *_ in (*before, *commands):
+        paths.update(_PATH.findall(" ".join(argv)))
+    package, files = await _package_of(script or fragment)
+    return UnitSources(frozenset(paths | configuration_paths(files)), package)
+
+
+def configuration_paths(files: Iterable[str]) -> set[str]:
+    """Returns a package's own folders in /etc, and its files in shared folders."""
+    found = set()
+    for file in files:
+        if file.startswith("/etc/"):
+            top = file.split("/")[2]
+            found.add(file if SHARED_FOLDER.fullmatch(top) else f"/etc/{top}")
+    return found
+
+
+async def _package_of(file: str) -> tuple[str | None, list[str]]:
+    """Returns the package that installed a unit file or init script, and the package's configuration files."""
+    if not file.startswith(("/lib/", "/usr/lib/", "/etc/init.d/", "/etc/rc.d/")):
+        return None, []
+    # With a merged /usr, dpkg may know the file under either path.
+    for line in await _query("dpkg-query", "--search", f"*{file.removeprefix('/usr')}"):
+        owner = re.match(r"([a-z0-9][a-z0-9.+-]+)(:\w+)?: /", line)
+        if owner:
+            listed = await _query("dpkg-query", "--show", "--showformat=${Conffiles}\n", owner[1])
+            return owner[1], [entry.split()[0] for entry in listed if entry.strip()]
+    for name in await _query("rpm", "--query", "--file", "--queryformat=%{NAME}\n", file):
+        return name, await _query("rpm", "--query", "--configfiles", "--file", file)
+    return None, []
+
+
+async def _query(*argv: str) -> list[str]:
+    """Returns the output lines of a package manager; none if the program is missing or fails."""
+    try:
+        status, output = await run_program(argv, QUERY_TIMEOUT_S)
+    except START_ERRORS as error:
+        logger.debug("can't run %s: %s", argv[0], type(error).__name__)
+        return []
+    return output.splitlines() if status == 0 else []

@@ -1,0 +1,224 @@
+"""Finds the units that are down although systemd doesn't call them failed: missing services and restart loops."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterable, Mapping
+from math import inf
+
+import msgspec
+
+from agent.core.noisy_units import matches_any
+from agent.host.services.expectations import (
+    EXPECTED_AFTER_MS,
+    Boot,
+    Expectations,
+    Observation,
+    Verdict,
+    with_verdict,
+)
+from agent.host.services.restart_loops import LOOP_REASON, RestartLoops, Run
+from agent.host.services.service import Service
+from agent.host.services.systemd.journalctl import with_message
+from agent.host.services.systemd.systemd_dbus import ROOT, SystemdConnection, UnitRow
+from agent.host.services.systemd.unit_ends import LONG_RESTART_DELAY_US, monotonic_us
+from agent.host.services.systemd.unit_lifetime import TEMPORARY_UNITS
+from agent.host.services.systemd.unit_rows import UnitDescriber
+from agent.process.process_id import boot_id
+from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
+
+UNWATCHED_UNITS = (*TEMPORARY_UNITS, "quarterdeck")
+"""The agent's own unit is still starting at the first poll, and `host down` covers its absence."""
+
+
+class UnitWatch:
+    """Watches the services of one systemd instance, which `expectations` knows as `source`."""
+
+    def __init__(self, source: str, expectations: Expectations, describer: UnitDescriber) -> None:
+        self._source = source
+        self._expectations = expectations
+        self._describer = describer
+        self._loops = RestartLoops()
+        self._looping: dict[str, Run] = {}
+        self._lock = asyncio.Lock()
+        self._due_us = inf
+
+    @property
+    def is_due(self) -> bool:
+        """True if a poll may change an expectation, even if no unit has started or stopped."""
+        return monotonic_us() >= self._due_us
+
+    async def apply(
+        self,
+        manager: SystemdConnection,
+        rows: Iterable[Service],
+        started: Collection[str] = (),
+        *,
+        with_notes: bool = False,
+    ) -> list[Service]:
+        """Polls the services, and returns `rows` with the missing, looping and noted ones marked or added.
+
+        `started` names the services that started within the last minute. `with_notes` also looks for stopped timers,
+        hanging timer jobs and failed reloads, at one request per unit.
+        """
+        async with self._lock:
+            await self._poll(manager, started)
+        verdicts = self._expectations.verdicts(self._source)
+        if with_notes:
+            from agent.host.services.systemd.unit_notes import read_notes  # an idle agent doesn't need it
+
+            for name, note in (await read_notes(manager, monotonic_us())).items():
+                verdicts.setdefault(name, Verdict(is_missing=False, reason=note))
+        found = {row.name: row for row in rows}
+        for name in sorted({*verdicts, *self._looping}):
+            row = found.get(name)
+            if row is not None and row.wanted_as is not None:
+                continue
+            if row is None or row.state == "stopped":  # a list has few details of inactive units
+                aliases = () if row is None else row.aliases
+                row = msgspec.structs.replace(await self._describe(manager, name), aliases=aliases)
+            found[name] = with_verdict(await self._with_loop(manager, row), verdicts.get(name))
+        return list(found.values())
+
+    async def _describe(self, manager: SystemdConnection, name: str) -> Service:
+        path = await manager.load_unit(name)
+        load, active, sub = await manager.get_all(path, "Unit.LoadState", "Unit.ActiveState", "Unit.SubState")
+        return await self._describer.describe(manager, UnitRow(name, load, active, sub, path), None)
+
+    async def _with_loop(self, manager: SystemdConnection, row: Service) -> Service:
+        run = self._looping.get(row.name)
+        if run is None or row.bad:
+            return row
+        messages = self._describer.failure_messages
+        message = await messages.message_of(row.name, run.started_ms, own=manager.bus.own)
+        return msgspec.structs.replace(
+            row, reason=with_message(LOOP_REASON, message), bad=True, is_looping=True
+        )
+
+    async def _poll(self, manager: SystemdConnection, started: Collection[str]) -> None:
+        listed, boot = await asyncio.gather(
+            manager.services("running", "auto-restart", "auto-restart-queued"), _read_boot(manager)
+        )
+        running = [unit for unit in listed if unit.sub == "running"]
+        observations = await self._observe_running(manager, running)
+        down = await self._observe_others(manager, boot, observations)
+        # Checked last, so that a shutdown that began during this poll counts too.
+        if down and await _is_out_of_service(manager):
+            logger.debug("%s is shutting down or in rescue mode; expectations are kept", self._source)
+            down = dict.fromkeys(down, Observation("unknown"))
+        observations |= down
+        self._expectations.update(self._source, boot, observations)
+        self._schedule(observations)
+        restarting = {unit.name for unit in listed if unit.sub != "running"}
+        await self._find_loops(manager, {*started, *restarting, *self._loops.suspects()})
+
+    def _is_expected(self, name: str) -> bool:
+        known = self._expectations.remembered(self._source).get(name)
+        return known is not None and known.is_expected
+
+    async def _observe_running(
+        self, manager: SystemdConnection, units: Iterable[UnitRow]
+    ) -> dict[str, Observation]:
+        """Observes the running services. Only those that aren't expected yet cost a request."""
+        observations = {}
+        young = []
+        for unit in units:
+            if self._is_expected(unit.name):
+                observations[unit.name] = Observation("running")
+            elif not matches_any(unit.name, UNWATCHED_UNITS):
+                young.append(unit)
+        uptimes_ms = await asyncio.gather(*(_read_uptime_ms(manager, unit) for unit in young))
+        for unit, uptime_ms in zip(young, uptimes_ms, strict=True):
+            observations[unit.name] = Observation("running", uptime_ms)
+        return observations
+
+    async def _observe_others(
+        self, manager: SystemdConnection, boot: Boot, running: Collection[str]
+    ) -> dict[str, Observation]:
+        """Observes the remembered services that aren't in `running`."""
+        remembered = self._expectations.remembered(self._source)
+        names = [name for name in remembered if name not in running]
+        if not names:
+            return {}
+        from agent.host.services.systemd.unit_observer import UnitObserver  # an idle agent doesn't need it
+
+        observer = UnitObserver(manager, self._describer, boot)
+        return {name: await observer.observe(name, remembered[name]) for name in names}
+
+    def _schedule(self, observations: Mapping[str, Observation]) -> None:
+        """Requests a poll for when a service becomes expected, and at once while an expected one is in transition."""
+        wait_ms = inf
+        for name, seen in observations.items():
+            if seen.status == "running" and not self._is_expected(name):
+                wait_ms = min(wait_ms, EXPECTED_AFTER_MS - seen.run_ms)
+            elif seen.status in ("pending", "stranded", "unknown") and self._is_expected(name):
+                wait_ms = 0
+        self._due_us = monotonic_us() + wait_ms * 1000
+
+    async def _find_loops(self, manager: SystemdConnection, candidates: Iterable[str]) -> None:
+        names = [name for name in candidates if not matches_any(name, UNWATCHED_UNITS)]
+        found = await asyncio.gather(*(self._read_run(manager, name) for name in names))
+        runs = {name: run for name, run in zip(names, found, strict=True) if run is not None}
+        looping = self._loops.update(runs)
+        if looping != self._looping.keys():
+            logger.debug("units in a restart loop are now: %s", sorted(looping))
+        self._looping = {name: runs[name] for name in looping}
+
+    async def _read_run(self, manager: SystemdConnection, name: str) -> Run | None:
+        """Returns the latest run of a service that systemd has restarted; None for any other service."""
+        try:
+            path = await manager.load_unit(name)
+            (restarts,) = await manager.get_all(path, "Service.NRestarts")
+            if not restarts:
+                return None
+            active, (job_id, _), started_us, exited_us, delay_us = await manager.get_all(
+                path,
+                "Unit.ActiveState",
+                "Unit.Job",
+                "Service.ExecMainStartTimestampMonotonic",
+                "Service.ExecMainExitTimestampMonotonic",
+                "Service.RestartUSec",
+            )
+        except Refused as error:
+            logger.debug("can't read the restarts of %s: %s", name, error)
+            return None
+        has_stopped = active in ("inactive", "failed") and not job_id
+        is_periodic_task = delay_us >= LONG_RESTART_DELAY_US and not self._is_expected(name)
+        if has_stopped or is_periodic_task:
+            return None
+        is_between_runs = active != "active" and exited_us >= started_us
+        until_us = exited_us if is_between_runs else monotonic_us()
+        return Run(
+            restarts=restarts,
+            started_ms=started_us // 1000,
+            duration_ms=(until_us - started_us) // 1000,
+            delay_ms=delay_us // 1000,
+            has_ended=is_between_runs,
+            is_expected=self._is_expected(name),
+        )
+
+
+async def _read_uptime_ms(manager: SystemdConnection, unit: UnitRow) -> int:
+    try:
+        (ready_us,) = await manager.get_all(unit.path, "Unit.ActiveEnterTimestampMonotonic")
+    except Refused as error:
+        logger.debug("can't read the uptime of %s: %s", unit.name, error)
+        return 0
+    return (monotonic_us() - ready_us) // 1000 if ready_us else 0
+
+
+async def _read_boot(manager: SystemdConnection) -> Boot:
+    """Identifies the start of a systemd instance. A user's instance or a container can restart within a kernel's boot."""
+    (started_us,) = await manager.get_all(ROOT, "Manager.UserspaceTimestampMonotonic")
+    return Boot(f"{boot_id()[:8]}-{started_us}", (monotonic_us() - started_us) // 1000)
+
+
+async def _is_out_of_service(manager: SystemdConnection) -> bool:
+    (state,) = await manager.get_all(ROOT, "Manager.SystemState")
+    if state in ("stopping", "maintenance"):
+        return True
+    # Until the boot has finished, some versions report `starting` even during a shutdown.
+    return state in ("initializing", "starting") and "shutdown.target" in await manager.jobs()

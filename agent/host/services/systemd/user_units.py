@@ -1,0 +1,145 @@
+"""Adds the units of lingering users to the system's units. Ann's `sync.service` is listed as `ann+sync.service`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import pwd
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from agent.core.lists.listing import Report, Unread
+from agent.core.reading import Reading
+from agent.host.services.expectations import Expectations
+from agent.host.services.service import USER_SEPARATOR, Service
+from agent.host.services.systemd.run_history import RunHistory
+from agent.host.services.systemd.systemd_dbus import LINGER, USER_FOLDERS, Bus, find_buses
+from agent.host.services.systemd.systemd_services import SystemdServices
+from agent.process.host_text import host_text
+from agent.process.machine import machine
+from agent.process.system.path_calls import call_on_path
+
+if TYPE_CHECKING:
+    from agent.host.services.systemd.user_manager import UserManager
+
+logger = logging.getLogger(__name__)
+
+USER_SOURCE = "systemd of "
+"""Start of the name of a user's service manager, in `qd unwatched` and in the stored expectations."""
+
+
+class UserUnits:
+    """Units of all lingering users. Each method extends the result of the same query to the system's manager."""
+
+    def __init__(self, expectations: Expectations, runs: RunHistory | None = None) -> None:
+        self._runs = runs
+        self._expectations = expectations
+        self._managers: dict[str, UserManager] = {}
+        self._search = Reading[None]("lingering users", None)
+
+    async def rows(self, system: Awaitable[Report[Service]], every: bool) -> Report[Service]:
+        return await self._extend(system, lambda manager: manager.rows(every))
+
+    async def named(self, system: Awaitable[Report[Service]], names: Iterable[str]) -> Report[Service]:
+        def read(manager: UserManager) -> Awaitable[Report[Service]]:
+            prefix = manager.prefix
+            return manager.named([name.removeprefix(prefix) for name in names if name.startswith(prefix)])
+
+        return await self._extend(system, read)
+
+    async def states(self, system: Awaitable[Report[Service]]) -> Report[Service]:
+        return await self._extend(system, SystemdServices.states)
+
+    async def failed(self, system: Awaitable[list[Service]], *, is_unchanged: bool) -> list[Service]:
+        async def as_report(rows: Awaitable[list[Service]]) -> Report[Service]:
+            return Report(await rows)
+
+        report = await self._extend(
+            as_report(system), lambda manager: as_report(manager.failed(is_unchanged=is_unchanged))
+        )
+        return list(report.rows)
+
+    def unread(self, request: str | None) -> list[Unread]:
+        return self._search.unread() + [
+            gap for each in self._managers.values() for gap in each.unread(request)
+        ]
+
+    def sources(self) -> list[str]:
+        return [source for each in self._managers.values() for source in each.sources()]
+
+    @property
+    def is_due(self) -> bool:
+        return any(each.is_due for each in self._managers.values())
+
+    def manager_of(self, name: str) -> UserManager | None:
+        """Returns the manager of a unit that is named `USER+UNIT`; None for any other name."""
+        return self._managers.get(name.rpartition(USER_SEPARATOR)[0])
+
+    async def _extend(
+        self, system: Awaitable[Report[Service]], read: Callable[[UserManager], Awaitable[Report[Service]]]
+    ) -> Report[Service]:
+        report, users = await asyncio.gather(system, self._read_all(read))
+        return report._replace(rows=[*report.rows, *users.rows], unread=[*report.unread, *users.unread])
+
+    async def _read_all(self, read: Callable[[UserManager], Awaitable[Report[Service]]]) -> Report[Service]:
+        with self._search.attempt():
+            self._set_users(await find_user_buses())
+            self._search.succeed(None)
+        managers = list(self._managers.values())
+        rows: list[Service] = []
+        unread = self._search.unread()
+        for manager, report in zip(managers, await asyncio.gather(*map(read, managers)), strict=True):
+            for row in report.rows:
+                aliases = tuple(manager.prefix + alias for alias in row.aliases)
+                rows.append(msgspec.structs.replace(row, name=manager.prefix + row.name, aliases=aliases))
+            unread += report.unread
+        return Report(rows, unread=unread)
+
+    def _set_users(self, buses: dict[str, Bus]) -> None:
+        self._managers = {user: each for user, each in self._managers.items() if buses.get(user) == each.bus}
+        for user in buses.keys() - self._managers.keys():
+            from agent.host.services.systemd.user_manager import (
+                UserManager,  # late: most hosts have no lingering user
+            )
+
+            logger.debug("watching the units of the lingering user %s", user)
+            self._managers[user] = UserManager(
+                user, buses[user], USER_SOURCE + user, self._expectations, self._runs
+            )
+        for source in self._expectations.sources():
+            if source.startswith(USER_SOURCE) and source.removeprefix(USER_SOURCE) not in buses:
+                self._expectations.forget(source)
+
+
+async def find_user_buses() -> dict[str, Bus]:
+    """Returns the address of each lingering user's manager, by user name. Raises OSError if the lookup hangs."""
+    # With another system bus, the users of this file system don't belong to the watched systemd.
+    if os.geteuid() != 0 or machine().is_isolated or os.environ.get("DBUS_SYSTEM_BUS_ADDRESS"):
+        return {}
+    return await call_on_path(LINGER, _lingering_users)
+
+
+async def find_named_buses() -> list[tuple[str, Bus]]:
+    """Returns all service managers, each with the prefix that its units have in lists."""
+    buses = [("", bus) for bus in await find_buses()]
+    try:
+        return buses + [(user + USER_SEPARATOR, bus) for user, bus in (await find_user_buses()).items()]
+    except OSError as error:
+        logger.debug("can't list the lingering users: %s", error)
+        return buses
+
+
+def _lingering_users() -> dict[str, Bus]:
+    buses = {}
+    for file in LINGER.iterdir() if LINGER.is_dir() else ():
+        try:
+            uid = pwd.getpwnam(file.name).pw_uid
+        except KeyError:
+            continue  # userdel leaves the file behind
+        buses[host_text(file.name)] = Bus(
+            f"unix:path={USER_FOLDERS}/{uid}/systemd/private", own=True, uid=uid
+        )
+    return buses

@@ -1,0 +1,74 @@
+"""Tests of what `qd doctor` does on this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Any
+
+import pytest
+
+from agent.process.home import Home
+from tests.tui.deploy.test_python_check import BUILDS
+from tui.cli.commands.setup.doctor import _of_hosts, local_checks
+
+
+@pytest.mark.parametrize("off", ["1", ""])
+def test_multicast_is_tried_only_where_mdns_is_on(
+    home: Home, monkeypatch: pytest.MonkeyPatch, off: str
+) -> None:
+    joined: list[int] = []
+
+    class Socket(socket.socket):
+        def setsockopt(self, *given: object) -> None:  # type: ignore[override]
+            joined.append(1)
+
+    monkeypatch.setenv("QD_NO_MDNS", off)
+    monkeypatch.setattr(socket, "socket", Socket)
+    (reported,) = [check for check in local_checks(home, []) if check["what"] == "mDNS"]
+    assert bool(joined) is not bool(off)
+    assert reported["ok"] and ("disabled by QD_NO_MDNS" in reported["text"]) is bool(off)
+
+
+ROW = {"name": "web-1", "host": "web-1", "kind": "compute", "build": "aaa", "state": "alive"}
+PASSED = {"ok": True, "reason": None, "at_ms": 0, "build": "aaa"}
+WELL = {"python": {"version": "3.13.1", "path": "/p", "bundled": True}, "self_test": PASSED}
+
+
+@pytest.mark.parametrize(
+    ("row", "state", "ok", "text"),
+    [
+        ({}, WELL, True, "started a program"),
+        ({}, {**WELL, "self_test": {**PASSED, "ok": False}}, False, "failed at 19"),
+        ({}, {**WELL, "self_test": None}, None, "not run yet"),
+        (
+            {"state": "degraded", "reason": "read-only", "causes": [{"code": "other"}]},
+            WELL,
+            False,
+            "read-only",
+        ),
+        ({"state": "degraded", "reason": "daemon web crash-looping"}, WELL, None, "daemon web crash-looping"),
+        ({"state": "dead"}, None, False, "dead; `qd node web-1`"),
+        ({"state": "dead", "planned": {"what": "maintenance"}}, None, None, "dead"),
+    ],
+)
+def test_first_line_of_a_host_names_its_trouble(
+    row: dict[str, object], state: Any, ok: bool | None, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QD_DEPLOY_PYTHON", "system")
+    first = asyncio.run(_of_hosts([{**ROW, **row}], {"web-1": state}, set()))[0]
+    assert (first["node"], first["ok"]) == ("web-1", ok) and text in first["text"]
+
+
+@pytest.mark.parametrize(("chosen", "warns"), [("", True), ("bundled", True), ("/srv/python.tar.gz", False)])
+def test_newer_python_is_offered_only_if_deploy_would_bring_it(
+    chosen: str, warns: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QD_DEPLOY_PYTHON", chosen)
+    monkeypatch.setattr("tui.deploy.python_builds.list_builds", lambda: BUILDS)
+    assert ("newer Python" in str(asyncio.run(_of_hosts([ROW], {"web-1": WELL}, set())))) is warns
+
+
+def test_host_with_an_older_version_gets_a_warning() -> None:
+    checks = asyncio.run(_of_hosts([{**ROW, "level": 5}], {}, set()))
+    assert "0.5, older than this qd" in str(checks)

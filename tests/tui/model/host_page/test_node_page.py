@@ -1,0 +1,302 @@
+"""Tests of a node's page as text: problems come first, and every value names its source."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.views.events import EventRow
+from agent.views.fleet import Fleet
+from agent.views.glyphs import UNICODE
+from agent.views.spans import line_text, line_width
+from discovery.errors import Refused
+from tests.tui.console.console_fixture import console
+from tests.tui.console.fake_client import daemon, first_frame, row
+from tests.tui.model.ops.test_service_ref import unit
+from tui.cli import text_table
+from tui.cli.program import COMMANDS, SECTIONS
+from tui.console import fleet_poll
+from tui.model.host_page import node_sections
+from tui.model.host_page.node_page import event_lines, node_page
+
+NAME, NUMBER = "alpha.broker.77b1e9", 0x77B1E9
+FAILED = {"source": "daemon", "action": None, "target": "crasher", "reason": "exit status 3"}
+DOC: dict[str, Any] = {
+    "answered_by": NAME,
+    "age_ms": 0,
+    "daemons": [
+        daemon("crasher", NAME, NUMBER, state="crash_looping", until_ms=60_000, reason="exit status 3")
+    ],
+    "held_back": [{"what": "start daemon crasher", "reason": "crash-looping", "in_ms": 60_000}],
+    "recent_failures": [{**FAILED, "age_ms": age} for age in (90_000, 60_000, 30_000)]
+    + [{**FAILED, "target": "web", "age_ms": 10_000, "until_in_ms": None, "retry_after_ms": 30_000}],
+    "peers": [
+        {"peer": "alpha.gateway.4f1a77", "rtt_ms": 0.31, "health": "healthy", "maintenance": "active"},
+        {"peer": "alpha.compute.9e02f1", "rtt_ms": None, "health": "unreachable", "reason": "exited"},
+    ],
+    "replicas": [
+        {
+            "chain": "orders",
+            "holders": [NAME, "alpha.gateway.4f1a77"],
+            "desired": 3,
+            "leader": NAME,
+            "intent": "drop",
+        }
+    ],
+    "stats": {"ticks": 4210, "late_ticks": 0, "dropped": 0},
+    "why": [],
+}
+
+
+def page(doc: dict[str, Any] | None, cells: int = 100, passed_ms: float = 0.0) -> list[str]:
+    view = Fleet()
+    view.fold(first_frame([row(NAME, NUMBER, state="degraded", reason="daemon crasher crash-looping")]), 0.0)
+    lines = node_page(next(iter(view.rows.values())), doc, passed_ms, "", view, 0.0, cells)
+    assert all(line_width(line) <= cells for line in lines)
+    return [line_text(line) for line in lines]
+
+
+def places(lines: list[str], *titles: str) -> list[int]:
+    return [next(at for at, line in enumerate(lines) if f" {title} ─" in line) for title in titles]
+
+
+def test_page_lists_waiting_work_before_facts() -> None:
+    found = places(
+        page(DOC),
+        "held back",
+        "daemons",
+        "why it is in this state, newest first",
+        "vitals",
+        "facts",
+        "other nodes",
+    )
+    assert found == sorted(found)
+
+
+def test_page_has_what_is_in_trouble_before_the_plots_and_what_is_well_after_them() -> None:
+    def order(disk: str, service: str) -> list[str]:
+        course = {"from_ms": 0, "to_ms": 60_000, **dict.fromkeys(("cpu", "mem", "disk"), [500] * 10)}
+        units = [unit("nginx.service", service), unit("systemd-journald.service", "running")]
+        lines = page({"disks": [{"mount": "/srv", "state": disk}], "services": units, "course": course})
+        assert not any("journald" in line for line in lines)
+        titles = ("disks", "units and containers", "vitals", "more plots")
+        return [title for _, title in sorted(zip(places(lines, *titles), titles, strict=True))]
+
+    assert order("ok", "running") == ["vitals", "disks", "units and containers", "more plots"]
+    assert order("full", "running") == ["disks", "vitals", "units and containers", "more plots"]
+    assert order("ok", "failed") == ["units and containers", "vitals", "disks", "more plots"]
+
+
+def test_page_begins_with_what_changed_before_the_trouble() -> None:
+    change = {"text": "libssl3 3.0.15 → 3.0.17", "before_ms": 240_000, "well_on": ["web-2"], "ill_on": []}
+    printed = page({**DOC, "changes": [change, {**change, "text": "\x1b[2J"}, *[change] * 9]})
+    at = next(at for at, line in enumerate(printed) if "recent changes, possibly the cause" in line)
+    assert printed[at + 1].strip() == "libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2, which is healthy"
+    assert any("and 3 more; `qd changes` lists them" in line for line in printed)
+    assert not any("recent changes" in line or "\x1b" in line for line in page({**DOC, "changes": []}))
+
+
+def test_page_says_why_and_until_when_a_node_is_avoided() -> None:
+    slow = {"peer": "web-2", "reason": "rtt 312 ms, over 250 ms", "age_ms": 30_000, "expires_in_ms": 270_000}
+    text = "\n".join(page({**DOC, "avoid_list": [slow]}, passed_ms=10_000))
+    assert "web-2: rtt 312 ms, over 250 ms; ends in 4:20" in text
+
+
+def test_page_lists_healthy_values_and_their_source() -> None:
+    text = "\n".join(page(DOC))
+    assert "reported by the node itself, 0s old" in text and "avoids      no node" in text
+    assert "maintenance none" in text
+    other = "\n".join(page({**DOC, "answered_by": "alpha.gateway.4f1a77"}, passed_ms=4_000))
+    assert "alpha.gateway.4f1a77, 4s old: the node itself didn't respond" in other and "avoids" not in other
+
+
+def test_page_of_a_dead_node_names_the_replica_and_its_age_in_every_section() -> None:
+    last = {
+        **DOC,
+        "answered_by": "alpha.gateway.4f1a77",
+        "age_ms": 26_000,
+        "last_vitals": {"cpu": 0.97, "mem": None},
+    }
+    lines = page(last, passed_ms=2_000)
+    text = "\n".join(lines)
+    assert "the copy of its record on alpha.gateway.4f1a77, 28s old" in text
+    assert "last loads  cpu 97%" in text and "maintenance active" not in text
+    places(lines, "daemons, as of 28s ago", "recent failures, as of 28s ago")
+
+
+def test_page_of_a_dead_node_has_the_services_and_failures_of_its_last_report() -> None:
+    services = [unit("nginx.service", "running"), unit("apt-daily.service", "starting")]
+    failures = [{"source": "unit", "target": "redis.service", "reason": "exit status 7", "age_ms": 5_000}]
+    text = "\n".join(page({"last_seen": {"services": services, "failures": failures}}))
+    assert "nginx.service  was running" in text and "redis.service: exit status 7" in text
+    assert "apt-daily" not in text
+
+
+def test_page_prefers_the_list_of_failures_which_also_has_units() -> None:
+    listed = {"source": "unit", "target": "nginx.service", "reason": "exit status 1", "age_ms": 5_000}
+    assert "   5s nginx.service: exit status 1" in page({**DOC, "failures": [listed]})
+
+
+def test_page_has_only_the_last_spec_change_among_its_events() -> None:
+    why = [{"kind": "spec.applied", "by": "ops", "reason": f"added {name}"} for name in "abc"]
+    assert [line[-1] for line in page({"why": why}) if "the spec" in line] == ["c"]
+
+
+@pytest.mark.parametrize(("is_terminal", "word"), [(True, "problem"), (False, "alive")])
+def test_host_with_a_failed_unit_is_alive_only_for_scripts(
+    monkeypatch: pytest.MonkeyPatch, is_terminal: bool, word: str
+) -> None:
+    monkeypatch.setattr(text_table, "is_terminal", lambda stream: is_terminal)
+    failed = {**unit("nginx.service", "failed"), "failing": True, "node_id": f"{NUMBER:016x}"}
+    printed = text_table.node_page({"node": row(NAME, NUMBER), "services": [failed]})
+    assert printed.splitlines()[1].split()[1] == word
+
+
+def test_repeated_failure_is_one_line_with_its_newest_age() -> None:
+    lines = [line_text(line).strip() for line in node_sections.failures(DOC, 0.0, 90, UNICODE)]
+    assert lines == ["10s web: exit status 3  retry 0:20", "30s crasher: exit status 3 ×3"]
+
+
+def test_only_the_newest_failure_of_a_daemon_says_how_long_it_rests() -> None:
+    def printed(*failures: dict[str, Any]) -> list[str]:
+        doc = {"recent_failures": [{**FAILED, **each} for each in failures]}
+        return [line_text(line).strip() for line in node_sections.failures(doc, 1_000.0, 90, UNICODE)]
+
+    first = {"reason": "exit status 1", "age_ms": 60_000, "until_in_ms": 240_000}
+    assert printed(first, {"age_ms": 9_000, "until_in_ms": 21_000}) == [
+        "10s crasher: exit status 3  rests 0:20",
+        "1m crasher: exit status 1",
+    ]
+    copied = {"at_ms": 1_700_000_000_000, "age_ms": 9_000, "until_ms": 1_700_000_030_000}
+    assert printed(copied) == ["10s crasher: exit status 3  rests 0:20"]
+
+
+def test_of_many_failures_the_newest_are_shown() -> None:
+    ring = [{**FAILED, "target": f"d{age}", "age_ms": age * 1_000} for age in range(256, 0, -1)]
+    lines = [
+        line_text(line).strip() for line in node_sections.failures({"recent_failures": ring}, 0, 90, UNICODE)
+    ]
+    assert lines[0] == "1s d1: exit status 3" and lines[-1] == "and 56 more"
+
+
+def test_peers_with_trouble_come_first() -> None:
+    lines = [line_text(line) for line in node_sections.peers(DOC, 90, UNICODE)]
+    assert "unreachable, exited" in lines[0] and "0.3ms  healthy" in lines[1]
+
+
+def test_page_names_the_code_that_runs_and_another_copy_beside_it() -> None:
+    code = {"folder": "/srv/copy", "version": "0.3.0", "others": ["/opt/quarterdeck"]}
+    reported = "\n".join(page({**DOC, "code": code}))
+    assert "/srv/copy, 0.3.0" in reported and "another copy is installed in /opt/quarterdeck" in reported
+    assert "another copy" not in "\n".join(page({**DOC, "code": {**code, "others": []}}))
+
+
+def test_replica_that_lacks_holders_or_is_given_up_says_so() -> None:
+    [line] = node_sections.replicas(DOC, 90, UNICODE)
+    assert (
+        "2/3 held" in line_text(line)
+        and "will be dropped" in line_text(line)
+        and ("    2/3 held", "hot") in line
+    )
+
+
+def test_counters_at_zero_are_only_named() -> None:
+    lines = [line_text(line).strip() for line in node_sections.stats(DOC, 90)]
+    assert lines == ["ticks  4210", "0: late_ticks, dropped"]
+
+
+def test_lease_event_has_no_state() -> None:
+    moved = EventRow(
+        {"kind": "lease.changed", "to": "alpha.gateway.4f1a77", "at_ms": 0, "source": "heard"}, 0
+    )
+    assert (moved.role, moved.state_change, moved.to_state) == ("text", ("", ""), "")
+    assert "alpha.gateway.4f1a77 publishes mesh" in line_text(event_lines([moved], 90, UNICODE)[0])
+
+
+def test_event_from_days_before_the_others_has_a_date() -> None:
+    day_ms = 86_400_000
+    seen = [EventRow({"kind": "node.ready", "at_ms": at * day_ms + day_ms / 2}, 0) for at in (19_000, 19_002)]
+    old, new = (line_text(line).split()[0] for line in event_lines(seen, 90, UNICODE))
+    assert len(old) == len("01-08") and new.count(":") == 2
+
+
+@given(
+    st.dictionaries(
+        st.sampled_from(["peers", "replicas", "recent_failures", "stats", "last_vitals", "daemons"]),
+        st.none()
+        | st.text(max_size=5)
+        | st.lists(st.none() | st.dictionaries(st.text(max_size=9), st.none())),
+    )
+)
+@pytest.mark.slow
+def test_page_of_an_invalid_document_never_raises(doc: dict[str, Any]) -> None:
+    page({**DOC, **doc})
+
+
+def test_agent_that_does_not_know_the_question_is_not_asked_over_and_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(fleet_poll, "EVERY_S", 0.0)
+
+    async def main() -> None:
+        async with console() as here:
+            here.client.chain_rows = Refused("unknown_method", "no method 'chains' here")
+            await here.press("5")
+            await here.shows("runs an older version that can't")
+            asked = len(here.client.polled)
+            for _ in range(3):
+                here.app._tick()
+                await asyncio.sleep(0)
+            assert len(here.client.polled) == asked
+            here.client.chain_rows = None
+            await here.press("f5")
+            await here.shows("5 chains")
+
+    asyncio.run(main())
+
+
+def test_sections_of_the_help_name_only_commands_there_are() -> None:
+    named = [name for names in SECTIONS.values() for name in names]
+    assert set(named) <= set(COMMANDS) and len(named) == len(set(named))
+
+
+# -- rows on the page
+
+
+PROCESS = {"pid": 4711, "user": "www", "cpu": 0.97, "mem_bytes": 5_000_000, "since_ms": 60_000}
+
+
+@pytest.mark.slow
+def test_keys_act_on_the_row_under_the_cursor_and_above_all_rows_on_the_node() -> None:
+    of = {"node": NAME, "node_id": f"{NUMBER:016x}", "mesh": "alpha"}
+    services = [{**unit("nginx.service", "running"), **of}]
+    processes = [{**PROCESS, **of, "service": "nginx.service", "command": "nginx: worker"}]
+
+    async def main() -> None:
+        async with console(size=(100, 40)) as here:
+            here.client.doc = {**DOC, "node": {}}
+            here.client.lists = {"services": services, "processes": processes}
+            await here.press("down", "enter")
+            await here.shows("Failures 3", "nginx")
+            await here.press("enter")
+            await here.shows("Facts", "crasher")
+            await here.press("c")
+            await here.shows("Cordon 1 node")
+            await here.press("escape", "down", "t")
+            await here.shows("Start 1 daemon", f"{NAME}/crasher", "its crash count is reset")
+            await here.press("escape", "right", "right", "right")
+            await here.shows("4711")
+            await here.press("r")
+            await here.shows("Restart 1 service", f"{NAME}/unit:nginx.service")
+            await here.press("escape", "c")
+            assert here.app.overlays.current is None, "an op on nodes is none on a service"
+            await here.press("enter")
+            await here.shows("Logs nginx.service on")
+            await here.press("-")
+            await here.shows("› alpha.broker.77b1e9", "nginx.service")
+
+    asyncio.run(main())

@@ -1,0 +1,28 @@
+"""Tests the warnings that precede a job with a reboot."""
+
+from __future__ import annotations
+
+from agent.core.lists.services import ListedService
+from tui.model.ops.reboot_warnings import reboot_warnings
+
+
+def unit(name, state="running", **fields):
+    return ListedService(kind="unit", name=f"{name}.service", state=state, **fields)
+
+
+def test_ordinary_host_has_no_warning():
+    services = [unit("nginx"), unit("libvirtd", "stopped"), unit("app", by_hand=True, wanted_as="app")]
+    assert reboot_warnings(services) == []
+
+
+def test_every_service_that_will_not_start_again_is_named():
+    services = [unit(f"app-{number}", by_hand=True) for number in range(20)]
+    (warning,) = reboot_warnings(services)
+    assert all(service.name in warning for service in services)
+
+
+def test_guests_and_ceph_are_named_as_not_awaited():
+    services = [unit("pve-guests"), unit("lxc"), unit("pve-container@100", by_hand=True), unit("ceph-osd@0")]
+    guests, ceph = reboot_warnings(services)
+    assert guests.startswith("the job doesn't wait for Proxmox guests")
+    assert ceph.startswith("the job doesn't wait for Ceph to recover")

@@ -1,0 +1,1 @@
+"""Commands that admit and remove hosts, operators and keys."""

@@ -1,0 +1,85 @@
+"""`qd forget`: removes missing nodes that won't come back, by one signed record each on the mesh's admin chain."""
+
+from __future__ import annotations
+
+import click
+
+from agent.spec.selector import ALL_HOSTS
+from tui.cli.commands.access.operators import keep_option
+from tui.cli.common import document, out, run, scoped
+from tui.cli.help_layout import QdCommand
+from tui.cli.send_op import report, send_op
+from tui.cli.targets import require_names, resolve_targets
+from tui.exit_codes import OK, USAGE, Fail
+from tui.ops.op_result import TAKEN, blank_result
+from tui.ops.scope import Scope
+
+VERB = "forget"
+
+
+@click.command(cls=QdCommand)
+@click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
+@click.option(
+    "--stolen",
+    is_flag=True,
+    help="NODEs were stolen or compromised, and may be online. Revoke the operator keys stored on them and the keys "
+    "that those granted, and replace the mesh key. Needs the role admin.",
+)
+@keep_option
+@scoped("dry_run", "yes", "timeout")
+def forget(scope: Scope, nodes: tuple[str, ...], stolen: bool, keep: tuple[str, ...]) -> int:
+    """Remove permanently offline NODEs from all lists.
+
+    Other nodes may then run the daemons that were stopped there. The keys of NODEs stay valid, so they could still
+    come back. To lock them out, add --stolen.
+
+    \b
+    Example:
+      qd forget web-3
+    """
+    require_names(VERB, nodes)
+    if keep and not stolen:
+        raise Fail(USAGE, "forget: --keep needs --stolen; without it, no key is revoked")
+    if stolen:
+        from tui.cli.commands.access.stolen import lock_out_hosts
+
+        return run(lock_out_hosts(scope, nodes, keep))
+    return run(_forget(scope, nodes))
+
+
+async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
+    from tui.client.nearby_agents import forget_host
+    from tui.ops.sender import Target, unlisted_target
+
+    incarnations: dict[str, int] = {}
+    async with scope.resolver() as resolver:
+
+        async def resolve(text: str) -> Target:
+            client, node = await resolver.missing(text)
+            if text == ALL_HOSTS and node["name"] != text:
+                raise Fail(USAGE, f"{VERB} {text}: takes node names; for {node['name']}, write its full name")
+            incarnations[node["id"]] = node["incarnation"]
+            return unlisted_target(node, client)
+
+        away, missed = await resolve_targets(resolver, VERB, nodes, resolve)
+        names = [node.name for node in away]
+        if scope.more["dry_run"]:
+            if scope.json:
+                planned = [{**blank_result(VERB, name), "dry_run": True} for name in names]
+                document([*(row for _, _, row in missed), *planned])
+            else:
+                out("\n".join([f"would forget {name}" for name in names] + ["nothing was sent"]))
+            return max((status for _, status, _ in missed), default=OK)
+        ops = [
+            (
+                Target.agent(node.client),
+                {"node": node.id, "name": node.name, "incarnation": incarnations[node.id]},
+            )
+            for node in away
+        ]
+        results = await send_op(scope, VERB, ops, f"forget {', '.join(names)}?")
+    for node, result in zip(away, results, strict=True):
+        result |= {**node.named_in(result), "state": None}
+        if result["result"] in TAKEN:
+            forget_host(scope.home, node.id)
+    return report(scope, VERB, results, missed)

@@ -1,0 +1,268 @@
+"""`qd operators`: lists, grants and revokes the keys that can command a mesh."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from agent.core.lists.listing import Query
+from agent.core.lists.operators import OPERATORS, ListedOperator
+from discovery.errors import LocalError, RemoteError
+from tui.cli.common import document, out, run, scoped
+from tui.cli.list_arguments import ListGroup, list_arguments
+from tui.cli.lists import print_list, read_list
+from tui.cli.mesh_choice import choose_mesh
+from tui.cli.row_selection import ListArguments, RowSelection, own_node
+from tui.cli.send_op import print_failure, printed_row, send_op
+from tui.exit_codes import OK, USAGE, Fail
+from tui.ops.op_result import OpResult, blank_result
+from tui.ops.scope import Scope, for_operator, require_mesh, say
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
+KEYFILE_MAX_BYTES = 64 * 1024
+KEY_ITSELF = re.compile(r"(^|\s)(ssh|ecdsa|sk)-\S+ AAAA")
+"""Matches a public key, as opposed to the name of a key file."""
+REVOKE = "operators revoke"
+
+keep_option = click.option(
+    "--keep",
+    metavar="KEY",
+    multiple=True,
+    help="With --stolen: don't revoke this key, or the keys that it granted. Can be given several times.",
+)
+
+
+class OperatorsGroup(ListGroup):
+    aliases: Mapping[str, str] = {"add": "grant", "remove": "revoke"}
+
+
+def _hosts_of_key(row: Mapping[str, Any]) -> list[object] | None:
+    """Returns the only host that accepts a key, or None for an operator of the whole mesh."""
+    return own_node(row) if row.get("node") else None
+
+
+@click.group(cls=OperatorsGroup)
+@scoped(
+    "all",
+    all="Also ask every host for the keys that only it accepts, such as those in its authorized_operators.",
+)
+@list_arguments(ListArguments(OPERATORS.name, _hosts_of_key, "at_ms"))
+@click.pass_context
+def operators(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
+    """List the operator keys of a mesh. `grant` and `revoke` change the list.
+
+    \b
+    Example:
+      qd operators --all
+    """
+    if ctx.invoked_subcommand is None:
+        listing = run(read_list(scope, OPERATORS, all=bool(scope.more["all"])))
+        listing.rows.sort(key=lambda row: str(row.get("node") or ""))  # the mesh's operators come first
+        print_list(scope, OPERATORS, listing, selection)
+
+
+@operators.command("grant")
+@click.argument("key", metavar="KEY")
+@click.option(
+    "--role",
+    type=click.Choice(("append", "observe", "operate", "admin")),
+    required=True,
+    help="append: only add records to chains, for programs. observe: read-only. operate: also act on nodes, "
+    "services and alerts. admin: also run commands, copy files, and change the spec, keys and permissions.",
+)
+@scoped("yes", "timeout")
+def grant(scope: Scope, key: str, role: str) -> None:
+    """Grant the public key KEY a role in the mesh.
+
+    KEY: its file, or the key itself in quotes ('ssh-ed25519 AAAA… ops@laptop').
+
+    \b
+    Example:
+      qd operators grant ~/.ssh/id_ed25519.pub --role operate
+    """
+    line = _grant_line(key, role)
+    name = line.split()[-1] if KEY_ITSELF.search(key) else key
+    raise click.exceptions.Exit(run(_grant(choose_mesh(scope), line, f"grant the role {role} to {name}")))
+
+
+async def _grant(scope: Scope, line: str, change: str) -> int:
+    async with await scope.attach() as client:
+        require_mesh(client, scope.mesh, "operators")
+        result = await _send(scope, client, "grant_operator", {"line": line}, change)
+    return _report(scope, client, result, change)
+
+
+@operators.command("revoke")
+@click.argument("who", metavar="KEY")
+@click.option("--from-now", is_flag=True, help="Everything that KEY has signed so far stays valid.")
+@click.option(
+    "--stolen",
+    is_flag=True,
+    help="KEY, or the machine that stores it, was stolen. Also revoke the keys that KEY granted, and replace the mesh "
+    "key. If you sign with KEY, you first get a new key.",
+)
+@keep_option
+@scoped("dry_run", "yes", "timeout")
+def revoke(scope: Scope, who: str, from_now: bool, stolen: bool, keep: tuple[str, ...]) -> None:
+    """Revoke KEY's access to one mesh. A revoked key can't be granted access again.
+
+    KEY: any fingerprint, or a name that `qd operators --all` shows. Any of the key's commands that the responding node
+    hasn't received yet become invalid on all nodes, even if they arrive later. If that includes the active spec, the
+    previous spec becomes active again. Contacts and secrets that the key created, and keys that it granted, are kept
+    and listed.
+
+    \b
+    Example:
+      qd operators revoke ops@laptop
+    """
+    if keep and not stolen:
+        raise Fail(USAGE, f"{REVOKE}: --keep needs --stolen; without it, no other key is revoked")
+    if stolen and from_now:
+        raise Fail(USAGE, f"{REVOKE}: --from-now would accept the thief's commands; omit it with --stolen")
+    if stolen:
+        from tui.cli.commands.access.stolen import lock_out_key
+
+        raise click.exceptions.Exit(run(lock_out_key(choose_mesh(scope), who, keep)))
+    raise click.exceptions.Exit(run(_revoke(choose_mesh(scope), who, from_now)))
+
+
+async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
+    from tui.keys.signers import choose_signer
+    from tui.ops.revocation import granted_keys, made_by, revocation_fields, save_for_rebuild
+
+    change = f"revoke all access for {who}"
+    async with await scope.attach() as client:
+        require_mesh(client, scope.mesh, "operators")
+        key, keys = await _find_key(client, who)
+        made = await made_by(client, key.fingerprint)
+        granted = granted_keys(keys, {key.fingerprint})
+        if scope.more["dry_run"]:
+            result = blank_result("revoke_operator", client.name)
+        elif key.revoked:
+            result = blank_result("revoke_operator", client.name, "done", "the key was already revoked")
+        else:
+            result = await _send(
+                scope, client, "revoke_operator", revocation_fields(key, from_now=from_now), change
+            )
+        if result["result"] == "done":
+            signer = await choose_signer(await scope.signer(), client, client.id, "revoke_operator")
+            save_for_rebuild(scope.home, client.mesh, key, keys, signer, result["op_id"])
+    details = {"made": made, "granted": [granted_key.fingerprint for granted_key in granted]}
+    status = _report(scope, client, result, change, details)
+    if status == OK:
+        await _print_consequences(scope, client.mesh, key, made, granted)
+    return status
+
+
+async def _find_key(client: Client, who: str) -> tuple[ListedOperator, list[ListedOperator]]:
+    """Returns the key with this name or fingerprint, and all listed keys. Asks the hosts only for an unknown name."""
+    from tui.ops.revocation import FINGERPRINT, find_key
+
+    keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
+    if not FINGERPRINT.fullmatch(who) and all(key.comment != who or key.revoked for key in keys):
+        keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))).typed_rows()
+    key = find_key(keys, who, REVOKE)
+    if key.revoked and who != key.fingerprint:
+        raise Fail(
+            USAGE, f"{REVOKE}: {who}: no such key in the mesh; {key.fingerprint} had that name and is revoked"
+        )
+    return key, keys
+
+
+async def _print_consequences(
+    scope: Scope,
+    mesh: str,
+    key: ListedOperator,
+    made: Mapping[str, list[str]],
+    granted: Sequence[ListedOperator],
+) -> None:
+    """Names what a revoked key leaves behind."""
+    from tui.ops.revocation import access_in_other_meshes, key_label
+
+    lines = []
+    for kind, names in made.items():
+        listed = ", ".join(names)
+        if kind == "patch":
+            lines.append(
+                f"[[patch]] entries created by this key: {listed}; an admin has to apply the spec again"
+            )
+        elif names:
+            lines.append(
+                f"{kind} created by this key remain active: {listed}; replace or remove them with `qd {kind}`"
+            )
+    if granted:
+        lines.append(f"keys that this key granted keep their roles: {', '.join(map(key_label, granted))}")
+    if lines and not scope.json:
+        out("\n".join(map(for_operator, lines)))
+    say(
+        "if the key was stolen, also lock out the machine that stores it: "
+        f"`qd operators revoke {key.fingerprint} --stolen`"
+    )
+    if scope.via is not None:
+        return
+    for _, other, access in await access_in_other_meshes(scope, mesh, {key.fingerprint}):
+        say(f"the key {access} in mesh {other}; run `qd operators revoke {key.fingerprint} --mesh {other}`")
+
+
+async def _send(scope: Scope, client: Client, verb: str, args: Mapping[str, object], change: str) -> OpResult:
+    """Signs a change of the list of operators, and has the responding node commit it."""
+    from tui.ops.sender import Target
+
+    (result,) = await send_op(scope, verb, [(Target.agent(client), args)], f"{change} in mesh {client.mesh}?")
+    return result
+
+
+def _report(
+    scope: Scope, client: Client, result: OpResult, change: str, details: Mapping[str, object] | None = None
+) -> int:
+    """Prints the result of a change, and returns the exit status. `details` are further keys for `--json`."""
+    is_dry_run = result["result"] is None
+    status = OK if is_dry_run else print_failure(str(result["op"]).replace("_", " "), client.name, result)
+    if scope.json:
+        document([{**printed_row(result), **(details or {}), **({"dry_run": True} if is_dry_run else {})}])
+    elif is_dry_run:
+        out(f"would {change} in mesh {client.mesh}; nothing was sent")
+    elif status == OK:
+        out(f"{change} in mesh {client.mesh}: done")
+    return status
+
+
+def _grant_line(key: str, role: str) -> str:
+    """Returns the `authorized_keys` line for a public key, given as a file or as text. Keeps options in front of the
+    key."""
+    from agent.chain.admin.admin_state import parse_grant
+    from agent.core.ops.operators_file import VoidLine, portable_line
+    from agent.process.system.textfiles import decode_text
+
+    text = key
+    what = "the key given"
+    if not KEY_ITSELF.search(key):
+        what = key
+        try:
+            with Path(key).open("rb") as file:
+                text = decode_text(file.read(KEYFILE_MAX_BYTES), "replace")
+        except OSError as error:
+            raise Fail(
+                USAGE, f"operators grant: {key}: {error.strerror}; specify a public key file"
+            ) from error
+    lines = [line.strip() for line in text.splitlines() if line.strip() and not line.strip().startswith("#")]
+    if len(lines) != 1 or "PRIVATE KEY" in text:
+        raise Fail(USAGE, f"operators grant: {what}: not a public key; specify the .pub file")
+    try:
+        line = portable_line(lines[0], role)
+        grant, parsed = parse_grant(line)
+    except (VoidLine, RemoteError, LocalError) as error:
+        raise Fail(USAGE, f"operators grant: {what}: {error}") from error
+    if parsed.expires_s is not None and parsed.expires_s <= time.time():
+        raise Fail(
+            USAGE,
+            f"operators grant: {what}: the key of {grant.comment} has expired; give it a later expiry-time",
+        )
+    return line

@@ -1,0 +1,1 @@
+"""Commands for alerts, checks, heartbeats and contacts."""

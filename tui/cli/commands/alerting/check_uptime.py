@@ -1,0 +1,69 @@
+"""`qd check NAME --since DATE`: reads the period from the options, and builds the output."""
+
+from __future__ import annotations
+
+import time
+from datetime import date
+from typing import NamedTuple
+
+import msgspec
+
+from agent.core.lists.checks import ListedCheck
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Listing
+from agent.core.safe_text import clean, shorten
+from agent.views.spans import Line
+from discovery.levels import too_old
+from tui.exit_codes import UNREACHABLE, USAGE, Fail
+from tui.model.alerting.uptime_report import report_lines, start_ms, uptime_report
+from tui.model.time_input import DATE_FORMS, parse_utc_date, utc_date
+from tui.ops.scope import say
+
+
+class DateRange(NamedTuple):
+    """A range of UTC days. Both dates are included."""
+
+    since: date
+    until: date
+
+    @property
+    def since_ms(self) -> int:
+        return start_ms(self.since)
+
+
+def parse_range(since: str | None, until: str | None) -> DateRange | None:
+    """Returns the days that --since and --until select; None without these options."""
+    if since is None:
+        if until is not None:
+            raise Fail(USAGE, "check: --until needs --since; add the first day of the period")
+        return None
+    now_ms = time.time() * 1000
+    first = _parse_date("--since", since, now_ms)
+    last = date.max if until is None else _parse_date("--until", until, now_ms)
+    if first > utc_date(now_ms):
+        raise Fail(USAGE, f"--since {first}: this day is in the future; use today or an earlier day")
+    if first > last:
+        raise Fail(USAGE, "check: --since is later than --until; swap them")
+    return DateRange(first, last)
+
+
+def _parse_date(option: str, text: str, now_ms: float) -> date:
+    day = parse_utc_date(text, now_ms)
+    if day is None:
+        raise Fail(USAGE, f"{option} {shorten(clean(text), 40)}: not a valid date; use {DATE_FORMS}")
+    return day
+
+
+def uptime_output(found: Listing[ListedCheck], days: DateRange, cells: int) -> tuple[Row, list[Line]]:
+    """Returns the JSON document and the page for the only check in `found`."""
+    [check] = found.typed_rows()
+    history = check.history
+    if history is None or not history.days:
+        raise Fail(UNREACHABLE, f"{check.name}: no host that stores its history responds; see `qd nodes`")
+    is_from_old_version = history.now_ms is None
+    if is_from_old_version and days.since_ms < history.days[0].at_ms:
+        say(f"the responding node {too_old(to=f'report more than {len(history.days)} days')}")
+    now_ms = history.now_ms or round(time.time() * 1000)
+    report = uptime_report(history, days.since, days.until, now_ms)
+    row = {**found.rows[0], "uptime": report.uptime, "period": msgspec.to_builtins(report)}
+    return row, report_lines(clean(check.name), report, now_ms, cells)

@@ -1,0 +1,194 @@
+"""`qd checks` and `qd check`: list, change and inspect the checks of the spec."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.core.lists.checks import CHECKS
+from discovery.errors import Refused
+from tui.cli.common import document, out, run, scoped
+from tui.cli.completion import check_names
+from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import ListGroup, list_arguments
+from tui.cli.lists import print_list, read_list, say_missing
+from tui.cli.mesh_choice import choose_mesh, mesh_choices
+from tui.cli.row_selection import ListArguments, RowSelection
+from tui.exit_codes import OK, USAGE, Fail, nearest
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from tui.model.spec.spec_edits import SpecEdit
+
+
+class ChecksGroup(ListGroup):
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return check if cmd_name == "show" else super().get_command(ctx, cmd_name)
+
+    def names_subcommand(self, ctx: click.Context, positional: Sequence[str], args: Sequence[str]) -> bool:
+        """A subcommand's name without further arguments is a host, as in 0.5.0."""
+        wants_help = ctx.resilient_parsing or not set(ctx.help_option_names).isdisjoint(args)
+        is_subcommand = bool(positional) and self.get_command(ctx, positional[0]) is not None
+        return is_subcommand and (len(positional) > 1 or wants_help)
+
+
+@click.group(cls=ChecksGroup)
+@scoped()
+@list_arguments(ListArguments(CHECKS.name, prefers_rows=True))
+def checks(scope: Scope, selection: RowSelection) -> int:
+    """List the checks of web sites, ports, certificates and scheduled jobs, with their state and its reason.
+
+    A host selects the checks that it probes, and those that belong to it.
+
+    \b
+    Example:
+      qd checks state:down
+    """
+    if click.get_current_context().invoked_subcommand is not None:
+        return OK
+    nodes = selection.hosts
+    try:
+        found = run(read_list(scope, CHECKS, nodes))
+    except Refused as error:
+        if error.code == "unknown" and len(nodes) == 1 and nodes[0] in checks.commands:
+            arguments = "NAME URL" if nodes[0] == "add" else "NAME"
+            raise Fail(
+                USAGE, f"checks {nodes[0]}: no check given; use `qd checks {nodes[0]} {arguments}`"
+            ) from error
+        if error.code == "unknown" and len(nodes) == 1 and run(read_list(scope, CHECKS, name=nodes[0])).rows:
+            raise Fail(
+                USAGE, f"{nodes[0]}: this is a check, not a node; use `qd check {nodes[0]}`"
+            ) from error
+        raise
+    return print_list(scope, CHECKS, found, selection)
+
+
+existing_check = click.argument("name", shell_complete=check_names)
+changes_spec = scoped("dry_run", "yes", "timeout", dry_run="Show what would change, and change nothing.")
+
+
+@checks.command()
+@click.argument("name")
+@click.argument("url")
+@click.option("--contains", metavar="TEXT", help="Text that the response must contain.")
+@click.option("--every", metavar="DURATION", help="Time between probes. Default: 1m.")
+@click.option("--on", metavar="SELECTOR", help="The hosts that may probe, such as node=web-1. Default: any.")
+@changes_spec
+def add(scope: Scope, name: str, url: str, contains: str | None, every: str | None, on: str | None) -> int:
+    """Add a check to the active spec. `qd edit` sets its other keys.
+
+    URL: https://…, http://…, tcp://HOST:PORT, tls://HOST:PORT, dns://NAME or ping://HOST.
+
+    \b
+    Example:
+      qd checks add shop https://shop.example.org
+    """
+    from tui.model.spec.check_entries import Entry
+    from tui.model.spec.spec_edits import AddChecks, parse_check
+
+    keys = {"url": url, "contains": contains, "every": every, "on": on}
+    entry = Entry(name, {key: value for key, value in keys.items() if value is not None})
+    parse_check(entry)
+    return _change(scope, "checks add", AddChecks([entry]))
+
+
+@checks.command()
+@existing_check
+@changes_spec
+def remove(scope: Scope, name: str) -> int:
+    """Remove a check from the active spec. Its history is kept for 30 days.
+
+    \b
+    Example:
+      qd checks remove shop
+    """
+    from tui.model.spec.spec_edits import RemoveCheck
+
+    return _change(scope, "checks remove", RemoveCheck(name))
+
+
+@checks.command()
+@existing_check
+@changes_spec
+def pause(scope: Scope, name: str) -> int:
+    """Disable a check until you resume it. A paused check runs no probes and raises no alerts.
+
+    \b
+    Example:
+      qd checks pause shop
+    """
+    from tui.model.spec.spec_edits import SetCheckEnabled
+
+    return _change(scope, "checks pause", SetCheckEnabled(name, enabled=False))
+
+
+@checks.command()
+@existing_check
+@changes_spec
+def resume(scope: Scope, name: str) -> int:
+    """Enable a paused check again.
+
+    \b
+    Example:
+      qd checks resume shop
+    """
+    from tui.model.spec.spec_edits import SetCheckEnabled
+
+    return _change(scope, "checks resume", SetCheckEnabled(name, enabled=True))
+
+
+def _change(scope: Scope, command: str, change: SpecEdit) -> int:
+    from tui.cli.commands.spec.edit import apply_edit
+
+    return run(apply_edit(choose_mesh(scope), command, change))
+
+
+@click.command(cls=QdCommand)
+@existing_check
+@click.option(
+    "--since",
+    metavar="DATE",
+    help="Show the uptime from this UTC day on: a date such as 2026-01-01, or how long ago, such as 90d.",
+)
+@click.option("--until", metavar="DATE", help="With --since: the last day to include. Default: today.")
+@scoped()
+def check(scope: Scope, name: str, since: str | None, until: str | None) -> int:
+    """Show details of the check NAME: the result from each host, its 30-day history, and its outages.
+
+    \b
+    Example:
+      qd check shop
+      qd check shop --since 2026-01-01 --until 2026-01-31
+    """
+    from agent.views.spans import line_text
+    from tui.cli.commands.alerting.check_uptime import parse_range, uptime_output
+    from tui.cli.text_table import PAGE_CELLS
+    from tui.model.alerting.check_page import check_page
+
+    days = parse_range(since, until)
+    found = run(read_list(scope, CHECKS, name=name, since_ms=days.since_ms if days else None))
+    if not found.rows:
+        names = [row.name for row in run(read_list(scope, CHECKS)).typed_rows()]
+        say_missing(found)
+        near = nearest(name, names)
+        raise Fail(
+            USAGE,
+            f"{name}: no such check; " + (f"did you mean {near}?" if near else "`qd checks` lists them"),
+        )
+    if len(found.rows) > 1:
+        meshes = ", ".join(sorted(str(row.mesh) for row in found.typed_rows()))
+        raise Fail(USAGE, f"{name}: this check exists in meshes {meshes}; select one with --mesh")
+    if days is None:
+        row = found.rows[0]
+        page = check_page(row, 0.0, PAGE_CELLS)
+    else:
+        row, page = uptime_output(found, days, PAGE_CELLS)
+    if scope.json:
+        document(row)
+    else:
+        if mesh_choices(scope):
+            say(f"check {name} of mesh {found.typed_rows()[0].mesh}:")
+        out("\n".join(line_text(line).removeprefix(" ").rstrip() for line in page))
+    return say_missing(found)

@@ -1,0 +1,226 @@
+"""`qd contacts`: the URLs to which a mesh sends its alerts."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from agent.alerts.reports.report_rules import report_problem
+from agent.core.lists.contacts import CONTACTS, GAP, AlertGap
+from agent.core.lists.listing import Listing
+from agent.core.ops.secret_args import PING_MAX_MS, PING_MIN_MS, ReportTimes
+from agent.core.quantities import duration_ms
+from agent.process.system.os_info import timezone_name
+from agent.secrets.contact_url import scheme_of, url_problem
+from agent.spec.schedule import check_timezone, local_text, next_time
+from discovery.errors import QuarterdeckError
+from discovery.wording import span_text
+from tui.cli.commands.spec.secrets import check_name, checked_value, print_outcome, read_value, remove_named
+from tui.cli.common import STDIN, document, out, run, scoped
+from tui.cli.completion import contact_names
+from tui.cli.list_arguments import ListGroup, list_arguments
+from tui.cli.lists import print_list, read_list
+from tui.cli.mesh_choice import choose_mesh
+from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
+from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
+from tui.ops.contacts import TEST_S, removal_warnings, send_test, service_of
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+    from tui.keys.signers import Fields
+
+
+@click.group(cls=ListGroup)
+@scoped()
+@list_arguments(ListArguments(CONTACTS.name, whole_mesh, "at_ms"))
+@click.pass_context
+def contacts(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
+    """List the contacts that receive notifications, with the time of the last notification and the last error.
+    Contact URLs are never printed.
+
+    \b
+    Example:
+      qd contacts
+    """
+    if ctx.invoked_subcommand is None:
+        found = run(read_list(scope, CONTACTS))
+        print_list(scope, CONTACTS, replace(found), selection, empty="no contacts")
+        _say_gap(found)
+
+
+@contacts.command("add")
+@click.argument("name")
+@click.argument("url", metavar="URL|-")
+@click.option("--no-test", is_flag=True, help="Store the contact without sending a test notification.")
+@click.option(
+    "--no-builtin",
+    is_flag=True,
+    help="Send this contact only its reports and the alerts that name it in `to`.",
+)
+@click.option(
+    "--ping",
+    metavar="DURATION",
+    help="Dead man's switch: request the http or https URL at this interval (at least 5s) instead of sending "
+    "notifications. An external service can then detect that all your hosts are down.",
+)
+@click.option(
+    "--report",
+    metavar="SCHEDULE",
+    help="Also send a report on this cron schedule, in this machine's time zone. It contains the output of `qd "
+    "status`, and the alerts and patches since the previous report.",
+)
+@scoped("yes")
+def add(
+    scope: Scope, name: str, url: str, no_test: bool, no_builtin: bool, ping: str | None, report: str | None
+) -> int:
+    """Add the contact NAME, which then receives the built-in alerts. A host first sends a test notification to URL,
+    and the contact is stored only if the service accepts it. An existing contact of that name is replaced.
+
+    URL: for ntfy, email, Telegram, Slack, Discord or another service listed at https://appriseit.com/services/. Use
+    `-` to read the URL from standard input, which keeps it out of your shell history.
+
+    \b
+    Example:
+      qd contacts add phone ntfys://ntfy.sh/TOPIC
+    """
+    check_name("contacts add", name)
+    what, ping_ms = f"contacts add {name}", None if ping is None else _interval_ms(ping)
+    given = read_value(what, "URL") if url == STDIN else checked_value(what, "URL", url.encode())
+    try:
+        url = given.decode("utf-8-sig").strip()
+    except UnicodeDecodeError:
+        raise Fail(USAGE, f"{what}: the URL is not UTF-8; save it in that encoding") from None
+    if why := url_problem(url, ping=ping_ms is not None):
+        raise Fail(FAILED, f"{what}: {why}")
+    service = scheme_of(url) if ping_ms else service_of(url)
+    fields: dict[str, object] = {
+        "name": name,
+        "service": service,
+        "builtin": not no_builtin,
+        "ping_ms": ping_ms,
+        "test": not no_test,
+    }
+    does = f"is pinged every {span_text(ping_ms)}" if ping_ms else "gets the built-in alerts"
+    does = "gets the alerts that name it" if no_builtin and not ping_ms else does
+    if report is not None:
+        times = _report_times(what, report, service, is_ping=ping_ms is not None)
+        fields["report"] = msgspec.to_builtins(times)
+        first_ms = next_time(times.schedule, times.timezone, round(time.time() * 1000)) or 0
+        does = "gets only reports" if no_builtin else f"{does} and reports"
+        does += f", the first on {local_text(first_ms, times.timezone)}"
+    return run(_add(choose_mesh(scope), fields, url, does))
+
+
+def _report_times(what: str, schedule: str, service: str, *, is_ping: bool) -> ReportTimes:
+    times = ReportTimes(" ".join(schedule.split()), timezone_name())
+    try:
+        check_timezone(times.timezone)
+    except ValueError:
+        fix = "set TZ for the command, such as TZ=Europe/Berlin"
+        raise Fail(FAILED, f"{what}: --report: can't determine this machine's time zone; {fix}") from None
+    if why := report_problem(times, service, is_ping=is_ping):
+        raise Fail(USAGE, f"{what}: --report: {why}")
+    return times
+
+
+def _interval_ms(text: str) -> int:
+    try:
+        interval_ms = duration_ms(text)
+    except ValueError as error:
+        raise Fail(USAGE, f"contacts add: --ping: {error}") from error
+    if not PING_MIN_MS <= interval_ms <= PING_MAX_MS:
+        raise Fail(USAGE, f"contacts add: --ping {text}: out of range; use 5s to 1d")
+    return interval_ms
+
+
+async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
+    from tui.ops.alert_rules import missed_alerts
+    from tui.ops.store_value import store_value
+
+    name = str(fields["name"])
+    async with await connect_to_mesh(scope) as client:
+        result = await store_value(client, await scope.signer(), "add_contact", fields, url.encode(), TEST_S)
+        tested = f"{result['target']} sent a test; " if fields["test"] else ""
+        done = f"contact {name}: {tested}it is stored in mesh {client.mesh}, and {does}"
+        code = print_outcome(scope, "contacts add", name, result, done)
+        for line in await missed_alerts(client, name) if code == OK and fields["builtin"] else ():
+            say(line)
+        return code
+
+
+@contacts.command("test")
+@click.argument("name", required=False, shell_complete=contact_names)
+@scoped()
+def test(scope: Scope, name: str | None) -> int:
+    """Send a test notification to the contact NAME, or to every contact, from the host that sends alerts.
+
+    \b
+    Example:
+      qd contacts test phone
+    """
+    return run(_test(choose_mesh(scope), name))
+
+
+async def _test(scope: Scope, name: str | None) -> int:
+    async with await connect_to_mesh(scope) as client:
+        rows = (await send_test(client, name))["rows"]
+    if scope.json:
+        document(
+            [
+                {
+                    "name": row["name"],
+                    "node": row["node"],
+                    "error": row["error"],
+                    "mesh": client.mesh,
+                    "sent": row["error"] is None,
+                }
+                for row in rows
+            ]
+        )
+    for row in rows:
+        if row["error"] is not None:
+            fix = "check the service, or replace the URL with `qd contacts add`"
+            say(
+                error_line(
+                    f"contact {row['name']}: {row['node']} could not send the test: {row['error']}; {fix}",
+                    FAILED,
+                    None,
+                )
+            )
+        elif not scope.json:
+            out(f"contact {row['name']}: {row['node']} sent a test")
+    return OK if rows and all(row["error"] is None for row in rows) else FAILED
+
+
+@contacts.command("remove")
+@click.argument("name", shell_complete=contact_names)
+@scoped("yes", "timeout")
+def remove(scope: Scope, name: str) -> int:
+    """Remove the contact NAME, and delete its URL on every host. Warns about routes and alerts that use it.
+
+    \b
+    Example:
+      qd contacts remove phone
+    """
+    return run(remove_named(choose_mesh(scope), "contact", name, removal_warnings))
+
+
+async def say_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:
+    """Says on stderr if trouble in a mesh would reach nobody, or only through one host."""
+    with contextlib.suppress(QuarterdeckError):
+        _say_gap(await (await connect()).fetch(CONTACTS))
+
+
+def _say_gap(found: Listing) -> None:
+    for mesh, more in (found.more_by_mesh or {"": found.more}).items():
+        gap = AlertGap.read(more.get(GAP))
+        if gap is not None:
+            say(gap.sentence_for([mesh]) if mesh else gap.sentence)

@@ -1,0 +1,185 @@
+"""`qd import`: prints the monitors of another tool as checks, and stores their secrets if it is asked to."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+import click
+
+from agent.core.lists.listing import Query
+from agent.core.lists.secrets import SECRETS
+from discovery.errors import LocalError, QuarterdeckError
+from discovery.wording import counted
+from tui.cli.common import STDIN, json_out, read_input, read_text, run, scoped
+from tui.cli.help_layout import QdCommand
+from tui.cli.mesh_choice import choose_mesh
+from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.send_op import print_failure
+from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from agent.spec.spec_file import CheckSpec
+    from tui.client.client import Client
+    from tui.model.importing.conversion import Secret
+    from tui.model.importing.monitor import Source
+    from tui.model.importing.targets import MeshTargets
+
+MESH_WAIT_S = 10
+
+
+@click.command("import", cls=QdCommand)
+@click.argument("file")
+@click.option(
+    "--store-secrets",
+    is_flag=True,
+    help="Store the passwords and tokens of the file in the mesh. An existing secret is never replaced.",
+)
+@click.option(
+    "--env-file",
+    "env_files",
+    metavar="FILE",
+    multiple=True,
+    help="NAME=VALUE lines for the variables of a Gatus configuration. They override your environment.",
+)
+@scoped("timeout", reach=("home", "via", "mesh", "operator_key"))
+def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, ...]) -> int:
+    """Print the monitors of Uptime Kuma, Gatus or Healthchecks as checks, to be added to your spec. It needs no mesh,
+    applies nothing, and prints no password.
+
+    FILE: Uptime Kuma's kuma.db or JSON backup, a Gatus configuration, or the response of Healthchecks'
+    /api/v3/checks/; - reads standard input. Anything that can't be converted becomes a comment in the output, and is
+    reported on stderr.
+
+    \b
+    Example:
+      qd import kuma.db --store-secrets
+    """
+    from tui.model.importing.conversion import convert
+    from tui.model.spec.check_entries import for_mesh
+
+    source = _read(file, _environment(env_files))
+    scope = choose_mesh(scope)
+    in_force, targets = run(_read_mesh(scope))
+    try:
+        conversion = convert(source, in_force, targets)
+    except LocalError as error:
+        raise Fail(USAGE, f"{file}: {error}") from error
+    if store_secrets and (status := run(_store(scope, conversion.secrets))):
+        return status
+    stdout = json_out()  # a spec is UTF-8, too
+    stdout.write(for_mesh(conversion.text, scope.mesh))
+    stdout.flush()
+    for remark in conversion.remarks:
+        say(remark)
+    for secret in conversion.secrets:
+        by_hand = f"run `qd secrets set {secret.name}`"
+        if secret.value is None:
+            say(f"secret {secret.name}: the file has no usable value for {secret.meaning}; {by_hand}")
+        elif not store_secrets:
+            say(f"secret {secret.name}: not stored; add --store-secrets, or {by_hand}")
+    if conversion.present:
+        say(f"{counted(conversion.present, 'monitor')} skipped, because the active spec has the same check")
+    elif not conversion.carried:
+        raise Fail(FAILED, f"{file}: no monitor could be converted; see the reasons above")
+    say(f"{conversion.carried} of {counted(len(source.monitors), 'monitor')} converted; nothing was applied")
+    return OK
+
+
+def _read(file: str, environment: Mapping[str, str]) -> Source:
+    from agent.process.system.textfiles import decode_text
+    from tui.client.kuma_database import MAGIC, read_kuma_database
+    from tui.model.importing.documents import JSON_MAX_BYTES, TAKES, read_document
+    from tui.model.importing.kuma import read_database
+
+    try:
+        if file != STDIN and (database := read_kuma_database(Path(file).expanduser())):
+            source = read_database(database)
+        elif (data := read_input(file, JSON_MAX_BYTES, "file", f"; {TAKES}")).startswith(MAGIC):
+            raise LocalError("a database can't be read from a pipe; specify its path")
+        else:
+            source = read_document(decode_text(data), environment)
+    except ValueError as error:
+        raise Fail(USAGE, f"{file}: {error} if it is text: {TAKES}") from error
+    except LocalError as error:
+        raise Fail(USAGE, f"{file}: {error}") from error
+    if not source.monitors:
+        hint = "is it the file that the tool uses? A copy of kuma.db needs its kuma.db-wal"
+        raise Fail(FAILED, f"{file}: its list of monitors is empty; {hint}")
+    return source
+
+
+def _environment(env_files: Sequence[str]) -> dict[str, str]:
+    """Returns this process's variables, overridden by those of each file."""
+    from tui.model.importing.variables import ENV_FILE_MAX_BYTES, parse_env_file
+
+    environment = dict(os.environ)
+    for file in env_files:
+        text = read_text(file, ENV_FILE_MAX_BYTES, "file", "; specify a file of NAME=VALUE lines")
+        try:
+            environment |= parse_env_file(text)
+        except LocalError as error:
+            raise Fail(USAGE, f"{file}: {error}") from error
+    return environment
+
+
+async def _read_mesh(scope: Scope) -> tuple[Sequence[CheckSpec], MeshTargets]:
+    """Returns the checks of the active spec, and the mesh's hosts and containers. Both are empty without a mesh."""
+    from tui.model.importing.conversion import NO_MESH
+    from tui.ops.apply_spec import find_target, read_current
+
+    spec = None
+    targets = NO_MESH
+    try:
+        async with asyncio.timeout(MESH_WAIT_S), await connect_to_mesh(scope) as client:
+            spec = (await read_current(await find_target(client, (), client.mesh), MESH_WAIT_S)).spec
+            targets = await _read_targets(client)
+    except (QuarterdeckError, TimeoutError):
+        if not (scope.via or scope.mesh or scope.home.meshes()):
+            return (), NO_MESH
+    if spec is None:
+        say("can't read the active spec, so check names may conflict with existing ones")
+        return (), targets
+    if targets is NO_MESH:
+        say("the mesh's hosts and containers can't be read now, so their names are not translated")
+    return spec.check, targets
+
+
+async def _read_targets(client: Client) -> MeshTargets:
+    from agent.core.lists.services import SERVICES
+    from tui.model.importing.targets import MeshTargets
+
+    addresses = {}
+    for node in await client.nodes(client.mesh):
+        address = urlsplit(f"//{node['addr'] or ''}").hostname
+        if address and node["kind"] != "console":
+            addresses[node["name"].lower()] = address
+    services = (
+        await client.fetch(SERVICES, Query(mesh=client.mesh, all=True, usage=False, units=()))
+    ).typed_rows()
+    return MeshTargets(addresses, [row for row in services if row.kind == "container"])
+
+
+async def _store(scope: Scope, secrets: Sequence[Secret]) -> int:
+    """Stores the secrets that the mesh lacks, up to the first failure. Returns the exit status."""
+    from tui.ops.store_value import store_value
+
+    async with await connect_to_mesh(scope) as client:
+        existing = {row.name for row in (await client.fetch(SECRETS, Query(mesh=client.mesh))).typed_rows()}
+        for secret in secrets:
+            if secret.name in existing:
+                say(f"secret {secret.name}: already exists, value unchanged")
+            elif secret.value is not None:
+                signer, fields = await scope.signer(), {"name": secret.name}
+                result = await store_value(
+                    client, signer, "set_secret", fields, secret.value, scope.timeout_s
+                )
+                if status := print_failure("import", f"secret {secret.name}", result):
+                    return status
+                say(f"secret {secret.name}: stored in mesh {client.mesh}")
+    return OK

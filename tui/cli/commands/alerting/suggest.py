@@ -1,0 +1,72 @@
+"""`qd suggest`: checks for the ports on which hosts listen."""
+
+from __future__ import annotations
+
+import click
+
+from agent.core.lists.suggestions import SUGGESTIONS
+from discovery.wording import counted, some_names
+from tui.cli.common import node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
+from tui.cli.lists import read_list, say_missing
+from tui.cli.mesh_choice import choose_mesh, mesh_choices
+from tui.cli.mesh_client import connect_to_mesh
+from tui.cli.targets import selects_group
+from tui.exit_codes import USAGE, Fail
+from tui.model.spec.check_entries import for_mesh, spec_text
+from tui.model.spec.suggested_checks import suggested_entries
+from tui.ops.scope import Scope, say
+
+
+@click.command(cls=QdCommand)
+@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
+@scoped("timeout", reach=("home", "via", "mesh", "operator_key"))
+def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
+    """Print checks for the TCP ports of services and containers that no check covers yet. Add them to your spec.
+
+    Each host probes its own ports, with HTTP(S) or DNS where possible, and otherwise with TCP. Each virtual host of
+    nginx, Apache or Caddy gets its own check. Nothing is applied. Requires the operate role.
+
+    NODE: the name of a node, or a filter such as tag.zone=a. Without it, all hosts of your mesh.
+
+    \b
+    Example:
+      qd suggest web-1
+    """
+    names_hosts = not all(map(selects_group, nodes))
+    names_mesh = any(word.startswith("@") for word in nodes)
+    if not names_hosts and not names_mesh:
+        scope = choose_mesh(scope)  # the output belongs into the spec of one mesh
+    return run(_suggest(scope, nodes))
+
+
+async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
+    found = await read_list(scope, SUGGESTIONS, nodes, refresh=True, all=bool(nodes))
+    rows = SUGGESTIONS.parse(found.rows)
+    meshes = sorted({str(row.mesh) for row in rows})
+    if len(meshes) > 1:
+        why = f"the nodes are in the meshes {some_names(meshes)}, and each mesh has its own spec"
+        raise Fail(USAGE, f"suggest: {why}; select nodes from one mesh")
+    if rows:
+        entries = suggested_entries(rows, await _names_in_force(scope, meshes[0]))
+        mesh = meshes[0] if mesh_choices(scope) else scope.mesh
+        out(for_mesh(spec_text(entries), mesh).rstrip("\n"))
+        off = sum(bool(entry.off) for entry in entries)
+        say(
+            counted(len(entries) - off, "check")
+            + f", and {off} commented out" * bool(off)
+            + "; nothing was applied"
+        )
+    elif not found.missing.names:
+        say("nothing to suggest: found no unmonitored TCP port of a running service or container")
+    return say_missing(found, by_name=bool(nodes) or not rows)
+
+
+async def _names_in_force(scope: Scope, mesh: str) -> list[str]:
+    from tui.ops.apply_spec import find_target, read_current
+
+    async with await connect_to_mesh(scope, mesh) as client:
+        now = await read_current(await find_target(client, (), mesh), scope.timeout_s)
+    if now.spec is None:
+        say("can't read the active spec, so check names may conflict with existing ones")
+    return [check.name for check in now.spec.check] if now.spec else []

@@ -1,0 +1,1 @@
+"""Commands that open a console: `qd console`, `qd --plain` and `qd demo`."""

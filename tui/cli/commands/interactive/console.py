@@ -1,0 +1,302 @@
+"""`qd` and `qd console`: connect to an agent, or start the console's own node, and run the screen."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import gc
+import logging
+import os
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.process.home import write_private
+from agent.process.log_setup import enable_verbose_log, is_verbose
+from tui.cli.commands.interactive.console_loop import run_console
+from tui.cli.commands.interactive.first_start import first_start, meshes_to_join
+from tui.cli.common import is_terminal, scoped
+from tui.cli.help_layout import QdCommand
+from tui.exit_codes import USAGE, Fail
+from tui.ops.op_result import OpResult
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from agent.core.api.nodes import NodeInfo
+    from agent.process.home import Home
+    from tui.client.client import Client
+    from tui.client.session import Connect
+    from tui.console.options import ConsoleOptions
+    from tui.keys.signers import Signer
+
+logger = logging.getLogger(__name__)
+
+GC_THRESHOLDS = (2_000, 2, 1_000)
+"""Keeps the young generations small. With a command's thresholds, a collection takes 0.1 s in a large fleet."""
+GC_DELAY_S = 2.0
+THREAD_SWITCH_S = 0.001
+"""A key press passes two threads, which each wait this long for the GIL several times while the event loop is busy."""
+
+
+@click.command(cls=QdCommand)
+@click.argument("view", nargs=-1)
+@scoped("attach", "read_only", "plain")
+def console(scope: Scope, view: tuple[str, ...]) -> int:
+    """Open the console, on VIEW if you name one.
+
+    VIEW: a view and its filters, as `qd view --help` explains. `qd VIEW` does the same.
+
+    The console shows all meshes that it can reach. With --mesh it starts with one of them; Esc then shows the others.
+
+    The console logs in to each mesh with your key. If you have only one mesh, the console also joins it as a node of
+    kind console, which runs no daemons. With --attach or --via, the console connects to that agent instead of
+    joining.
+
+    \b
+    Example:
+      qd console fleet state:degraded sort:-cpu
+    """
+    if not scope.json and (scope.more["plain"] or os.environ.get("TERM") == "dumb"):
+        from tui.cli.commands.interactive.plain import run_here
+
+        return run_here(scope, " ".join(view))
+    if scope.json or not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
+        other = f"`qd view {shlex.quote(' '.join(view))}`" if view else "`qd status`, `qd nodes` or `qd view`"
+        raise Fail(USAGE, f"console: needs a terminal; without one use {other}")
+    os.environ.setdefault("ESCDELAY", "25")
+    if scope.more["attach"] is None and scope.via is None:
+        return _on_own_node(scope, " ".join(view))
+    return run_console(_attached(scope, " ".join(view)))
+
+
+def _on_own_node(scope: Scope, locator: str) -> int:
+    """Opens the console on the meshes of this machine; in a home without a mesh, after one was made."""
+    from tui.client.console_source import ConsoleSource
+    from tui.keys.known_hosts import KnownHosts
+
+    async def main(source: ConsoleSource) -> int:
+        try:
+            return await run_app(scope, source.connect, locator)
+        finally:
+            await source.stop()
+
+    known = sorted(KnownHosts(scope.home).meshes(), key=lambda mesh: mesh != scope.mesh)
+    own = [scope.mesh] if scope.mesh in known else meshes_to_join(scope.home, scope.mesh)
+    if not own and not known:
+        from tui.client.host_agent import can_access_host_agent
+
+        if can_access_host_agent():
+            return run_console(_attached(scope, locator))
+        return first_start(scope.home, partial(_on_own_node, locator=""))
+    source = ConsoleSource(scope.home, scope.operator_key, own, known)
+    source.start()
+    return run_console(main(source))
+
+
+async def _attached(scope: Scope, locator: str) -> int:
+    from tui.cli.commands.interactive.splash import Splash
+
+    notices: list[str] = []
+    try:
+        # Who is asked for a passphrase first sees where.
+        with contextlib.nullcontext() if key_is_locked(scope.home, scope.operator_key) else Splash():
+            return await _on_another(scope, locator, notices.append)
+    finally:
+        for line in notices:
+            say(line)
+
+
+async def _on_another(scope: Scope, locator: str, tell: Callable[[str], None]) -> int:
+    from tui.client.attach import attach
+
+    first: Client | None = await attach(
+        scope.home, scope.via, scope.mesh, scope.operator_key, host=scope.more["attach"], print_line=tell
+    )
+
+    async def connect() -> Client:
+        nonlocal first
+        if first is not None and not first.closed:
+            client, first = first, None
+            return client
+        return await attach(
+            scope.home,
+            scope.via,
+            scope.mesh,
+            scope.operator_key,
+            host=scope.more["attach"],
+            print_line=lambda line: None,
+        )
+
+    return await run_app(scope, connect, locator)
+
+
+async def run_app(
+    scope: Scope,
+    connect: Connect,
+    locator: str,
+    customize: Callable[[ConsoleOptions], ConsoleOptions] | None = None,
+) -> int:
+    """Runs the screen until the user leaves. Never waits for an agent. `customize` changes the options."""
+    from agent.core.settings.config import custom_commands, read_section
+
+    written = read_section("console", scope.home.config)
+    signer = LateSigner(scope.home, scope.operator_key)
+    await signer.unlock()
+
+    from tui.cli.commands.interactive.splash import Splash
+
+    with Splash(), _deferred_garbage_collection():
+        from tui.client.spawner import Spawner
+        from tui.console.app import QuarterdeckApp
+        from tui.console.options import ConsoleOptions
+        from tui.ops.spec_files import drafts_folder
+
+        options = ConsoleOptions(
+            locator=locator,
+            mesh=scope.mesh,
+            read_only=scope.more["read_only"],
+            theme=written["theme"],
+            glyphs=written["glyphs"],
+            bell=written["bell"],
+            keys=written["keys"],
+            bookmarks=scope.home.config / "bookmarks",
+            last_used_file=scope.home.state / "looked.at",
+            drafts=drafts_folder(scope.home),
+            home=scope.home,
+            commands=custom_commands(scope.home.config),
+            find_signer=signer.find,
+            signer=signer.label(),
+            rights=signer.rights,
+            spawner=Spawner(scope.home),
+            shell_command=partial(_shell_command, scope),
+        )
+        if customize is not None:
+            options = customize(options)
+        app = QuarterdeckApp(partial(_connect_across, scope, connect), signer.send, options)
+        sys.setswitchinterval(THREAD_SWITCH_S)
+        with _verbose_log_in_file(scope.home.state / "console.log"):
+            status = await app.run_async()
+        return status if isinstance(status, int) else app.return_code or 0
+
+
+@contextlib.contextmanager
+def _deferred_garbage_collection() -> Iterator[None]:
+    """Skips garbage collection during startup, which creates little garbage but many objects to scan."""
+
+    def resume() -> None:
+        gc.freeze()  # modules and widgets live until the exit, so later collections needn't scan them
+        gc.set_threshold(*GC_THRESHOLDS)
+        gc.enable()
+
+    gc.disable()
+    timer = asyncio.get_running_loop().call_later(GC_DELAY_S, resume)
+    try:
+        yield
+    finally:
+        timer.cancel()
+        gc.enable()
+
+
+@contextlib.contextmanager
+def _verbose_log_in_file(path: Path) -> Iterator[None]:
+    """Redirects the log of `qd -v` to a file during the block, because the console draws its screen on stderr."""
+    if not is_verbose():
+        yield
+        return
+    write_private(path, b"")
+    with path.open("a", encoding="utf-8") as file:
+        enable_verbose_log(file)
+        try:
+            yield
+        finally:
+            enable_verbose_log(sys.stderr)
+            logger.info("the console's log is in %s", path)
+
+
+async def _connect_across(scope: Scope, connect: Connect) -> Client:
+    """Returns the console's client, which follows the directory to every mesh that accepts the operator."""
+    from tui.client.attach_meshes import across_meshes
+    from tui.client.mesh_dialer import MeshDialer
+
+    client = across_meshes(await connect(), MeshDialer(scope.home, scope.operator_key))
+    client.follows_directory = True
+    return client
+
+
+async def _shell_command(scope: Scope, client: Client, row: NodeInfo, argv: Sequence[str]) -> list[str]:
+    from tui.client.host_shell import shell_command  # the first paint must not wait for the SSH library
+
+    return await shell_command(scope.home, scope.operator_key, client, row, argv)
+
+
+class LateSigner:
+    """Loads the operator's key for the first op, so that painting the screen never waits for the key."""
+
+    def __init__(self, home: Home, operator_key: Path | None) -> None:
+        self._home = home
+        self._operator_key = operator_key
+        self._signer: Signer | None = None
+
+    async def unlock(self) -> None:
+        """Asks for the key's passphrase, if it has one. Once the screen is up, nobody could type it."""
+        if key_is_locked(self._home, self._operator_key):
+            await self.find()
+
+    def label(self) -> str:
+        """Returns the name of the key that will sign, read from its `.pub` file."""
+        from discovery.sshkey import fingerprint
+
+        path = self._operator_key or self._home.operator_key_file
+        try:
+            kind, blob = path.with_name(path.name + ".pub").read_text().split()[:2]
+            return f"{kind} {fingerprint(base64.b64decode(blob))}"
+        except (OSError, ValueError):
+            return "a key of your ssh-agent" if os.environ.get("SSH_AUTH_SOCK") else ""
+
+    async def send(
+        self,
+        client: Client,
+        verb: str,
+        target: str,
+        args: Mapping[str, object],
+        on_stage: Callable[[str], None],
+    ) -> OpResult:
+        """Runs one op to its end."""
+        from tui.ops.sender import OpSender
+
+        return await OpSender(client, await self.find()).act(verb, target, args, on_stage=on_stage)
+
+    async def rights(self, client: Client, target: str) -> tuple[str, str] | None:
+        """Returns the key's roles at that node and in its mesh."""
+        from tui.keys.signers import allowed_roles
+
+        return await allowed_roles(await self.find(), client, target)
+
+    async def find(self) -> Signer:
+        """Returns the signer; QuarterdeckError if there is none."""
+        from tui.keys.signers import find_signer
+
+        if self._signer is None:
+            self._signer = await find_signer(self._home, self._operator_key)
+        return self._signer
+
+
+def key_is_locked(home: Home, operator_key: Path | None) -> bool:
+    """Returns True if the operator's private key has a passphrase. Reads the file without loading the SSH library."""
+    try:
+        text = (operator_key or home.operator_key_file).read_bytes()
+    except OSError:
+        return False
+    if b"ENCRYPTED" in text:
+        return True
+    body = b"".join(line for line in text.splitlines() if not line.startswith(b"-"))
+    try:
+        return b"bcrypt" in base64.b64decode(body)[:64]
+    except ValueError:
+        return False

@@ -1,0 +1,289 @@
+"""`qd demo`: starts a fleet of real agents on this machine, and opens the console on it, runs headless, or tests it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from agent.process.signals import EXIT_SIGNALS, install_handlers
+from tui.cli.common import document, is_terminal, json_line, out
+from tui.exit_codes import FAILED, OK, STALE, USAGE, Fail
+from tui.ops.scope import say
+
+if TYPE_CHECKING:
+    from agent.core.api.nodes import NodeInfo
+    from tui.client.client import Client
+    from tui.console.options import ConsoleOptions
+    from tui.demo.demo_fleet import Fleet
+    from tui.demo.faults import Faults
+    from tui.demo.proof import Finding
+    from tui.demo.tour import Tour
+
+CONSOLE_MODULES = ("tui.console.app", "tui.demo.activity")
+
+
+@click.command("demo", context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.option(
+    "--fleet",
+    "plan",
+    envvar="QD_FLEET",
+    default=None,
+    metavar="PLAN",
+    help='Meshes and nodes to start, such as "alpha=gateway:1,broker:2 beta=gateway:1".',
+)
+@click.option(
+    "--showcase",
+    is_flag=True,
+    envvar="QD_SHOWCASE",
+    help="Start sample hosts with services, checks and an incident. The default when the console opens without --fleet.",
+)
+@click.option(
+    "--home",
+    envvar="QD_DEMO_HOME",
+    default=None,
+    metavar="DIR",
+    help="Keep the demo's files in this folder. Default: a temporary one that is deleted at the end.",
+)
+@click.option(
+    "--headless", is_flag=True, envvar="QD_HEADLESS", help="Don't open the console; run until Ctrl+C."
+)
+@click.option(
+    "--json",
+    "as_json",
+    is_flag=True,
+    envvar="QD_JSON",
+    help="With --headless: print one JSON line when the fleet is ready.",
+)
+@click.option("--check", is_flag=True, envvar="QD_CHECK", help="Test the fleet, print the results, and exit.")
+@click.option(
+    "--for",
+    "for_s",
+    type=click.FloatRange(min=0),
+    envvar="QD_FOR",
+    metavar="SECONDS",
+    help="Exit this many seconds after the fleet is ready.",
+)
+def command(
+    plan: str | None,
+    showcase: bool,
+    home: str | None,
+    headless: bool,
+    as_json: bool,
+    check: bool,
+    for_s: float | None,
+) -> int:
+    """Start a demo fleet on this machine and open the console on it. Quitting stops the fleet.
+
+    \b
+    Example:
+      qd demo
+    """
+    from agent.process.linux import require_linux
+    from tui.demo.demo_fleet import DEFAULT_FLEET, ISOLATED, SIMULATED, Fleet, StaleFleet, parse_plan
+
+    require_linux("demo")
+    if showcase and (plan or check):
+        raise Fail(USAGE, "demo: --showcase has its own fleet and incidents; omit --fleet and --check")
+    has_console = not (headless or check)
+    if has_console and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
+        raise Fail(USAGE, "demo: needs a terminal for the console; use --headless")
+    parsed = parse_plan(plan or DEFAULT_FLEET)
+    is_showcase = showcase or (has_console and not plan)
+
+    async def run() -> int:
+        ended = Ending()  # before the fleet's folder exists, so that no signal leaves it behind
+        fleet = Fleet.showcase(home, _progress) if is_showcase else Fleet.under(parsed, home, _progress)
+        if has_console:
+            fleet.machine = SIMULATED
+        elif check:
+            fleet.machine = ISOLATED
+        try:
+            if not await ended.unless(fleet.boot(CONSOLE_MODULES if has_console else ())):
+                return ended.status
+            if check:
+                return await _check(fleet, ended, as_json)
+            async with _faults(fleet) as faults, _activity(fleet, is_showcase, faults) as tour:
+                if headless:
+                    return await _stay(fleet, ended, as_json, for_s)
+                return await _console(fleet, ended, for_s, tour)
+        except StaleFleet as error:
+            raise Fail(STALE, str(error)) from error
+        finally:
+            ended.listen_no_more()
+            await fleet.stop()
+
+    return asyncio.run(run())
+
+
+def _progress(line: str) -> None:
+    with contextlib.suppress(OSError):  # a closed terminal must not interrupt the cleanup
+        say(line)
+
+
+@contextlib.asynccontextmanager
+async def _faults(fleet: Fleet) -> AsyncIterator[Faults]:
+    """Yields the faults that a visitor can cause, and heals them after the block, so that all agents can leave."""
+    from tui.demo.faults import Faults
+    from tui.demo.network_cuts import CutFilter
+
+    console_filter = CutFilter(fleet.home, fleet.console_mesh)
+    console_filter.install()
+    faults = Faults(fleet.home, console_filter)
+    try:
+        yield faults
+    finally:
+        faults.clear()
+
+
+@contextlib.asynccontextmanager
+async def _activity(fleet: Fleet, is_showcase: bool, faults: Faults) -> AsyncIterator[Tour]:
+    """Runs the showcase's services and incidents during the block. Yields the tour, which receives their notifications."""
+    from tui.demo.activity import DemoActivity
+    from tui.demo.tour import STEPS, Tour
+    from tui.keys.signers import find_signer
+
+    tour = Tour(fleet.build, len(fleet.nodes), STEPS if is_showcase else (), faults)
+    if not is_showcase:
+        yield tour
+        return
+    activity = DemoActivity(fleet, await find_signer(fleet.home, None), tour)
+    task = asyncio.create_task(activity.run())
+    try:
+        yield tour
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+
+class Ending:
+    """Turns SIGINT, SIGTERM and SIGHUP into one event, so that the fleet is ended cleanly."""
+
+    def __init__(self) -> None:
+        self.event = asyncio.Event()
+        self.number = 0
+        install_handlers(self._take)
+
+    @property
+    def status(self) -> int:
+        """Returns the exit status for an interrupted run."""
+        return 128 + (self.number or signal.SIGINT)
+
+    def listen_no_more(self) -> None:
+        """Ignores further signals while the fleet ends."""
+        loop = asyncio.get_running_loop()
+        for number in EXIT_SIGNALS:
+            loop.add_signal_handler(number, lambda: None)
+
+    async def unless(self, work: Awaitable[Any], timeout_s: float | None = None) -> bool:
+        """Runs `work` for at most `timeout_s`. Returns False if a signal stopped it."""
+        task = asyncio.ensure_future(work)
+        waiting = asyncio.create_task(self.event.wait())
+        try:
+            await asyncio.wait({task, waiting}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            if not task.done():
+                task.cancel()
+                with contextlib.suppress(asyncio.CancelledError):
+                    await task
+                return False
+            task.result()
+            return True
+        finally:
+            waiting.cancel()
+
+    def _take(self, number: int) -> None:
+        self.number = self.number or number
+        self.event.set()
+
+
+async def _stay(fleet: Fleet, ended: Ending, as_json: bool, for_s: float | None) -> int:
+    if as_json:
+        json_line(fleet.document())
+    else:
+        out(f"qd nodes --home {fleet.home.root}")
+        say("Ctrl+C stops the fleet")
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(for_s):
+            await ended.event.wait()
+    return OK
+
+
+async def _check(fleet: Fleet, ended: Ending, as_json: bool) -> int:
+    from tui.demo.proof import play
+
+    findings: list[Finding] = []
+
+    async def played() -> None:
+        findings.extend(await play(fleet, say))
+
+    if not await ended.unless(played()):
+        return ended.status
+    if as_json:
+        document(
+            [{"what": f.what, "verdict": f.verdict, "text": f.text, "took_ms": f.took_ms} for f in findings]
+        )
+    else:
+        out(findings_table(findings))
+    return FAILED if any(f.verdict == "fail" for f in findings) else OK
+
+
+def findings_table(findings: Sequence[Finding]) -> str:
+    """Formats the results of the checks: promise, outcome, what was seen."""
+    from agent.core.formatting import elapsed
+    from tui.cli.text_table import table
+
+    rows = [[f.what, f.verdict, elapsed(f.took_ms), f.text] for f in findings]
+    return table(["PROMISE", "VERDICT", "TOOK>", "SEEN"], rows, [COLOURS[f.verdict] for f in findings])
+
+
+COLOURS = {"pass": "green", "fail": "red"}
+
+
+async def _console(fleet: Fleet, ended: Ending, for_s: float | None, tour: Tour) -> int:
+    """Runs the console on the fleet's console node, or on a new one."""
+    from tui.cli.commands.interactive.console import run_app
+    from tui.client.attach import attach
+    from tui.client.connect import attach_entry
+    from tui.client.console_node import ConsoleNode
+    from tui.client.spawner import Spawner, slot_in_home
+    from tui.demo.demo_fleet import SIMULATED
+    from tui.demo.sample_shell import shell_argv
+    from tui.ops.scope import Scope
+
+    # Nodes that the console starts belong to the demo, too.
+    os.environ |= {"QD_BIND": "127.0.0.1", "QD_NO_MDNS": "1", "QD_MACHINE": SIMULATED}
+    scope = Scope(fleet.home, None, None, None, False, {"attach": None, "read_only": False})
+    node = next((each for each in fleet.nodes if each.kind == "console" and each.entry), None)
+    own = None if node else ConsoleNode(fleet.home, fleet.console_mesh)
+
+    async def connect() -> Client:
+        """Returns a client of the console node, or of another node if the console node has exited."""
+        if own is not None:
+            return await own.connect()
+        assert node is not None and node.entry is not None
+        if node.running():
+            return await attach_entry(fleet.home, node.entry)
+        return await attach(fleet.home)
+
+    async def shell_command(client: Client, row: NodeInfo, argv: Sequence[str]) -> list[str]:
+        slot = slot_in_home(fleet.home, row["mesh"], row["kind"], row["id"])
+        return shell_argv(fleet.home.node_dir(row["mesh"], slot.node if slot else row["name"]), argv)
+
+    def customize(options: ConsoleOptions) -> ConsoleOptions:
+        spawner = Spawner(fleet.home, ends_with_caller=True)
+        return replace(options, guide=tour, spawner=spawner, shell_command=shell_command)
+
+    try:
+        await ended.unless(run_app(scope, connect, "", customize), for_s)
+    finally:
+        if own is not None:
+            await own.stop()
+    return OK

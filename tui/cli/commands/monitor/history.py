@@ -1,0 +1,223 @@
+"""`qd history`: the load of a node or of one of its services over hours and days, even if the node is gone."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from discovery.errors import Refused
+from tui.cli.common import document, out, run, scoped
+from tui.cli.completion import service_names
+from tui.cli.help_layout import QdCommand
+from tui.client.reconnect import retry_on_lost_link
+from tui.exit_codes import USAGE, Fail
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from agent.core.api.history import History, ServiceHistory
+    from agent.views.glyphs import Glyphs
+    from agent.views.spans import Line
+    from tui.ops.sender import Target, TargetResolver
+
+DAY = "24h"
+MINUTE_MS = 60_000
+DAY_MS = 86_400_000
+STEPS = 288
+"""Steps in `--json`: five minutes each in a day."""
+LEAST_MS = 5 * MINUTE_MS
+CELLS, CELLS_MOST, LINES = 80, 160, 9
+
+
+@click.command(cls=QdCommand)
+@click.argument("node", metavar="NODE[/NAME]", shell_complete=service_names)
+@click.option(
+    "--for",
+    "span",
+    metavar="DURATION",
+    default=DAY,
+    help="How far back, such as 90m, 24h or 7d. Default: 24h.",
+)
+@scoped()
+def history(scope: Scope, node: str, span: str) -> None:
+    """Show CPU, memory, disk, load, swap, pressure, temperature and traffic of the host of NODE over time, even if the
+    node is gone. With NODE/NAME, show the CPU and memory of one service by the hour, for up to 30 days.
+
+    \b
+    Examples:
+      qd history web-1 --for 7d
+      qd history web-1/nginx --for 30d
+    """
+    from agent.core.quantities import duration_ms
+
+    try:
+        span_ms = duration_ms(span)
+    except ValueError as error:
+        raise Fail(USAGE, f"history: --for {span!r}: {error}") from error
+    if span_ms < LEAST_MS:
+        raise Fail(USAGE, f"history: --for {span!r}: too short; use at least 5m")
+    if "/" in node:  # no node's name contains a slash
+        run(_service_history(scope, node, span_ms))
+    else:
+        run(_history(scope, node, span_ms))
+
+
+@retry_on_lost_link
+async def _history(scope: Scope, text: str, span_ms: int) -> None:
+    from tui.ops.sender import TargetResolver
+
+    cells = _cells()
+    steps = min(STEPS if scope.json else 2 * cells, span_ms // MINUTE_MS)
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        target = await _resolve(resolver, text)
+        now_ms = round(time.time() * 1000)
+        response = await target.client.history(target.id, now_ms - span_ms, now_ms, now_ms, steps)
+    if scope.json:
+        document(document_of(target, response))
+    else:
+        out("\n".join(page(target, response, cells)))
+
+
+@retry_on_lost_link
+async def _service_history(scope: Scope, text: str, span_ms: int) -> None:
+    from agent.core.api.history import SERVICE_HISTORY, SERVICE_HISTORY_DAYS, ServiceHistoryQuery
+    from tui.model.ops.service_ref import parse_service_ref
+    from tui.ops.sender import TargetResolver
+
+    reference = parse_service_ref(text)
+    if reference.name.startswith("project:"):
+        raise Fail(USAGE, f"{text}: a project has no history of its own; name one of its containers")
+    if span_ms > SERVICE_HISTORY_DAYS * DAY_MS:
+        raise Fail(USAGE, f"history: --for: too long for a service; use at most {SERVICE_HISTORY_DAYS}d")
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        target = await resolver.near(await _resolve(resolver, reference.node))
+        now_ms = round(time.time() * 1000)
+        query = ServiceHistoryQuery(target.id, reference.name, now_ms - span_ms, now_ms, now_ms)
+        response = await target.client.ask(SERVICE_HISTORY, query)
+    if scope.json:
+        document(service_document(target, response))
+    else:
+        out("\n".join(service_page(target, response, _cells())))
+
+
+async def _resolve(resolver: TargetResolver, text: str) -> Target:
+    """Returns the node that `text` names, even if the node is gone."""
+    from tui.ops.sender import unlisted_target
+
+    try:
+        return await resolver.resolve(text)
+    except Refused as error:
+        if error.code != "gone":
+            raise
+        client, missing = await resolver.missing(text)
+        return unlisted_target(missing, client)
+
+
+def service_document(target: Target, response: ServiceHistory) -> dict[str, object]:
+    """Returns a service's history in the shape of `document_of`."""
+    from msgspec.structs import asdict
+
+    from agent.core.api.history import SERVICE_STEP_MS, ServiceHour
+
+    samples = []
+    for count, hour in enumerate(response.hours, start=1):
+        values = dict.fromkeys(ServiceHour.__struct_fields__) if hour is None else asdict(hour)
+        samples.append({"at_ms": response.from_ms + count * SERVICE_STEP_MS, **values})
+    return {
+        "id": target.id,
+        "name": target.name,
+        "mesh": target.mesh,
+        "service": response.name,
+        "kind": response.kind,
+        "from_replica": response.from_replica,
+        "last_ms": response.last_ms,
+        "step_ms": SERVICE_STEP_MS,
+        "samples": samples,
+    }
+
+
+def document_of(target: Target, response: History) -> dict[str, object]:
+    """Returns the response for scripts: a sample for each step, dated by the step's end."""
+    from agent.core.host_figures import FIGURES, figure_keys
+    from agent.views.graph import read_figure, read_shares
+
+    series = response["course"]
+    columns = {
+        "cpu": read_shares(series.get("cpu")),
+        "cpu_most": read_shares(series.get("cpu_most")),
+        "mem": read_shares(series.get("mem")),
+        "mem_most": read_shares(series.get("mem_most")),
+        "disk": read_shares(series.get("disk")),
+    }
+    count = min(map(len, columns.values()))
+    figures = [read_figure(series, figure) for figure in FIGURES]
+    step_ms = (series["to_ms"] - series["from_ms"]) / max(1, count)
+    samples = [
+        {
+            "at_ms": round(series["from_ms"] + (at + 1) * step_ms),
+            **{name: of[at] for name, of in columns.items()},
+            **figure_keys([of[at] if at < len(of) else None for of in figures]),
+        }
+        for at in range(count)
+    ]
+    return {
+        "id": target.id,
+        "name": target.name,
+        "mesh": target.mesh,
+        "from_replica": response.get("from_replica"),
+        "last_ms": response.get("last_ms"),
+        "step_ms": round(step_ms),
+        "samples": samples,
+    }
+
+
+def page(target: Target, response: History, cells: int) -> list[str]:
+    """Returns the graphs of a host."""
+    from agent.core.formatting import number
+    from agent.views.graph import load_graphs
+
+    graphs = load_graphs(response["course"], cells, LINES, glyphs=_glyphs())
+    subject = f"{target.name} of {target.mesh}"
+    return _with_heading(subject, response.get("from_replica"), number(response.get("last_ms")), graphs)
+
+
+def service_page(target: Target, response: ServiceHistory, cells: int) -> list[str]:
+    """Returns the graphs of a service."""
+    from agent.views.service_graph import service_graphs
+
+    graphs = service_graphs(response, cells, LINES, _glyphs())
+    subject = f"{target.name}/{response.name} of {target.mesh}"
+    lines = _with_heading(subject, response.from_replica, response.last_ms, graphs)
+    if response.last_ms is None:
+        lines.append("Only a service with processes of its own is recorded, from a minute after its start.")
+    return lines
+
+
+def _with_heading(subject: str, holder: str | None, last_ms: float | None, graphs: list[Line]) -> list[str]:
+    from agent.core.formatting import date
+    from agent.core.safe_text import clean
+    from agent.views.spans import line_text
+
+    source = f"from the copy of its log on {holder}" if holder else "reported by the node"
+    heading = f"{subject}, {source}"
+    if last_ms is not None:
+        heading += f", last recorded {date(last_ms)}"
+    return [clean(heading), *(line_text(line).rstrip() for line in graphs)]
+
+
+def _cells() -> int:
+    return min(CELLS_MOST, shutil.get_terminal_size((CELLS, LINES)).columns)
+
+
+def _glyphs() -> Glyphs:
+    """Returns ASCII glyphs if the output's encoding lacks the characters that graphs are drawn with."""
+    from agent.views.glyphs import ASCII, UNICODE
+
+    try:
+        "⣿╰".encode(getattr(sys.stdout, "encoding", None) or "utf-8")
+    except UnicodeEncodeError:
+        return ASCII
+    return UNICODE

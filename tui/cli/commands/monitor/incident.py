@@ -1,0 +1,167 @@
+"""`qd incident`: writes what happened in the fleet to one file, and shows such a file in the console."""
+
+from __future__ import annotations
+
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from discovery.errors import LocalError
+from tui.cli.common import document, is_terminal, must_confirm, out, run, scoped
+from tui.cli.help_layout import QdGroup
+from tui.cli.time_options import time_option
+from tui.exit_codes import FAILED, USAGE, Fail
+from tui.ops.scope import Scope, say
+from tui.prompts import ask_yes
+
+if TYPE_CHECKING:
+    from tui.client.incident_file import SignedIncident
+    from tui.model.fleet.incident import Incident
+
+SPAN_MAX_MS = 24 * 3_600_000
+DEFAULT_MS = 3_600_000
+
+
+@click.group(cls=QdGroup, invoke_without_command=True)
+@time_option("since", "Only entries since this time, at most one day ago", "1h")
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(path_type=Path),
+    envvar="QD_OUTPUT",
+    metavar="FILE",
+    help="The file to write. Default: a name with a timestamp.",
+)
+@scoped("yes")
+@click.pass_context
+def incident(ctx: click.Context, scope: Scope, since: int | None, output: Path | None) -> None:
+    """Save what happened in the fleet to a file: events, changes, commands, logs and loads of all nodes.
+
+    `qd incident open FILE` shows the file in the console, on any machine. You see a summary of the contents before
+    the file is written. Your operator key signs the file.
+
+    \b
+    Example:
+      qd incident --since 40m -o friday.incident
+    """
+    if ctx.invoked_subcommand is None:
+        now_ms = round(time.time() * 1000)
+        from_ms = now_ms - DEFAULT_MS if since is None else since
+        if not 0 < now_ms - from_ms <= SPAN_MAX_MS:
+            raise Fail(USAGE, "incident: --since: expected a time in the last 24 hours, such as 40m")
+        run(_write(scope, from_ms, output))
+
+
+async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
+    from agent.process.system.small_files import write_file
+    from tui.cli.commands.monitor.collect_incident import IncidentCollector
+    from tui.client.incident_file import pack
+    from tui.keys.signers import find_signer
+    from tui.model.fleet.incident import summary
+
+    path = output or Path(time.strftime("%Y-%m-%d-%H%M.incident"))
+    signer = await find_signer(scope.home, scope.operator_key)
+    async with await scope.attach_across() as client:
+        found = await IncidentCollector(client, scope.mesh, from_ms).collect()
+    for line in summary(found):
+        say(line)
+    if must_confirm(scope.more["yes"], scope.json) and not ask_yes(f"write {path}?"):
+        raise Fail(FAILED, "incident: not confirmed; nothing was written")
+    data = await pack(found, signer)
+    try:
+        if path.exists() and not path.is_file():  # a pipe or device
+            path.write_bytes(data)
+        else:
+            write_file(path.resolve(), data, durable=True)
+    except OSError as error:
+        raise Fail(FAILED, f"{path}: {error.strerror or error}; specify another file with -o") from error
+    if scope.json:
+        document({"file": str(path), "bytes": len(data), "from_ms": found.from_ms, "to_ms": found.to_ms})
+    else:
+        from agent.core.quantities import size_text
+
+        out(f"{path}: {size_text(len(data))}; `qd incident open {path}` shows it")
+
+
+@incident.command("open")
+@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+@scoped(reach=("home", "json"))
+def open_(scope: Scope, file: Path) -> int:
+    """Show an incident file in the console. In Events, the keys [ and ] go back and forward in time.
+
+    With --json it prints the whole timeline, oldest first.
+
+    \b
+    Example:
+      qd incident open friday.incident
+    """
+    from tui.client.incident_file import read
+    from tui.model.fleet.incident import records
+
+    signed = read(file)
+    found, verified = signed.incident, _is_verified(scope, signed)
+    for line in found.missing:
+        say(line)
+    if scope.json:
+        names = sorted({str(row.get("name")) for row in found.nodes})
+        document(
+            {
+                "from_ms": found.from_ms,
+                "to_ms": found.to_ms,
+                "nodes": names,
+                "records": records(found),
+                "verified": verified,
+            }
+        )
+        return 0
+    say(_signature_line(file, signed, verified))
+    if not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
+        raise Fail(USAGE, "incident open: needs a terminal; without one use --json")
+    return run(_show(scope, found, file.name))
+
+
+def _is_verified(scope: Scope, signed: SignedIncident) -> bool:
+    from tui.client.incident_file import knows_key
+
+    return signed.signer is not None and knows_key(scope.home, signed.signer.fingerprint)
+
+
+def _signature_line(file: Path, signed: SignedIncident, verified: bool) -> str:
+    """Returns who signed a file, in a sentence."""
+    if signed.signer is None:
+        return f"{file}: not verified: it was changed after it was signed"
+    key = signed.signer.fingerprint
+    return (
+        f"{file}: signed by {key}"
+        if verified
+        else f"{file}: not verified: signed by {key}, which this machine doesn't know"
+    )
+
+
+async def _show(scope: Scope, found: Incident, name: str) -> int:
+    """Runs the console on a file until the user leaves."""
+    from agent.core.settings.config import read_section
+    from tui.client.recorded_agent import READ_ONLY, connect
+    from tui.console.app import QuarterdeckApp
+    from tui.console.options import ConsoleOptions
+
+    written = read_section("console", scope.home.config)
+    options = ConsoleOptions(
+        locator="events",
+        read_only=True,
+        recorded=name,
+        unlocked_by=READ_ONLY,
+        theme=written["theme"],
+        glyphs=written["glyphs"],
+        keys=written["keys"],
+    )
+    status = await QuarterdeckApp(partial(connect, found, name), _send_nothing, options).run_async()
+    return status if isinstance(status, int) else 0
+
+
+async def _send_nothing(*_: Any) -> NoReturn:
+    raise LocalError("this is a file")

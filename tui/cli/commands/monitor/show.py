@@ -1,0 +1,418 @@
+"""Commands that only read: nodes, node, meshes, events, view."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.core.lists import LISTS, WATCHED
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.list_spec import ListSpec, Row
+from agent.core.lists.listing import Listing, Query
+from agent.core.lists.patches import PATCHES
+from discovery.errors import Refused
+from discovery.wording import some_names
+from tui.cli.common import document, is_terminal, node_names, out, run, scoped
+from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, is_meant, watch_nodes
+from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import list_arguments
+from tui.cli.mesh_choice import is_for_script
+from tui.cli.mesh_client import known_meshes, tell_hidden
+from tui.cli.row_selection import ListArguments, RowSelection
+from tui.client.all_nodes import all_nodes, has_left
+from tui.client.failure_history import fetch_failure_history
+from tui.client.reconnect import optional_request, retry_on_lost_link
+from tui.exit_codes import TIMED_OUT, USAGE, Fail
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from agent.core.api.events import Event
+    from agent.core.api.nodes import AwaySummary, NodeInfo, ResolvedNode
+    from agent.views.locator import Locator
+    from agent.views.registry import AnyView
+    from tui.client.client import Client
+    from tui.ops.sender import TargetResolver
+
+
+NAMES_SHOWN = 8
+PAGE_TRIES = 3
+"""A busy node may be late with its own page, and others know only a part of it."""
+NODE_PAGE: dict[str, object] = {
+    "node": {},
+    **dict.fromkeys(("daemons", "replicas", "peers", "avoid_list", "local_maintenance", "recently_emitted")),
+    **dict.fromkeys(("recent_failures", "stats", "answered_by", "age_ms", "changes", "last_seen")),
+}
+"""Every key that `qd node` promises, with its value for an agent that doesn't send it."""
+
+
+@click.command(cls=QdCommand)
+@scoped(
+    "watch",
+    "all",
+    watch="Keep running and update the table. With --json: one object per line for each change.",
+    all="Include nodes that are away, as well as consoles and workstations, which are otherwise hidden on a "
+    "terminal.",
+)
+@list_arguments(ListArguments("fleet", lambda row: [row.get("id")], noun="nodes"))
+def nodes(scope: Scope, selection: RowSelection) -> None:
+    """List the hosts of all meshes with their state and load, problems first.
+
+    \b
+    Example:
+      qd nodes
+    """
+    run(watch_nodes(scope, selection) if scope.more["watch"] else _nodes(scope, selection))
+
+
+@retry_on_lost_link
+async def _nodes(scope: Scope, selection: RowSelection) -> None:
+    from agent.views.node_kinds import is_host
+    from tui.cli.text_table import nodes_table
+
+    async with await scope.attach() as client:
+        response = await all_nodes(client, scope.mesh, away=scope.more["all"] or not scope.json)
+        rows = response["rows"]
+        away = response.get("away")
+        if not scope.json and not scope.more["all"]:
+            left = [row for row in rows if has_left(row) and is_host(row)]
+            rows = [row for row in rows if not has_left(row)]
+            away = {
+                "count": len(left),
+                "named": [(row["name"], row["since_ms"]) for row in left[:NAMES_SHOWN]],
+            }
+        if not rows:
+            await tell_hidden(client, scope.mesh)
+        if not selection.print_if_none_match(scope, rows):
+            rows = selection.keep(rows)
+            if scope.json:
+                document(rows)
+            else:
+                out(nodes_table(rows, client.own_id, scope.more["all"] or selection.is_filtered))
+    if not scope.more["all"]:
+        tell_away(away)
+
+
+def tell_away(away: AwaySummary | None) -> None:
+    """Names the missing nodes on stderr, with the time since they went."""
+    from agent.core.formatting import age, number
+
+    if not isinstance(away, dict) or not away.get("count"):
+        return
+    names = [f"{name} ({age(number(since))})" for name, since in away["named"]]
+    say(
+        f"away: {some_names(names, len(names), away['count'])}; `qd nodes --all` shows when and why, `qd forget NODE` "
+        "removes one that is gone for good"
+    )
+
+
+@click.command(cls=QdCommand)
+@click.argument("node_", metavar="NODE", shell_complete=node_names)
+@scoped(
+    "all",
+    "wait",
+    "timeout",
+    all="Also show the state of its agent, as piped output does: build, copies, counters, and the other nodes as "
+    "it sees them.",
+    wait="First wait until the node has this state, such as alive. Useful while a host boots.",
+)
+def node(scope: Scope, node_: str) -> None:
+    """Show one host: its state and the reason for it, recent changes, load, disks, services, checks and patches.
+
+    NODE: its name, its id, or a prefix of either.
+
+    \b
+    Example:
+      qd node web-1
+    """
+    run(_node(scope, node_))
+
+
+@retry_on_lost_link
+async def _node(scope: Scope, text: str) -> None:
+    from tui.cli.text_table import node_page
+    from tui.ops.sender import TargetResolver
+
+    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        if scope.more["wait"] is not None:
+            await _wait(scope, resolver, text)
+        try:
+            target = await resolver.near(await resolver.resolve(text))
+            for _ in range(PAGE_TRIES):
+                page = await target.client.node(target.id)
+                is_complete = page.get("told_by") in (None, target.name)
+                if is_complete or page["node"].get("state") in (None, "dead"):
+                    break
+        except Refused as error:
+            if error.code != "gone":
+                raise
+            try:  # its row is gone, and its last may still be held
+                page = await (await resolver.first()).last(text)
+            except Refused:
+                raise error from None
+        if scope.json:
+            document({**NODE_PAGE, **page})
+        else:
+            from tui.model.page_data import with_lists
+
+            names = [name for name in WATCHED if LISTS[name].asks == "hosts"] + ["services", "checks"]
+            if is_terminal(sys.stdout):
+                names.append(FAILURES.name)
+            found = await asyncio.gather(*(_rows_of(resolver, LISTS[name], page["node"]) for name in names))
+            lists = dict(zip(names, found, strict=True), patches=await _patches(resolver, page["node"]))
+            out(
+                node_page(
+                    with_lists(page, lists), with_agent=scope.more["all"] or not is_terminal(sys.stdout)
+                )
+            )
+
+
+async def _patches(resolver: TargetResolver, row: NodeInfo) -> list[Row]:
+    """Returns the row of `qd patches` for a node's page, if the node has read its packages."""
+    if row.get("reboot_needed") is not None:
+        with optional_request():
+            return (await (await resolver.first()).fetch(PATCHES, Query(nodes=(row["id"],), brief=True))).rows
+    return []
+
+
+async def _rows_of(resolver: TargetResolver, spec: ListSpec, node: NodeInfo) -> list[Row]:
+    """Returns the rows of a list for a node's page; none if they can't be had."""
+    with optional_request():
+        target = await resolver.near(await resolver.resolve(node["id"]))
+        query = Query(nodes=(target.id,))
+        if spec is FAILURES:
+            history = await fetch_failure_history(target.client, query)
+            # Before 0.7.0 an agent listed the failures of all hosts.
+            return [row for row in history.rows if row.get("node_id") == target.id]
+        return (await target.client.fetch(spec, query)).rows
+    return []
+
+
+async def _wait(scope: Scope, resolver: TargetResolver, text: str) -> None:
+    """Waits for a state of a node that may be away. Raises if it isn't reached in time, or if no node has that name."""
+    from tui.ops.sender import wait_for_node
+
+    wanted, timeout_s = scope.more["wait"], scope.more["timeout"] / 1000
+    try:
+        target = await resolver.resolve(text)
+        client, name = target.client, target.name
+    except Refused as error:
+        if error.code != "gone":
+            raise
+        client, name = await resolver.first(), text
+    if not await wait_for_node(client, name, wanted, timeout_s):
+        raise Fail(TIMED_OUT, f"{name}: not {wanted} within {timeout_s:g} s; allow more time with --timeout")
+
+
+@click.command(cls=QdCommand)
+@scoped(
+    "follow",
+    "limit",
+    "all",
+    all="Include routine mesh events on a terminal, as piped output does.",
+    follow="Keep running and print new events as they happen. With --json: one object per line.",
+    limit="Print only the last N events.",
+)
+@list_arguments(ListArguments("events", lambda event: [event.get("id"), event.get("node")], "at_ms"))
+def events(scope: Scope, selection: RowSelection) -> None:
+    """Print what happened in the fleet, oldest first. With --via NODE: only the events that this node keeps.
+
+    \b
+    Example:
+      qd events --limit 50
+    """
+    limit = scope.more["limit"]
+    run(follow_events(scope, selection, limit) if scope.more["follow"] else _events(scope, selection, limit))
+
+
+@retry_on_lost_link
+async def _events(scope: Scope, selection: RowSelection, limit: int | None) -> None:
+    from tui.cli.text_table import events_lines
+
+    async with await scope.attach() as client:
+        await known_meshes(client, scope.mesh)
+        kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
+    kept = [event for event in kept if is_meant(scope, event)]
+    if selection.print_if_none_match(scope, kept):
+        return
+    kept = selection.keep(kept)
+    kept = kept[len(kept) - limit :] if limit is not None and limit < len(kept) else kept
+    if scope.json:
+        document(kept)
+    else:
+        out(events_lines(kept))
+
+
+def _of_mesh(events: list[Event], mesh: str | None) -> list[Event]:
+    return events if mesh is None else [event for event in events if event.get("mesh") in (mesh, None)]
+
+
+class ViewCommand(QdCommand):
+    """Lists all views in its help. They are imported only when the help is shown."""
+
+    def format_choices(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        from agent.views.registry import VIEWS
+
+        with formatter.section("Views"):
+            formatter.write_text(", ".join(VIEWS))
+
+
+@click.command(cls=ViewCommand)
+@click.argument("locator", nargs=-1, required=True)
+@scoped()
+def view(scope: Scope, locator: tuple[str, ...]) -> None:
+    """Print any view of the console as a table, with filters.
+
+    LOCATOR: a view, such as fleet, daemons or changes, then any of these filters. A row has to match all of them.
+
+    \b
+      web             the word is somewhere in the row
+      state:dead,left the column has one of these values
+      cpu>80          the value is larger; also >=, <, <= and =
+      since<5m        times are written as 30s, 5m or 2h
+      tag.rack=3      the row's host has this tag; tag.rack=3,4 for either
+      node=web-*      * in a name stands for any text
+      /^web-[0-9]/    the row matches this regular expression
+      !kind:console   ! in front: the filter must not match
+      @lab            only this mesh
+      sort:-cpu       sorts by a column; - starts with the largest
+
+    Put everything in quotes, so that the shell leaves >, < and ! alone.
+
+    \b
+    Example:
+      qd view 'fleet state:degraded cpu>80 sort:-cpu'
+    """
+    run(show_view(scope, " ".join(locator), _as_table))
+
+
+def _as_table(spec: AnyView, found: list[Row], locator: Locator, me: str) -> str:
+    from tui.cli.text_table import view_table
+
+    return view_table(spec.text_table(found, locator, me=me))
+
+
+@retry_on_lost_link
+async def show_view(
+    scope: Scope, text: str, shown_as: Callable[[AnyView, list[Row], Locator, str], str]
+) -> None:
+    """Prints the view that a locator names, for people in the form of `shown_as`."""
+    from agent.views.host_terms import comma_warning
+    from agent.views.logs import without_sources
+    from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
+    from tui.cli.host_filters import with_hosts
+    from tui.cli.lists import read_list, say_missing
+    from tui.model.did_you_mean import suggest_correction
+
+    try:
+        check_first_word(text, VIEW_ALIASES)
+        locator = parse_typed(text)
+    except LocatorError as error:
+        raise Fail(
+            USAGE, f"view {text!r}: {error.text}, at character {error.pos + 1}; see `qd view --help`"
+        ) from error
+    spec = VIEWS[locator.view or "fleet"]
+    mesh, me = scope.mesh or locator.mesh, ""
+    # In JSON `daemons` has the rows of `qd daemons`, as scripts expect; by its other names the view has units, too.
+    if spec.name in LISTS and (spec.name != DAEMONS.name or (scope.json and text.split()[0] == DAEMONS.name)):
+        with_history = spec.name == FAILURES.name and not is_for_script(scope)
+        listing = await read_list(
+            scope, LISTS[spec.name], **locator.query(mesh).params(), recovered=with_history
+        )
+    else:
+        async with await scope.attach() as client:
+            listing, me = await _read_view(scope, client, locator, mesh), client.id
+    say_missing(listing)
+    if locator.view == "logs":
+        locator = without_sources(locator)  # as a filter, a project's name wouldn't match its containers
+    locator = await with_hosts(scope, locator, spec.schema)
+    warning = comma_warning(locator)
+    if warning:
+        say(f"view: {warning}")
+    found = listing.rows
+    shown = spec.select_documents(found, locator)
+    if not shown and (hint := suggest_correction(spec, found, locator)):
+        say(f"view: {hint}")
+    if scope.json:
+        document(shown)
+    else:
+        out(shown_as(spec, found, locator, me))
+
+
+async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str | None) -> Listing:
+    """Returns the rows of a view that is not simply a list."""
+    from agent.views.audit import with_names
+    from tui.cli.commands.monitor.audit import read_audit
+    from tui.cli.lists import daemons_and_trouble
+    from tui.model.services.compose_projects import selects_containers
+
+    if locator.view in ("fleet", "map"):
+        return _listing_of((await all_nodes(client, mesh, away=locator.view == "fleet"))["rows"])
+    if locator.view == "logs":
+        return _listing_of(await _lines(client, locator))
+    meshes = await known_meshes(client, mesh)
+    match locator.view:
+        case "meshes":
+            return _listing_of(meshes)
+        case "events":
+            kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
+            return _listing_of(_of_mesh(kept, mesh))
+        case "daemons":
+            # A person's filter searches all services, as in the console. Scripts keep the rows of 0.6.0.
+            is_search = bool(locator.terms or locator.sort) and not is_for_script(scope)
+            found = await daemons_and_trouble(client, mesh, every=is_search or selects_containers(locator))
+        case "audit":
+            records, found = await read_audit(scope, client, mesh)
+            names = {row["id"]: row["name"] for row in await client.nodes()}
+            found.rows = [dict(record) for record in with_names(records, names)]
+        case other:
+            raise LookupError(f"no source for the view {other}")
+    if not found.rows:
+        await tell_hidden(client, mesh)
+    return found
+
+
+def _listing_of(rows: Iterable[Mapping[str, object]]) -> Listing:
+    return Listing([dict(row) for row in rows])
+
+
+async def _lines(client: Client, locator: Locator) -> list[Row]:
+    """Returns the last lines of every log that the locator's `from:` names, each with its source."""
+    from agent.views.logs import selected_sources
+    from tui.ops.containers import find_project
+
+    names = selected_sources(locator)
+    if not names:
+        raise Fail(
+            USAGE, "view logs: no log specified; use from:NODE/NAME, or from:NODE for the events of a node"
+        )
+    logs: dict[tuple[str, str], list[Row]] = {}
+    for name in names:
+        node, _, daemon = name.partition("/")
+        target = await client.resolve(node)
+        containers = await find_project(client, target["id"], daemon) if daemon else []
+        services = [f"container:{container.name}" for container in containers] or [daemon]
+        for service in services:
+            if (target["id"], service) not in logs:
+                logs[target["id"], service] = await _last_lines(client, target, service)
+    return [line for lines in logs.values() for line in lines]
+
+
+async def _last_lines(client: Client, node: ResolvedNode, service: str) -> list[Row]:
+    """Returns the last lines of a service's log or, without a service, the node's last events."""
+    from agent.views.logs import BACKLOG
+
+    source = {"node_id": node["id"], "node": node["name"], "mesh": node.get("mesh"), "daemon": service}
+    name = node["name"]
+    if service:
+        name = f"{name}/{service}"
+        lines = [{**item, **source} async for item in client.daemon_log(node["id"], service, BACKLOG)]
+    else:
+        lines = [{**source, "event": event} for event in await client.events(BACKLOG, node["id"])]
+    if len(lines) == BACKLOG:
+        say(f"{name}: only its last {BACKLOG} lines are searched; `qd logs {name} --since 1h` prints more")
+    return lines

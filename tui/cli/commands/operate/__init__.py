@@ -1,0 +1,1 @@
+"""Commands that act on hosts and their services."""

@@ -1,0 +1,163 @@
+"""`qd jobs`: the jobs that a mesh carries on, and how to pause, resume and cancel one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from agent.core.lists.decode_row import decode_row
+from agent.core.lists.jobs import JOBS, ListedJob, output_lines
+from discovery.errors import Refused
+from discovery.levels import SETTLING, supports, too_old
+from discovery.wording import some_names
+from tui.cli.common import document, out, run, scoped
+from tui.cli.list_arguments import ListGroup, list_arguments
+from tui.cli.lists import print_list, read_list
+from tui.cli.mesh_client import attach_to_meshes
+from tui.cli.preview import confirm_mesh_operation
+from tui.cli.row_selection import ListArguments, RowSelection
+from tui.cli.send_op import print_failure, send_op
+from tui.client.reconnect import retry_on_lost_link
+from tui.ops.scope import Scope, say
+
+job_argument = click.argument("job", metavar="ID")
+
+
+def _hosts_of_job(job: Mapping[str, Any]) -> list[object]:
+    return [host.get("node_id") for host in job.get("hosts") or ()]
+
+
+@click.group(cls=ListGroup)
+@scoped()
+@list_arguments(ListArguments(JOBS.name, _hosts_of_job, "started_at_ms"))
+@click.pass_context
+def jobs(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
+    """List the jobs started by `qd patch`, `qd reboot`, `qd run --rolling` and `[[patch]]`, newest first.
+
+    The mesh continues a job even if the machine that started it is off.
+
+    \b
+    Example:
+      qd jobs
+    """
+    if ctx.invoked_subcommand is None:
+        print_list(scope, JOBS, run(read_list(scope, JOBS)), selection, empty="no job was started")
+
+
+@jobs.command("show")
+@job_argument
+@scoped()
+def show(scope: Scope, job: str) -> None:
+    """Show the progress or result of a job on each host, and the last output of failed hosts.
+
+    ID: an id from `qd jobs`, or a prefix or suffix of one.
+
+    \b
+    Example:
+      qd jobs show 01K5RZ2M
+    """
+    run(_show(scope, job))
+
+
+@retry_on_lost_link
+async def _show(scope: Scope, text: str) -> None:
+    from agent.core.safe_text import clean
+    from agent.views.jobs import hosts_lines
+    from tui.cli.text_table import table
+    from tui.model.ops.job_plan import summary
+    from tui.ops.job_client import find_job, list_jobs
+
+    async with await attach_to_meshes(scope) as client:
+        row = find_job(text, await list_jobs(client))
+        job = decode_row(ListedJob, row)
+    if scope.json:
+        document(row)
+        return
+    titles, *lines = hosts_lines(row)
+    out(table(titles, lines))
+    for host in job.hosts:
+        if host.get("failed") and (printed := output_lines(host)):
+            out("\n  ".join([f"\nlast lines on {clean(host['node'])}:", *printed]))
+    for line in summary(job, failures=False) if job.reason else ():
+        say(line)
+
+
+@jobs.command("pause")
+@job_argument
+@scoped("yes", "timeout")
+def pause(scope: Scope, job: str) -> int:
+    """Pause a job until `qd jobs resume`: the current hosts finish, and the others wait.
+
+    ID: an id from `qd jobs`, or a prefix or suffix of one.
+
+    \b
+    Example:
+      qd jobs pause 01K5RZ2M
+    """
+    return run(_change(scope, "job_pause", job))
+
+
+@jobs.command("resume")
+@job_argument
+@click.option("--retry", is_flag=True, help="Retry the failed hosts.")
+@scoped("yes", "timeout")
+def resume(scope: Scope, job: str, retry: bool) -> int:
+    """Resume a paused or failed job. Failed hosts are skipped, or retried first with --retry.
+
+    ID: an id from `qd jobs`, or a prefix or suffix of one.
+
+    \b
+    Examples:
+      qd jobs resume 01K5RZ2M
+      qd jobs resume 01K5RZ2M --retry
+    """
+    return run(_change(scope, "job_resume", job, retry))
+
+
+@jobs.command("cancel")
+@job_argument
+@scoped("yes", "timeout")
+def cancel(scope: Scope, job: str) -> int:
+    """Cancel a job, so that it starts on no more hosts. Hosts in progress finish, unless they haven't changed
+    anything yet.
+
+    ID: an id from `qd jobs`, or a prefix or suffix of one.
+
+    \b
+    Example:
+      qd jobs cancel 01K5RZ2M
+    """
+    return run(_change(scope, "job_cancel", job))
+
+
+async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
+    from agent.views.jobs import JobRow
+    from tui.model.ops.job_plan import left_by_cancel
+    from tui.ops.job_client import change_fields, find_job, list_jobs
+    from tui.ops.prepare import JobControlOperation
+    from tui.ops.sender import Target
+
+    async with await attach_to_meshes(scope) as meshes:
+        row = find_job(text, await list_jobs(meshes))
+        job = decode_row(ListedJob, row)
+        client = await meshes.in_mesh(job.mesh or meshes.mesh)
+        word = verb.removeprefix("job_")
+        about = f"job {job.id}, {job.done} of {job.total} hosts done"
+        fields = change_fields(verb, row, retry=retry)
+        if "retry" in fields and not supports(client.hello, SETTLING):
+            raise Refused("old_build", too_old(client.name, to="take --retry"))
+        if verb == "job_resume" and (failed := [host["node"] for host in job.hosts if host["failed"]]):
+            about += f", {'starting with' if retry else 'without'} {some_names(failed)}"
+        receiver = Target.agent(client, job.id)
+        operation = JobControlOperation(verb, [JobRow(row, 0.0)], retry)
+        await confirm_mesh_operation(scope, operation, receiver, f"{word} job {job.id}?")
+        (result,) = await send_op(scope, verb, [(receiver, fields)])
+    if scope.json:
+        document([{key: result.get(key) for key in ("target", "op_id", "op", "result", "reason", "code")}])
+    if not (status := print_failure(f"jobs {word}", job.id, result)):
+        say(f"{word}: {about}")
+        for line in left_by_cancel(job) if verb == "job_cancel" else ():
+            say(line)
+    return status

@@ -1,0 +1,198 @@
+"""`qd patches` and `qd patch`: which hosts need which upgrades, and the job that installs them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Listing
+from agent.core.lists.patches import PATCHES, ListedPatches
+from agent.core.safe_text import clean
+from agent.patches.kernels import is_kernel
+from tui.cli.commands.operate.rolling_run import batch_options, run_rolling, settle_option
+from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import list_arguments
+from tui.cli.lists import print_list, read_list, say_missing, sort_rows
+from tui.cli.row_selection import ListArguments, RowSelection
+from tui.model.ops.job_plan import Rolling
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from tui.ops.sender import Target
+
+READING_S = 120.0
+"""Time that hosts get to read their packages."""
+
+
+@click.command(cls=QdCommand)
+@click.option(
+    "--refresh",
+    is_flag=True,
+    envvar="QD_REFRESH",
+    help="Refresh the package lists first. Requires the operate role.",
+)
+@scoped()
+@list_arguments(ListArguments(PATCHES.name, noun="hosts"))
+def patches(scope: Scope, selection: RowSelection, refresh: bool) -> int:
+    """List each host's number of pending upgrades and security fixes, and whether it needs a reboot.
+
+    For one host it also lists the packages. `qd patch` installs them.
+
+    \b
+    Example:
+      qd patches --refresh
+    """
+    found = run(read_patches(scope, selection.hosts, refresh=refresh))
+    status = print_list(scope, PATCHES, found, selection)
+    hosts = found.typed_rows()
+    if selection.hosts and len(hosts) == 1 and hosts[0].packages and not scope.json:
+        from tui.cli.text_table import table
+
+        cells = [
+            [package.name, package.before or "", package.to, "yes" if package.security else ""]
+            for package in hosts[0].packages
+        ]
+        out("\n" + table(["PACKAGE", "FROM", "TO", "SECURITY"], cells))
+    return status
+
+
+async def read_patches(
+    scope: Scope, nodes: Sequence[str], *, refresh: bool = False, forecast: bool = False
+) -> Listing[ListedPatches]:
+    """Returns the rows of the selected hosts, once all have read their packages. `forecast` fills `restart_forecast`."""
+    found = await read_list(scope, PATCHES, nodes, refresh=refresh, all=forecast)
+    notes = found.notes if refresh else []
+    until = time.monotonic() + READING_S
+    while (busy := [str(row.node) for row in found.typed_rows() if row.busy]) and time.monotonic() < until:
+        await asyncio.sleep(0.5)
+        found = await read_list(scope, PATCHES, nodes, all=forecast)
+    if busy:
+        say(f"{', '.join(busy)}: still reading; these rows may be out of date")
+    found.notes = list(dict.fromkeys([*notes, *found.notes]))
+    return found
+
+
+@click.command(cls=QdCommand)
+@click.argument("selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=node_names)
+@click.option("--security", is_flag=True, help="Only install security fixes and their dependencies.")
+@click.option(
+    "--reboot",
+    type=click.Choice(["needed", "always", "never"]),
+    default="needed",
+    help="When a host reboots after its upgrade. With never, no service is restarted either. Default: needed.",
+)
+@batch_options
+@settle_option
+@scoped("yes", "dry_run")
+def patch(
+    scope: Scope,
+    selectors: tuple[str, ...],
+    security: bool,
+    reboot: str,
+    batch: str | None,
+    apart: str | None,
+    settle: int | None,
+) -> int:
+    """Install the pending upgrades of hosts with apt or dnf, one host at a time.
+
+    Each host refreshes its package lists and downloads the packages. If there is anything to do, the host is drained,
+    upgraded, rebooted if necessary, and resumed. The next host starts when this one is as healthy as before. A
+    failure stops the job. Jobs continue even if you close your laptop; `qd jobs` shows the progress. Requires the
+    admin role.
+
+    New dependencies and kernels are installed. Held packages and edited files in /etc are left unchanged, and only
+    old kernels are removed. Services that still run a replaced program or library are restarted.
+
+    SELECTOR: the name of a node, `all`, or a filter such as tag.zone=a or security_patches>0.
+
+    \b
+    Example:
+      qd patch all --dry-run
+    """
+    options = Rolling(batch or "1", apart, True, reboot, settle)
+    preview = partial(_preview, scope, security, reboot) if scope.more["dry_run"] else None
+    return run(run_rolling(scope, selectors, {"patch": {"security": security}}, options, preview))
+
+
+async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches: list[list[Target]]) -> int:
+    """Prints the plan, and what each host would install by the lists that it has."""
+    from tui.cli.text_table import list_table
+
+    numbers = {target.id: number for number, batch in enumerate(batches, 1) for target in batch}
+    found = await read_patches(scope, list(numbers), forecast=True)
+    sort_rows(found, lambda host: list(numbers).index(str(host.node_id)))
+    rows = [
+        row
+        | _option_overrides(host, security, reboot)
+        | {"batch": numbers[str(host.node_id)], "dry_run": True}
+        for row, host in zip(found.rows, found.typed_rows(), strict=True)
+    ]
+    if scope.json:
+        document(rows)
+    else:
+        lines = [plan, list_table(PATCHES.name, rows)]
+        hosts = PATCHES.typed_rows(rows)
+        for host in hosts:
+            lines += [clean(f"{host.node}: {effect}") for effect in _effects(host)]
+        if any(host.packages for host in hosts):
+            lines.append("a package's install script may also restart its own service, even a spared one")
+            if reboot == "needed":
+                lines.append(
+                    "a host that needs a reboot after the upgrade reboots instead of restarting services"
+                )
+        out("\n".join([*lines, "nothing was started; each host refreshes its package lists first"]))
+    return say_missing(found, by_name=True)
+
+
+def _option_overrides(host: ListedPatches, security: bool, reboot: str) -> Row:
+    """Returns the fields of a host's row that change because a job with these options does less."""
+    overrides: Row = {}
+    if security:
+        packages = [package for package in host.packages if package.security]
+        overrides["pending"] = host.security
+        overrides["packages"] = msgspec.to_builtins(packages)
+        if not any(is_kernel(package.name) for package in packages):
+            overrides["old_kernels"] = []
+        if host.restart_forecast:
+            restarts = [restart for restart in host.restart_forecast if restart.security]
+            overrides["restart_forecast"] = msgspec.to_builtins(restarts)
+    if reboot != "needed" or host.reboot_needed:
+        overrides["would_restart"] = []
+        overrides["restart_forecast"] = []
+    return overrides
+
+
+def _effects(host: ListedPatches) -> Iterator[str]:
+    """Yields what a host would do beside its upgrade, in full: the table may cut it off."""
+    if host.would_remove:
+        yield f"a full upgrade would fail, because it would remove {', '.join(host.would_remove)}"
+    if host.old_kernels:
+        yield f"would remove the old kernel packages {', '.join(host.old_kernels)}"
+    yield from _restarts(host)
+    if host.reason:
+        yield host.reason
+
+
+def _restarts(host: ListedPatches) -> Iterator[str]:
+    """Yields a line with the units that a host would restart, and a line for each reason to spare units."""
+    if host.restart_forecast is None:  # an agent before 0.6.0, or a failed reading
+        if host.would_restart:
+            yield f"would restart {', '.join(host.would_restart)}"
+        if host.pending != 0:
+            yield "would restart the services whose code the upgrade replaces; their names are unknown"
+        return
+    by_reason: dict[str | None, list[str]] = {}
+    for planned in host.restart_forecast:
+        by_reason.setdefault(planned.spared, []).append(planned.unit)
+    if None in by_reason:
+        yield f"would restart {', '.join(by_reason.pop(None))}"
+    for reason, units in by_reason.items():
+        yield f"would spare {', '.join(units)} ({reason})"

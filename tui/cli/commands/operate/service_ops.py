@@ -1,0 +1,274 @@
+"""`qd start`, `qd stop`, `qd restart`: act on one daemon, unit or container of a node, by the same signed ops as other
+commands."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.core.lists.daemons import ListedDaemon
+from agent.core.lists.decode_row import decode_row
+from agent.core.lists.listing import Query
+from agent.core.lists.services import SERVICES
+from agent.spec.selector import ALL_HOSTS
+from discovery.errors import QuarterdeckError, Refused
+from tui.cli.commands.operate.node_ops import ACTING, OF_A_DAEMON
+from tui.cli.common import run, scoped
+from tui.cli.completion import service_names
+from tui.cli.help_layout import QdCommand
+from tui.cli.preview import confirm, prepare_for, show_forecast
+from tui.cli.send_op import asks, report, send_op, wait_after
+from tui.cli.targets import resolve_targets, select_targets
+from tui.exit_codes import USAGE, Fail
+from tui.ops.op_result import TAKEN, OpResult, skipped_result
+from tui.ops.scope import Scope
+
+if TYPE_CHECKING:
+    from tui.model.ops.blast import Forecast
+    from tui.ops.sender import Target, TargetResolver
+
+POLL_EVERY_S = 0.1
+STEADY_S = 1.5
+"""A daemon counts as running after this time: one that fails at once ran for a moment, too."""
+WAIT_HELP = "Wait until each is running or stopped; --timeout limits the wait."
+
+names_argument = click.argument(
+    "names", nargs=-1, required=True, metavar="NODE/NAME...", shell_complete=service_names
+)
+
+
+@click.command(cls=QdCommand)
+@names_argument
+@scoped(*ACTING, wait=WAIT_HELP)
+def start(scope: Scope, names: tuple[str, ...]) -> int:
+    """Start services, containers or daemons that were stopped, or that are in backoff after a crash.
+
+    NAME can be a Compose project: its containers start in the order of their dependencies.
+
+    \b
+    Example:
+      qd start web-1/nginx
+    """
+    return run(_act("start", scope, names))
+
+
+@click.command(cls=QdCommand)
+@names_argument
+@scoped(*ACTING, wait=WAIT_HELP)
+def stop(scope: Scope, names: tuple[str, ...]) -> int:
+    """Stop services, containers or daemons.
+
+    A daemon stays stopped until `qd start`, even after its host restarts, and no other node takes its place.
+
+    NAME can be a Compose project: its containers stop before those that they depend on.
+
+    \b
+    Example:
+      qd stop web-1/nginx
+    """
+    return run(_act("stop", scope, names))
+
+
+@click.command(cls=QdCommand)
+@names_argument
+@scoped(*ACTING, wait=WAIT_HELP)
+def restart(scope: Scope, names: tuple[str, ...]) -> int:
+    """Restart services, containers or daemons immediately, even during the backoff after a crash.
+
+    NAME can be a Compose project: its containers restart in the order of their dependencies.
+
+    \b
+    Example:
+      qd restart web-1/nginx
+    """
+    return run(_act("restart", scope, names))
+
+
+class _Services:
+    """Resolves `NODE/NAME` to services. A Compose project resolves to its containers."""
+
+    def __init__(self, resolver: TargetResolver) -> None:
+        self._resolver = resolver
+        self.op_names: dict[str, str] = {}
+        """Maps a target's name to the name in its operation, which has a kind unless the service is a daemon."""
+        self.start_orders: dict[str, int | None] = {}
+        self.project_names: dict[str, str | None] = {}
+        self._projects: dict[tuple[str, str], list[Target]] = {}
+
+    async def resolve(self, text: str) -> Target:
+        from tui.model.ops.service_ref import parse_service_ref
+        from tui.ops.containers import PROJECT_PREFIX, find_project
+
+        reference = parse_service_ref(text)
+        node = await self._resolver.resolve(reference.node)
+        is_project = reference.name.startswith(PROJECT_PREFIX)
+        if node.state in ("dead", "leaving") and not is_project:
+            return self._target(node, reference.name, reference.name)
+        op_name = reference.name if is_project else await node.client.service_named(node.id, reference.name)
+        target = self._target(node, reference.name, op_name)
+        if op_name == reference.name:  # otherwise the host has found a unit or container of that name
+            for container in await find_project(node.client, node.id, reference.name):
+                member = self._target(
+                    node, container.name, container.wanted_as or f"container:{container.name}"
+                )
+                self.start_orders[member.name] = container.start_order
+                self.project_names[member.name] = container.project
+                self._projects.setdefault((target.id, target.name), []).append(member)
+        return target
+
+    def _target(self, node: Target, name: str, op_name: str) -> Target:
+        target = replace(node, name=f"{node.name}/{name}")
+        # A daemon and a project's container can share a name.
+        if self.op_names.get(target.name, op_name) != op_name:
+            target = replace(node, name=f"{target.name} ({op_name})")
+        self.op_names[target.name] = op_name
+        return target
+
+    def expand(self, targets: Sequence[Target]) -> list[Target]:
+        """Replaces each project by its containers. Returns every service once."""
+        services: dict[tuple[str, str], Target] = {}
+        for target in targets:
+            for service in self._projects.get((target.id, target.name), [target]):
+                services.setdefault((service.id, self.op_names[service.name]), service)
+        return list(services.values())
+
+
+async def _expand_all_hosts(
+    resolver: TargetResolver, scope: Scope, verb: str, names: Sequence[str]
+) -> list[str]:
+    """Replaces `all/NAME` by `NODE/NAME` for each host."""
+    expanded = []
+    for text in names:
+        node, _, service = text.partition("/")
+        if node == ALL_HOSTS and service:
+            selection = await select_targets(resolver, verb, [node], scope.mesh)
+            expanded += [f"{host.id}/{service}" for host in selection.targets]
+        else:
+            expanded.append(text)
+    return expanded
+
+
+async def _send_stages(
+    scope: Scope, verb: str, stages: Sequence[Sequence[Target]], services: _Services
+) -> list[OpResult]:
+    """Sends one stage after the other, and returns the results in the order of the targets."""
+    from tui.model.services.compose_projects import VERBS_NEEDING_DEPENDENCIES
+
+    def project_of(target: Target) -> tuple[str, str | None]:
+        return target.id, services.project_names.get(target.name)
+
+    first_failures: dict[tuple[str, str | None], str] = {}
+    results: list[OpResult] = []
+    for stage in stages:
+        blockers = [first_failures.get(project_of(target)) for target in stage]
+        ready = [target for target in stage if project_of(target) not in first_failures]
+        ops = [(target, {"name": services.op_names[target.name]}) for target in ready]
+        responses = iter(await send_op(scope, verb, ops))
+        for target, blocker in zip(stage, blockers, strict=True):
+            if blocker is not None:
+                results.append(target.named_in(skipped_result(verb, target.name, blocker)))
+                continue
+            result = next(responses)
+            results.append(result)
+            if result["result"] not in TAKEN and verb in VERBS_NEEDING_DEPENDENCIES:
+                first_failures.setdefault(project_of(target), target.name)
+    return results
+
+
+async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
+    from tui.model.services.compose_projects import operation_stages
+
+    wanted: str | None = scope.more["wait"]
+    if wanted is not None and wanted not in OF_A_DAEMON:
+        raise Fail(USAGE, f"{verb}: --wait {wanted}: this is a node state; use {' or '.join(OF_A_DAEMON)}")
+    async with scope.resolver() as resolver:
+        services = _Services(resolver)
+        op_names = services.op_names
+        names = await _expand_all_hosts(resolver, scope, verb, names)
+        named, missed = await resolve_targets(resolver, verb, names, services.resolve)
+        stages = operation_stages(
+            verb, services.expand(named), lambda target: services.start_orders.get(target.name)
+        )
+        targets = [target for stage in stages for target in stage]
+        if scope.more["dry_run"]:
+            return show_forecast(
+                verb, scope, targets, missed, await _forecast(resolver, verb, targets, op_names)
+            )
+        if targets and asks(scope):
+            await confirm(scope, verb, targets, await _forecast(resolver, verb, targets, op_names))
+        until = time.monotonic() + scope.timeout_s * len(stages)
+        results = await _send_stages(scope, verb, stages, services)
+        sent = list(zip(targets, results, strict=True))
+        for target, result in sent:
+            if result["code"] == "unknown":
+                error = Refused("unknown", str(result["reason"]))
+                result["reason"] = (
+                    await target.client.with_suggestion(error, op_names[target.name], target.id)
+                ).sentence
+        taken = [each for each in sent if wanted is not None and each[1]["result"] in TAKEN]
+        waited = await wait_after(
+            scope, taken, until, lambda target, left_s: _reach(target, op_names[target.name], wanted, left_s)
+        )
+    return max(waited, report(scope, verb, results, missed))
+
+
+async def _daemon(target: Target, name: str) -> Mapping[str, object] | None:
+    """Returns the row of the daemon, unit or container from its node; None if the node has none of that name."""
+    from tui.model.ops.service_ref import find_service, is_daemon
+
+    if not is_daemon(name):
+        listing = await target.client.fetch(SERVICES, Query(nodes=(target.id,), all=True))
+        return find_service(name, listing.rows)
+    page = await target.client.node(target.id)
+    return find_service(name, page.get("daemons"))
+
+
+async def _forecast(
+    resolver: TargetResolver, verb: str, targets: Sequence[Target], op_names: Mapping[str, str]
+) -> Forecast:
+    """Returns the forecast for each service, from what its node reports now."""
+    from tui.model.ops.service_ref import is_named
+    from tui.ops.prepare import ServiceOperation, ServiceTarget
+
+    async def read_service(target: Target) -> ServiceTarget:
+        name = op_names[target.name]
+        node = target.name.partition("/")[0]
+        try:
+            row = await _daemon(target, name)
+            if row is None:  # a node tells the full name of a unit only to those who may act on it
+                listed = await target.client.fetch(SERVICES, Query(nodes=(target.id,), all=True))
+                row = next((each for each in listed.rows if is_named(each, name)), None)
+        except QuarterdeckError as error:
+            return ServiceTarget(target.id, node, name, None, str(error))
+        return ServiceTarget(target.id, node, name, row)
+
+    operation = ServiceOperation(verb, await asyncio.gather(*map(read_service, targets)))
+    return (await prepare_for(resolver, operation, targets)).forecast
+
+
+async def _reach(target: Target, name: str, wanted: str | None, left_s: float) -> str | None:
+    """Waits until the node reports the daemon as running or stopped. Returns None then, else the end of the error."""
+    since = time.monotonic()
+    until = since + left_s
+    steady_s = STEADY_S if wanted == "running" else 0.0
+    pid = None
+    reason = None
+    while time.monotonic() < until:
+        with contextlib.suppress(QuarterdeckError):
+            row = await _daemon(target, name)
+            daemon = decode_row(ListedDaemon, row) if row else ListedDaemon(name=name, state="stopped")
+            reason = daemon.reason
+            if daemon.state != wanted or daemon.pid != pid:
+                since = time.monotonic()
+                pid = daemon.pid
+            if daemon.state == wanted and time.monotonic() - since >= steady_s:
+                return None
+        await asyncio.sleep(POLL_EVERY_S)
+    detail = f" ({reason})" if reason else ""
+    return f"{detail}; see `qd logs {target.name}`, or allow more time with --timeout"

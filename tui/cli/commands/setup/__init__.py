@@ -1,0 +1,1 @@
+"""Commands that install, uninstall and diagnose Quarterdeck."""

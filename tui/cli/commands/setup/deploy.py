@@ -1,0 +1,199 @@
+"""`qd deploy`: adds hosts to a mesh, or upgrades them, over the operator's own ssh."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from typing import Any
+
+import click
+
+from discovery.wording import some_names
+from tui.cli.commands.operate.tag import typed_tags
+from tui.cli.commands.setup.host_logins import hosts_argument, inspect_hosts, print_results
+from tui.cli.common import must_confirm, run, scoped
+from tui.cli.help_layout import QdCommand
+from tui.deploy.host_task import gather_successful, host_tasks
+from tui.deploy.node_settings import KIND, choose_settings
+from tui.exit_codes import FAILED, USAGE, Fail
+from tui.ops.scope import Scope, say, suggest_mesh
+from tui.prompts import ask_yes
+
+
+@click.command(cls=QdCommand)
+@hosts_argument
+@click.option(
+    "--kind",
+    metavar="KIND",
+    help=f"Kind of the new nodes: {KIND}, gateway (preferred for relaying connections), or a custom name. "
+    f"Default: {KIND}.",
+)
+@click.option("--name", metavar="NAME", help="Name of the node, for one HOST. Default: its hostname.")
+@click.option(
+    "--tag",
+    "tags",
+    metavar="KEY=VALUE",
+    multiple=True,
+    help="Label of the nodes, such as rack=3. Filters can select nodes by it. Other tags are kept. Can be given "
+    "several times.",
+)
+@click.option(
+    "--untag", metavar="KEY", multiple=True, help="Remove the tag with this key. Can be given several times."
+)
+@click.option(
+    "--max-role",
+    metavar="ROLE",
+    help="Highest role that any key has on these hosts: observe, operate or admin. Default: unchanged, or admin "
+    "for a new host.",
+)
+@click.option(
+    "--bind",
+    metavar="INTERFACE|NETWORK",
+    help="Restrict the agents to this interface or network, such as tailscale0 or 100.64.0.0/10: they listen and "
+    "talk to other nodes only there. `::` removes the restriction. Default: unchanged, or all addresses for a "
+    "new host.",
+)
+@click.option(
+    "--metrics",
+    metavar="[HOST:]PORT",
+    help="Serve a status page and metrics for Prometheus on this port of the hosts, without a login. Without HOST "
+    "only the host itself can read them; 0.0.0.0:9420 listens on all interfaces. `off` disables the port. "
+    "Default: unchanged.",
+)
+@click.option(
+    "--python",
+    envvar="QD_DEPLOY_PYTHON",
+    metavar="bundled|system|PATH",
+    help="The Python that the agents run on. bundled: a private copy that host upgrades don't affect. system: the "
+    "host's Python. PATH: a folder or .tar.gz with python/bin/python3. Default: bundled for new hosts, and "
+    "where the host's is missing or too old.",
+)
+@scoped(
+    *("ssh_option", "sudo_password_file", "user_service", "wheels", "dry_run", "yes"),
+    reach=("home", "mesh", "operator_key", "json"),
+    mesh="Mesh that HOSTs join. It is created if it doesn't exist. Default: the only mesh that you have.",
+)
+def deploy(
+    scope: Scope,
+    hosts: tuple[str, ...],
+    kind: str | None,
+    name: str | None,
+    tags: tuple[str, ...],
+    untag: tuple[str, ...],
+    max_role: str | None,
+    bind: str | None,
+    metrics: str | None,
+    python: str | None,
+) -> int:
+    """Install the agent on HOSTs over ssh and add them to a mesh, or upgrade them to the locally installed version.
+
+    Log in as root or as a user with sudo. You are asked for the sudo password once, and it is never stored.
+
+    A host needs sshd and systemd, but no Python and no internet access. Port 7420, TCP and UDP, has to be open between
+    the hosts.
+
+    Existing hosts are upgraded one at a time. Each agent then runs a self-test, in which it starts a harmless
+    program. If the new version fails the self-test or doesn't start within 30 s, the host rolls back to the old
+    version.
+
+    \b
+    Example:
+      qd deploy root@web-1 root@db-1 --mesh lab
+    """
+    given = {
+        **_typed_options(kind=kind, name=name, max_role=max_role, bind=bind),
+        "metrics": _typed_metrics(metrics),
+        "tag": typed_tags(tags, untag),
+        "untag": untag,
+    }
+    return run(_deploy(scope, hosts, given, python))
+
+
+def _typed_options(**given: Any) -> dict[str, Any]:
+    """Returns the typed options, checked as the agent checks them. QD_KIND and config.toml don't count, as they belong
+    to this host."""
+    from agent.core.settings.config import resolve
+    from agent.core.settings.options import AGENT_OPTIONS
+
+    options = [option for option in AGENT_OPTIONS if option.name in given]
+    values = resolve(options, given, None, {})
+    return {key: values[key] if given[key] else None for key in given}
+
+
+def _typed_metrics(text: str | None) -> str | None:
+    """Returns the setting as it is written on the hosts. An empty text removes it."""
+    from discovery.member import addr_text
+
+    if text in (None, "off"):
+        return text and ""
+    addr = _typed_options(metrics=text)["metrics"]
+    if addr is None or addr[1] == 0:
+        raise Fail(USAGE, "deploy: --metrics needs a port from 1 to 65535; write it as 9420 or 0.0.0.0:9420")
+    return addr_text(addr)
+
+
+# --- deploy
+
+
+async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], python: str | None) -> int:
+    from tui.cli.commands.alerting.contacts import say_alert_gap
+    from tui.cli.commands.setup.workstation_offer import offer_to_end
+    from tui.deploy.access_warnings import check_access, warn_of_former_keys
+    from tui.deploy.console_keys import ConsoleKeys
+    from tui.deploy.membership import MeshMembership
+    from tui.deploy.procedure import install, preview, target_mesh, without_stolen
+    from tui.deploy.python_choice import Planner
+
+    tasks = host_tasks(hosts)
+    if given["name"] and len(tasks) > 1:
+        raise Fail(USAGE, "deploy: --name works for one host only; without it each node gets its hostname")
+    wheels = scope.more["wheels"]
+    if wheels is not None and not wheels.is_dir():
+        raise Fail(USAGE, f"--wheels {wheels}: not a folder; specify one that contains wheels (*.whl)")
+    async with AsyncExitStack() as stack:
+        there = await inspect_hosts(scope, tasks, stack)
+        if not there:
+            return print_results(scope, tasks)
+        membership = MeshMembership(scope, target_mesh(scope, there))
+        stack.push_async_callback(membership.close)
+        await membership.add_running_hosts(there)
+        survey = await membership.survey(there)
+        named = await choose_settings(without_stolen(there, survey), membership, given)
+        planner = Planner(python, wheels, scope.home, say)
+        plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in named)
+        plans = [replace(plan, key_source=survey.key_source(plan.host)) for plan in plans]
+        await check_access(scope, membership.mesh, plans, survey)
+        if scope.more["dry_run"]:
+            for plan in plans:
+                preview(plan)
+            return print_results(scope, tasks)
+        console_keys = ConsoleKeys(scope, membership)
+        await console_keys.find([plan.host.ssh for plan in plans])
+        asks = bool(plans) and must_confirm(scope.more["yes"], scope.json)
+        for plan in plans:
+            host = plan.host
+            if asks or (host.is_new and (host.sudo_obstacle or host.other_nodes() or plan.former)):
+                host.task.report(plan.plan_text())
+        if asks:
+            if not ask_yes("continue?"):
+                raise Fail(FAILED, "deploy: not confirmed; nothing was changed")
+            console_keys.ask()
+        running = await install(scope, plans, membership) if plans else []
+        for each in running:
+            for note in each.plan.notes():
+                each.task.report(note)
+            warn_of_former_keys(scope, each.plan, each.row["id"], survey)
+        if behind := await membership.behind_nat():
+            say(f"behind NAT, and reached through the other hosts: {some_names(behind)}")
+        status = print_results(scope, tasks)
+        if running:
+            place = f"-p {running[0].port} operator@{running[0].plan.host.name}"
+            await console_keys.grant(place, new_hosts=any(each.plan.host.is_new for each in running))
+            await membership.introduce_meshes()
+            if len(scope.home.meshes()) > 1:
+                suggest_mesh(membership.mesh)
+            await offer_to_end(scope, membership.mesh, asks)
+            if not membership.is_apart:
+                await say_alert_gap(membership.client)
+    return status

@@ -1,0 +1,340 @@
+"""`qd apply`: previews what a spec file changes, then commits it to the mesh's admin chain by a signed op."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import click
+
+from discovery.errors import LocalError
+from discovery.wording import counted
+from tui.cli.commands.operate.confirm import confirm_option, say_unconfirmed
+from tui.cli.commands.spec.specs import print_spec
+from tui.cli.common import document, out, read_text, run, scoped
+from tui.cli.help_layout import QdCommand
+from tui.cli.mesh_choice import choose_mesh, say_omitted
+from tui.cli.mesh_client import connect_to_mesh, default_mesh, tell_split
+from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
+from tui.client.reconnect import retry_on_lost_link
+from tui.exit_codes import FAILED, OK, USAGE, Fail
+from tui.ops.apply_spec import (
+    ApplyResult,
+    CurrentSpec,
+    SpecTarget,
+    blank_apply,
+    describe_spec,
+    diff_with_current,
+    find_target,
+    preview_lines,
+    read_current,
+    send_spec,
+    spec_warnings,
+    why_refused,
+    why_routes_refused,
+)
+from tui.ops.condition import Condition, new_condition
+from tui.ops.op_result import TAKEN
+from tui.ops.scope import Scope, say
+
+if TYPE_CHECKING:
+    from agent.core.api.specs import UnconfirmedChange
+    from agent.spec.diff import SpecDiff
+    from agent.spec.spec_file import FleetSpec
+    from tui.ops.sender import TargetResolver
+
+LINES_SHOWN = 200
+"""Lines of the preview on a terminal; `--json` has all."""
+
+
+@dataclass(frozen=True)
+class Proposal:
+    """A valid spec that a command wants to apply."""
+
+    source: str
+    """Where the text comes from, for error messages."""
+    text: str
+    spec: FleetSpec
+    condition: Condition | None = None
+    base: str | None = None
+    """Id of the spec that has to be active."""
+    command: str = "apply"
+    is_earlier: bool = False
+    """True for a spec from the history, which the mesh has accepted before."""
+    is_edit: bool = False
+    """True if the text was made from the active spec."""
+
+
+@click.command(cls=QdCommand)
+@click.argument("spec", required=False, metavar="SPEC.toml")
+@click.option(
+    "--restore",
+    metavar="ID",
+    help="Roll back to an earlier spec: an id from `qd specs`, or `previous`.",
+)
+@click.option(
+    "--base",
+    metavar="ID",
+    help="Fail unless this spec (see `qd specs`) is still the active one, so that no newer change is lost.",
+)
+@click.option(
+    "--check", is_flag=True, help="Only validate the file, without keys or a mesh. Exit status 0 or 2."
+)
+@click.option("--schema", is_flag=True, help="Print the JSON Schema of spec files, for editors.")
+@confirm_option(
+    "Roll back to the previous spec after this time, such as 5m, unless you run `qd confirm` first."
+)
+@scoped("dry_run", "yes", "show", "timeout", dry_run="Show what would change, and change nothing.")
+def apply(
+    scope: Scope,
+    spec: str | None,
+    restore: str | None,
+    base: str | None,
+    confirm: int | None,
+    check: bool,
+    schema: bool,
+) -> int:
+    """Configure the checks, alerts, patch windows and daemons of a mesh from SPEC.toml. Shows the changes and asks
+    for confirmation first.
+
+    SPEC.toml: the spec file; - reads standard input. The file replaces the whole spec: entries that it omits are
+    removed, and their daemons are stopped. With several meshes, name one with --mesh.
+
+    \b
+    Example:
+      qd apply fleet.toml --dry-run
+    """
+    if check or schema:
+        if (check and schema) or scope.more["show"] or restore is not None:
+            raise Fail(USAGE, "apply: use only one of --check, --schema, --show and --restore")
+        if base is not None:
+            raise Fail(USAGE, "apply: --base needs a mesh; use it with --dry-run instead")
+        return _check(scope, spec) if check else _print_schema(spec)
+    if scope.more["show"]:
+        if spec is not None:
+            raise Fail(USAGE, "apply: --show prints the active spec; omit SPEC.toml")
+        if restore is not None:
+            raise Fail(USAGE, "apply: --show prints the active spec; `qd specs show ID` prints another one")
+        if base is not None:
+            raise Fail(USAGE, "apply: --show prints the active spec; omit --base")
+        return run(_show(scope))
+    condition = None if confirm is None else new_condition(confirm)
+    if restore is not None:
+        if spec is not None:
+            raise Fail(USAGE, "apply: specify either SPEC.toml or --restore ID")
+        return run(_restore(choose_mesh(scope), restore, condition, base))
+    if spec is None:
+        raise Fail(USAGE, "apply: no file given; use `qd apply SPEC.toml`, or `qd apply --show`")
+    text = read_spec_file(spec)
+    proposal = Proposal(spec, text, parse_spec(spec, text), condition, base)
+    return run(_apply(choose_mesh(scope), proposal))
+
+
+def _check(scope: Scope, path: str | None) -> int:
+    from tui.cli.commands.spec.validate_spec import validate
+
+    if path is None:
+        raise Fail(USAGE, "apply: no file given; use `qd apply --check SPEC.toml`")
+    text = read_spec_file(path)
+    return validate(path, text, parse_spec(path, text), as_json=scope.json)
+
+
+def _print_schema(path: str | None) -> int:
+    from agent.spec.json_schema import spec_schema
+
+    if path is not None:
+        raise Fail(USAGE, "apply: --schema takes no file; use `qd apply --schema >spec.schema.json`")
+    document(spec_schema())
+    return OK
+
+
+async def _restore(scope: Scope, name: str, condition: Condition | None, base: str | None) -> int:
+    """Applies an earlier spec, as if its text were in a file."""
+    from tui.ops.spec_history import read_history
+
+    async with await connect_to_mesh(scope) as client:
+        history = await read_history(client, client.mesh)
+        earlier = history.find(name)
+        text = await history.text(earlier)
+    spec = parse_spec(earlier.id, text, f"; correct it in a file: `qd specs show {earlier.id} >fleet.toml`")
+    return await _apply(scope, Proposal(earlier.id, text, spec, condition, base, is_earlier=True))
+
+
+async def _apply(scope: Scope, proposal: Proposal) -> int:
+    async with scope.resolver() as resolver:
+        goal = await _goal(resolver, scope.mesh)
+        now = await read_current(goal, scope.timeout_s)
+        result = await review_and_send(scope, goal, now, proposal)
+    if result is None:
+        return OK
+    status = print_result(scope, "apply", result)
+    say_unconfirmed(proposal.condition, result["confirm_id"] is not None)
+    return status
+
+
+async def review_and_send(
+    scope: Scope, goal: SpecTarget, now: CurrentSpec, proposal: Proposal
+) -> ApplyResult | None:
+    """Shows the changes, asks for confirmation and sends the spec. Returns None after a dry run."""
+    from tui.keys.signers import choose_signer
+    from tui.ops.spec_coordinator import send_in_order
+    from tui.ops.spec_files import save_copy
+    from tui.ops.stale_spec import is_active, revert_warnings
+
+    if proposal.base is not None and not await is_active(goal, now, proposal.base):
+        return _refused(goal, now, "superseded", _superseded_reason(scope, now, proposal))
+    if now.unconfirmed is not None and not scope.more["dry_run"]:
+        return _refused(goal, now, "unconfirmed", _unconfirmed_reason(now.unconfirmed))
+    refusal = "" if proposal.is_earlier else why_refused(proposal.spec, now)
+    # A route to a contact that was removed since must not block a rollback or an unrelated edit. Those get a warning.
+    if not refusal and not proposal.is_edit and not proposal.is_earlier:
+        refusal = await why_routes_refused(goal, proposal.spec)
+    if refusal:
+        raise Fail(USAGE, f"{proposal.source}: {refusal}")
+
+    diff = diff_with_current(now, proposal.spec, goal.rows)
+    warnings = await spec_warnings(goal, now, proposal.spec, proposal.text, is_edit=proposal.is_edit)
+    has_known_base = proposal.base is not None or proposal.is_edit
+    if not has_known_base:
+        warnings += await revert_warnings(goal, now, proposal.spec, scope.signer)
+    if scope.more["dry_run"]:
+        _show_difference(scope, goal, now, diff, warnings)
+        return None
+
+    signer = await choose_signer(await scope.signer(), goal.client, goal.target, "apply")
+    if not scope.json:
+        lines = preview_lines(goal, now, diff)
+        for line in lines[:LINES_SHOWN]:
+            say(line)
+        if len(lines) > LINES_SHOWN:
+            say(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
+    for line in warnings:  # also behind a long difference, and beside JSON
+        say(f"  {line}")
+    if asks(scope):
+        require_yes(proposal.command, "apply it?", f"signed as {signer.fingerprint}")
+    send = send_in_order if has_known_base else send_spec
+    result = await send(
+        goal, now, proposal.text, signer, scope.timeout_s, proposal.condition, is_edit=proposal.is_edit
+    )
+    result["diff"] = None if diff is None else diff.document()
+    # A spec that may still be rolled back is saved by `qd confirm`.
+    if result["result"] in TAKEN and proposal.condition is None:
+        warning = save_copy(scope.home, goal.mesh, proposal.text)
+        if warning:
+            say(warning)
+    return result
+
+
+def _refused(goal: SpecTarget, now: CurrentSpec, code: str, reason: str) -> ApplyResult:
+    return blank_apply(goal, now) | {"result": "refused", "code": code, "reason": reason, "took_ms": 0.0}
+
+
+def _superseded_reason(scope: Scope, now: CurrentSpec, proposal: Proposal) -> str:
+    from agent.core.suggested_commands import with_mesh_option
+
+    if proposal.is_edit:
+        reason = f"the spec was changed while you were editing ({describe_spec(now)}); run `qd edit` again"
+    elif now.op_id:
+        reason = (
+            f"the active spec is {now.op_id} ({describe_spec(now)}), not {proposal.base!r}; "
+            "merge `qd apply --show` into your file, and pass the new id to --base"
+        )
+    else:
+        reason = "the mesh has no active spec; omit --base"
+    return with_mesh_option(reason, scope.mesh) if scope.mesh else reason
+
+
+def _unconfirmed_reason(change: UnconfirmedChange) -> str:
+    from agent.core.formatting import countdown
+
+    return (
+        f"a spec by {change['by']} is awaiting confirmation; run `qd confirm {change['id']}`, or wait "
+        f"{countdown(change['left_ms'] or 0)} until it is rolled back"
+    )
+
+
+async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
+    client = await resolver.first()
+    return await find_target(client, await resolver.rows(client), mesh or await default_mesh(client, "apply"))
+
+
+@retry_on_lost_link
+async def _show(scope: Scope) -> int:
+    async with scope.resolver() as resolver:
+        goal = await _goal(resolver, scope.mesh)
+        now = await read_current(goal, scope.more["timeout"] / 1000)
+        say_omitted(scope, goal.mesh)
+        await tell_split(scope, goal.client, goal.mesh)
+    if now.unread is not None and now.text is None:
+        raise Fail(FAILED, f"apply --show: {now.unread}; ask a node of mesh {goal.mesh} with --via")
+    if scope.json:
+        import msgspec
+
+        document(
+            {
+                "mesh": goal.mesh,
+                "op_id": now.op_id or None,
+                "by": now.by,
+                "at_ms": now.at_ms,
+                "spec": None if now.text is None else msgspec.to_builtins(now.spec),
+                "text": now.text,
+            }
+        )
+    elif now.text is None:
+        say(f"mesh {goal.mesh}: no active spec")
+    else:
+        say(f"mesh {goal.mesh}: {describe_spec(now)}")
+        print_spec(now.text)
+    return OK
+
+
+def read_spec_file(path: str) -> str:
+    from agent.spec.parser import SPEC_MAX_BYTES
+
+    return read_text(path, SPEC_MAX_BYTES, "spec file", "; remove what the mesh doesn't need")
+
+
+def parse_spec(path: str, text: str, mend: str = "") -> FleetSpec:
+    from agent.spec.parser import read_spec
+
+    try:
+        return read_spec(text)
+    except LocalError as error:
+        raise Fail(USAGE, f"{path}: {error}{mend}") from error
+
+
+def _show_difference(
+    scope: Scope, goal: SpecTarget, now: CurrentSpec, diff: SpecDiff | None, warnings: list[str]
+) -> None:
+    if scope.json:
+        for line in warnings:
+            say(f"  {line}")
+        row = blank_apply(goal, now)
+        document([{**row, "dry_run": True, "diff": None if diff is None else diff.document()}])
+    else:
+        out("\n".join([*map(_printable, preview_lines(goal, now, diff, warnings)), "nothing was sent"]))
+
+
+def print_result(scope: Scope, command: str, result: ApplyResult) -> int:
+    """Prints the result and returns the exit status."""
+    if scope.json:
+        document([result])
+    warn_of_clock(f"mesh {result['mesh']}", result["skew_ms"])
+    if status := print_failure(command, result["target"], result):
+        return status
+    if result["result"] == "accepted":
+        say(str(result["reason"]))
+    for name in result["nodes"]["missed"]:
+        say(f"{name} did not respond; it will get the spec when it returns")
+    if not scope.json:
+        from agent.core.formatting import elapsed
+
+        nodes = counted(len(result["nodes"]["reached"]), "node")
+        out(f"{command} {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
+    return OK
+
+
+def _printable(line: str) -> str:
+    from agent.core.safe_text import clean
+
+    return clean(line.replace("\t", "    "))

@@ -1,0 +1,189 @@
+"""`qd specs`: which specs were applied to a mesh, the text of each, and the difference between two."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.core.lists.specs import SPECS, ListedSpec
+from discovery.errors import LocalError
+from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.list_arguments import ListGroup, list_arguments
+from tui.cli.lists import print_list, read_list
+from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
+from tui.client.mesh_requests import ask_meshes
+from tui.client.reconnect import retry_on_lost_link
+from tui.ops.find_by_id import ids_like
+from tui.ops.scope import Scope, say
+from tui.ops.spec_history import SpecHistory, read_history
+
+if TYPE_CHECKING:
+    from tui.client.client import Client
+
+
+@click.group(cls=ListGroup)
+@scoped()
+@list_arguments(ListArguments(SPECS.name, whole_mesh, "at_ms"))
+@click.pass_context
+def specs(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
+    """List the specs that were applied to a mesh, newest first. `qd apply --restore ID` rolls back to one.
+
+    The list contains the last 50 specs, and all specs from the last 90 days.
+
+    \b
+    Example:
+      qd specs
+    """
+    if ctx.invoked_subcommand is None:
+        print_list(scope, SPECS, run(read_list(scope, SPECS)), selection, empty="no spec has been applied")
+
+
+@specs.command("show")
+@click.argument("spec", metavar="ID")
+@scoped()
+def show(scope: Scope, spec: str) -> None:
+    """Print a spec as it was applied, with its comments.
+
+    ID: an id from `qd specs`, or a prefix or suffix of one.
+
+    \b
+    Example:
+      qd specs show 01K5RZ2M >fleet.toml
+    """
+    run(_show(scope, spec))
+
+
+@retry_on_lost_link
+async def _show(scope: Scope, name: str) -> None:
+    async with await scope.attach_across() as client:
+        history = await _history_with(scope, client, name)
+        spec = history.find(name)
+        text = await history.text(spec)
+    if scope.json:
+        document(
+            {
+                "mesh": history.mesh,
+                "id": spec.id,
+                "at_ms": spec.at_ms,
+                "by": spec.by,
+                "in_force": spec.in_force,
+                "spec": _content(text),
+                "text": text,
+            }
+        )
+        return
+    say(f"mesh {history.mesh}: {describe(history, spec)}")
+    print_spec(text)
+
+
+async def _history_with(scope: Scope, client: Client, name: str) -> SpecHistory:
+    """Returns the history of the first mesh that has a spec with this id."""
+    meshes = [scope.mesh] if scope.mesh is not None else await client.mesh_names()
+
+    async def read(mesh: str) -> SpecHistory:
+        return await read_history(await client.in_mesh(mesh), mesh)
+
+    histories = list((await ask_meshes(meshes, read)).results.values())
+    matching = (each for each in histories if ids_like(name, (spec.id for spec in each.specs)))
+    return next(matching, histories[0])
+
+
+@specs.command("diff")
+@click.argument("spec", metavar="ID")
+@click.argument("other", metavar="[ID]", required=False)
+@scoped()
+def diff(scope: Scope, spec: str, other: str | None) -> None:
+    """Show what a spec changed, compared with the one before it. With two IDs: the changes from the first to the
+    second.
+
+    \b
+    Example:
+      qd specs diff 01K5RZ2M
+    """
+    run(_diff(scope, spec, other))
+
+
+@retry_on_lost_link
+async def _diff(scope: Scope, name: str, other: str | None) -> None:
+    from difflib import unified_diff
+
+    from agent.core.safe_text import clean
+
+    async with await scope.attach_across() as client:
+        history = await _history_with(scope, client, name)
+        found = history.find(name)
+        old, new = (history.before(found), found) if other is None else (found, history.find(other))
+        before, after = await history.text(old), await history.text(new)
+    names = ("no spec" if old is None else old.id), new.id
+    lines = list(unified_diff(before.splitlines(), after.splitlines(), *names, lineterm=""))
+    if scope.json:
+        document(
+            {
+                "mesh": history.mesh,
+                "from": None if old is None else old.id,
+                "to": new.id,
+                **_entries(before, after),
+                "text": "".join(f"{line}\n" for line in lines),
+            }
+        )
+        return
+    say(f"from: {'no spec' if old is None else describe(history, old)}")
+    say(f"to:   {describe(history, new)}")
+    if not lines:
+        say("no difference: the same text")
+    elif is_terminal(sys.stdout):
+        out(
+            "\n".join(
+                click.style(clean(line.replace("\t", "    ")), fg=_COLOURS.get(line[:1])) for line in lines
+            )
+        )
+    else:
+        out("\n".join(lines))
+
+
+_COLOURS = {"+": "green", "-": "red", "@": "cyan"}
+
+
+def describe(history: SpecHistory, spec: ListedSpec) -> str:
+    """Describes a spec in a few words."""
+    from agent.core.formatting import age
+
+    now = ", active" if spec.in_force else ""
+    return f"{spec.id} by {spec.by}, {age(history.wall_ms - spec.at_ms)} ago{now}"
+
+
+def print_spec(text: str) -> None:
+    """Prints the text of a spec: exactly to a file or a program, without control characters on a terminal."""
+    from tui.model.spec.spec_change import text_lines
+
+    if is_terminal(sys.stdout):
+        out("\n".join(text_lines(text)))
+    else:
+        click.echo(text, nl=not text.endswith("\n"))
+
+
+def _content(text: str) -> object:
+    """Returns the spec as JSON; None if this version can't read it."""
+    import msgspec
+
+    from agent.spec.parser import read_spec
+
+    try:
+        return msgspec.to_builtins(read_spec(text, in_force=True))
+    except LocalError:
+        return None
+
+
+def _entries(before: str, after: str) -> dict[str, object]:
+    """Returns the entries that differ, as `qd apply --json` lists them; None if this version can't read both specs."""
+    from agent.spec.diff import diff_specs
+    from agent.spec.parser import read_spec
+
+    keys = ("added", "removed", "changed", "unchanged")
+    try:
+        found = diff_specs(read_spec(before, in_force=True), read_spec(after, in_force=True)).document()
+    except LocalError:
+        return dict.fromkeys(keys)
+    return {key: found[key] for key in keys}

@@ -1,0 +1,1 @@
+"""Commands that store files and records in the mesh."""

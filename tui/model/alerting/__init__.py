@@ -1,0 +1,1 @@
+"""The detail pages of alerts and checks, and uptime reports."""

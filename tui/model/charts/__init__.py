@@ -1,0 +1,1 @@
+"""Time series, and the charts, meters and timelines that display them."""

@@ -1,0 +1,70 @@
+"""Builds charts of the metrics that only a host's stored history has, such as disk throughput."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from agent.core import formatting
+from agent.core.host_figures import FIGURES
+from agent.views.graph import figure_top, read_figure, read_shares
+from tui.model.charts.area_chart import Chart
+from tui.model.charts.host_charts import MetricChart
+
+if TYPE_CHECKING:
+    from agent.core.api.history import LoadSeries
+
+
+class HistoryMetric(NamedTuple):
+    """`key` is `disk` or the key of one of `FIGURES`."""
+
+    key: str
+    title: str
+    role: str
+
+
+FULLEST_DISK = HistoryMetric("disk", "Fullest disk", "disk")
+DISK_READS = HistoryMetric("read_bytes_s", "Reads", "disk")
+DISK_WRITES = HistoryMetric("write_bytes_s", "Writes", "disk")
+TEMPERATURE = HistoryMetric("temperature", "CPU temperature", "cpu")
+FIGURE_BY_KEY = {figure.key: figure for figure in FIGURES}
+
+
+def value_text(metric: HistoryMetric, value: float) -> str:
+    if metric == FULLEST_DISK:
+        return formatting.fill(value)
+    return formatting.figure_text(value, FIGURE_BY_KEY[metric.key].unit)
+
+
+def _values(history: LoadSeries, key: str) -> list[float | None]:
+    if key == FULLEST_DISK.key:
+        return read_shares(history.get("disk"))
+    figure = FIGURE_BY_KEY[key]
+    return [None if value is None else value / figure.scale for value in read_figure(history, figure)]
+
+
+def history_chart(
+    history: LoadSeries | None, metric: HistoryMetric, host: str, current: float | None = None
+) -> MetricChart:
+    """Returns the chart of a metric. Its axis has clock times, because a dead host's history doesn't end now.
+
+    `current` is the latest measurement, which the stored history lags by minutes.
+    """
+    subject = [(host, "soft")] if host else []
+    if history is None:
+        return MetricChart(subject)
+    values = _values(history, metric.key)
+    if current is not None and values:
+        values = [*values, current]
+    first = next((index for index, value in enumerate(values) if value is not None), None)
+    from_ms = formatting.number(history.get("from_ms"))
+    to_ms = formatting.number(history.get("to_ms"))
+    if first is None or from_ms is None or to_ms is None:
+        return MetricChart(subject)
+
+    # The short history of a new host fills the chart.
+    from_ms += (to_ms - from_ms) * first / len(values)
+    peak = max(value for value in values if value is not None)
+    top, top_label = (1.0, "100%") if metric == FULLEST_DISK else figure_top(FIGURE_BY_KEY[metric.key], peak)
+    labels = (formatting.minute(from_ms), formatting.minute(to_ms))
+    chart = Chart(values[first:], metric.role, top, top_label, labels)
+    return MetricChart(subject, f"peak {value_text(metric, peak)}", chart)

@@ -1,0 +1,171 @@
+"""Builds the CPU, Memory and Network charts of one host. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from agent.core import formatting
+from agent.core.formatting import number
+from agent.views.graph import round_top
+from agent.views.node_row import NodeRow
+from agent.views.spans import Line
+from tui.model.charts.area_chart import Chart, span_labels
+from tui.model.charts.metric_series import METRICS, Sample, Series, merge, resample
+
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+DEFAULT_SPAN_MS = HOUR_MS
+"""Only this span shrinks to the data that exists. The longer ones are the user's choice."""
+STEPS = 240
+MIN_SPAN_MS = 6_000
+MIN_NETWORK_TOP = 1024
+
+
+@dataclass(frozen=True)
+class MetricChart:
+    """The content of one chart panel. `chart` is None without samples."""
+
+    value: Line = field(default_factory=list)
+    note: str = ""
+    chart: Chart | None = None
+
+
+@dataclass(frozen=True)
+class HostCharts:
+    """The three charts, which cover the same range of Unix times."""
+
+    cpu: MetricChart = MetricChart()
+    memory: MetricChart = MetricChart()
+    network: MetricChart = MetricChart()
+    from_ms: float = 0.0
+    to_ms: float = 0.0
+    is_loading: bool = False
+    error: str = ""
+    """Why the stored history is missing or outdated."""
+    service: str = ""
+    """The name of the service that the charts show instead of the host. A service has no network chart."""
+
+
+def current_values(row: NodeRow, *, is_live: bool) -> HostCharts:
+    """Returns only the titles. Values that aren't current are omitted."""
+    if not is_live:
+        return HostCharts()
+    received = number(row.data.get("net_in_bytes_s"))
+    sent = number(row.data.get("net_out_bytes_s"))
+    network = MetricChart()
+    if received is not None and sent is not None:
+        note = f"↓ {formatting.rate(received)}  ↑ {formatting.rate(sent)}"
+        network = MetricChart([(formatting.rate(received + sent), "net+bold")], note)
+    return HostCharts(
+        cpu=MetricChart([(formatting.share(row.figure("cpu")), "cpu+bold")]),
+        memory=MetricChart([(formatting.share(row.figure("mem")), "mem+bold")], _memory_note(row)),
+        network=network,
+    )
+
+
+def _memory_note(row: NodeRow) -> str:
+    total = number((row.fields.capacity or {}).get("memory"))
+    used = row.figure("mem")
+    if not total or used is None:
+        return ""
+    if total < 2**30:
+        return f"{used * total / 2**20:.0f} of {total / 2**20:.0f} MiB"
+    return f"{used * total / 2**30:.1f} of {round(total / 2**30, 1):g} GiB"
+
+
+def host_charts(
+    row: NodeRow, stored: Series, live: Series, span_ms: int, wall_ms: float, *, is_live: bool
+) -> HostCharts:
+    """Returns charts that end at the newest sample. Unless that sample is current, the axis has clock times."""
+    titles = current_values(row, is_live=is_live)
+    series = {metric: merge(stored.get(metric, ()), live.get(metric, ())) for metric in METRICS}
+    known = [samples for samples in series.values() if samples]
+    if not known:
+        return titles
+    newest = max(samples[-1] for samples in known)
+    to_ms = newest.at_ms
+    if span_ms == DEFAULT_SPAN_MS:
+        first_ms = min(samples[0].at_ms for samples in known)
+        span_ms = min(DEFAULT_SPAN_MS, fitted_span_ms(to_ms - first_ms))
+    from_ms = to_ms - span_ms
+    ends_now = is_live and wall_ms - to_ms <= newest.max_gap_ms
+    labels = relative_labels(span_ms) if ends_now else clock_labels(from_ms, to_ms, wall_ms)
+
+    def share_chart(samples: Sequence[Sample], role: str) -> Chart | None:
+        if not samples:
+            return None
+        chart = Chart(resample(samples, from_ms, to_ms, STEPS), role, time_labels=labels)
+        if span_ms <= DEFAULT_SPAN_MS:
+            return chart
+        peaks = [sample._replace(value=max(sample.value, sample.peak)) for sample in samples]
+        return replace(chart, peaks=resample(peaks, from_ms, to_ms, STEPS))
+
+    cpu = replace(titles.cpu, chart=share_chart(series["cpu"], "cpu"))
+    if cpu.chart is not None:
+        cpu = replace(cpu, note=f"peak {formatting.share(_highest(cpu.chart.peaks or cpu.chart.values))}")
+    memory = replace(titles.memory, chart=share_chart(series["mem"], "mem"))
+    received = resample(series["net_in_bytes_s"], from_ms, to_ms, STEPS)
+    sent = resample(series["net_out_bytes_s"], from_ms, to_ms, STEPS)
+    network = replace(titles.network, chart=_network_chart(received, sent, labels))
+    if not is_live:
+        cpu = _with_last_value(cpu, series["cpu"])
+        memory = _with_last_value(memory, series["mem"])
+    return HostCharts(cpu, memory, network, from_ms, to_ms)
+
+
+def _with_last_value(metric: MetricChart, samples: Sequence[Sample]) -> MetricChart:
+    if not samples:
+        return metric
+    return replace(metric, value=[(f"was {formatting.share(samples[-1].value)}", "soft")])
+
+
+def _network_chart(
+    received: Sequence[float | None], sent: Sequence[float | None], labels: Sequence[str]
+) -> Chart | None:
+    totals = [None if a is None or b is None else a + b for a, b in zip(received, sent, strict=True)]
+    highest = _highest(totals)
+    if highest is None:
+        return None
+    top, top_label = round_top(max(MIN_NETWORK_TOP, highest))
+    return Chart(totals, "net", top, top_label, labels)
+
+
+def _highest(values: Sequence[float | None]) -> float | None:
+    return max((value for value in values if value is not None), default=None)
+
+
+def fitted_span_ms(data_ms: float) -> int:
+    """Rounds the length of the data up, so that both the span and its half have a short, exact label."""
+    if data_ms <= 120_000:
+        unit_ms = 2_000
+    elif data_ms <= 1_200_000:
+        unit_ms = 10_000
+    elif data_ms <= HOUR_MS:
+        unit_ms = 120_000
+    elif data_ms <= DAY_MS:
+        unit_ms = HOUR_MS // 5
+    else:
+        unit_ms = DAY_MS // 5
+    span_ms = math.ceil(data_ms / unit_ms) * unit_ms
+    return max(MIN_SPAN_MS, span_ms)
+
+
+def relative_labels(span_ms: int) -> tuple[str, ...]:
+    if span_ms >= DEFAULT_SPAN_MS:
+        return span_labels(span_ms / 1000)
+    return _short_offset(span_ms // 1000), _short_offset(span_ms // 2000), "now"
+
+
+def _short_offset(total_s: int) -> str:
+    minutes, seconds = divmod(total_s, 60)
+    if not minutes:
+        return f"-{seconds}s"
+    return f"-{minutes}m{seconds:02}s" if seconds else f"-{minutes}m"
+
+
+def clock_labels(from_ms: float, to_ms: float, wall_ms: float) -> tuple[str, ...]:
+    needs_date = wall_ms - from_ms > formatting.HALF_DAY_MS
+    label = formatting.minute if needs_date else formatting.clock
+    return label(from_ms), label((from_ms + to_ms) / 2), label(to_ms)

@@ -1,0 +1,92 @@
+"""Builds the CPU and Memory charts of one service, scaled to that service. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from agent.core.api.history import SERVICE_HISTORY_DAYS, SERVICE_STEP_MS, ServiceHistory, ServiceHour
+from agent.views.service_graph import CPU, MEMORY, ServiceMetric
+from tui.model.charts.area_chart import Chart
+from tui.model.charts.host_charts import (
+    HostCharts,
+    MetricChart,
+    clock_labels,
+    fitted_span_ms,
+    relative_labels,
+)
+from tui.model.charts.metric_series import Sample, resample
+
+STEPS = 24 * SERVICE_HISTORY_DAYS
+MAX_SPAN_MS = STEPS * SERVICE_STEP_MS
+STORED_LAG_MS = 150_000
+"""Greatest age of a running service's newest record: agents record once a minute, and the console fetches as often."""
+LIVE_GAP_MS = 15_000
+
+
+class LiveUsage(NamedTuple):
+    """One measurement from the list of services."""
+
+    at_ms: float
+    usage: ServiceHour
+
+
+def service_charts(
+    history: ServiceHistory | None, live: Sequence[LiveUsage], span_ms: int, wall_ms: float
+) -> HostCharts:
+    """Returns charts that end at the newest measurement. Only the longest span shrinks to the data that exists."""
+    is_running = bool(live) and wall_ms - live[-1].at_ms <= LIVE_GAP_MS
+    times = [sample.at_ms for sample in live]
+    if history is not None and history.first_ms is not None and history.last_ms is not None:
+        times += [history.first_ms, history.last_ms]
+    if not times:
+        return HostCharts()
+    to_ms = max(times)
+    if span_ms == MAX_SPAN_MS:
+        span_ms = min(span_ms, fitted_span_ms(to_ms - min(times)))
+    from_ms = to_ms - span_ms
+    labels = relative_labels(span_ms) if is_running else clock_labels(from_ms, to_ms, wall_ms)
+    stored = [_hour_at(history, from_ms + (step + 1) * span_ms / STEPS) for step in range(STEPS)]
+    # Beside many hourly means, a spike of a few seconds would only flatten the scale.
+    drawn_live = live if span_ms <= SERVICE_STEP_MS or not any(stored) else ()
+
+    def series(value_of: Callable[[ServiceHour], float]) -> list[float | None]:
+        samples = [Sample(sample.at_ms, value_of(sample.usage), LIVE_GAP_MS) for sample in drawn_live]
+        values = resample(samples, from_ms, to_ms, STEPS)
+        for step, hour in enumerate(stored):
+            if values[step] is None and hour is not None:
+                values[step] = value_of(hour)
+        return values
+
+    def metric_chart(metric: ServiceMetric, role: str) -> MetricChart:
+        chart = Chart(series(metric.mean), role, time_labels=labels, peaks=series(metric.peak))
+        scaled = _scaled(chart, metric, live[-1].usage if is_running else None)
+        if any(stored):  # without this note, steady growth looks like a plateau and a jump
+            return replace(scaled, note=f"hourly mean · {scaled.note}")
+        return scaled
+
+    return HostCharts(metric_chart(CPU, "cpu"), metric_chart(MEMORY, "mem"), from_ms=from_ms, to_ms=to_ms)
+
+
+def _hour_at(history: ServiceHistory | None, at_ms: float) -> ServiceHour | None:
+    if history is None or history.first_ms is None or history.last_ms is None:
+        return None
+    if not history.first_ms <= at_ms <= history.last_ms + STORED_LAG_MS:
+        return None
+    index = int(min(at_ms, history.last_ms) - history.from_ms) // SERVICE_STEP_MS
+    return history.hours[index] if 0 <= index < len(history.hours) else None
+
+
+def _scaled(chart: Chart, metric: ServiceMetric, current: ServiceHour | None) -> MetricChart:
+    """Adds the scale, the current or last value, and the peak."""
+    means = [value for value in chart.values if value is not None]
+    if not means:
+        return MetricChart()
+    highest = max(value for value in chart.peaks if value is not None)
+    top, top_label = metric.top(highest)
+    if current is None:
+        title = (f"was {metric.text(means[-1])}", "soft")
+    else:
+        title = (metric.text(metric.mean(current)), f"{chart.role}+bold")
+    return MetricChart([title], f"peak {metric.text(highest)}", replace(chart, top=top, top_label=top_label))

@@ -1,0 +1,295 @@
+"""Merges the `watch` streams of several meshes into one. Pure.
+
+The hosts of a mesh that stops answering stay in the stream, with an unknown state.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import TypeVar
+
+from agent.core.api.events import Event
+from agent.core.api.meshes import MeshInfo
+from agent.core.api.nodes import (
+    NodeInfo,
+)
+from agent.core.api.watch import AckedAlert, ActiveSilence, WatchFrame
+from agent.views.node_kinds import is_host
+from tui.model.fleet.merged_rows import MeshFailure, is_own_event, merge_mesh_rows
+
+MESHES_INTERVAL_S = 1.0
+"""Each mesh reports on all others. Their rows are merged at this interval, unless the primary mesh sends new ones."""
+AGING_MIN_S = 0.5
+"""A younger row is passed on without being copied."""
+Entry = TypeVar("Entry", AckedAlert, ActiveSilence)
+
+
+@dataclass
+class _Stream:
+    """The state of one mesh's stream."""
+
+    summary: WatchFrame
+    """The latest value of each key since the last full frame, without rows and events."""
+    rows: dict[str, NodeInfo] = field(default_factory=dict)
+    row_times: dict[str, float] = field(default_factory=dict)
+    """When each row arrived."""
+    counters: dict[str, int] = field(default_factory=dict)
+    unconfirmed: set[str] = field(default_factory=set)
+    """Nodes from before a reconnect that the new agent hasn't sent yet."""
+    events: list[Event] = field(default_factory=list)
+    has_new_meshes: bool = False
+    received_at: float = 0.0
+
+    def row(self, node: str, now: float) -> NodeInfo | None:
+        row = self.rows.get(node)
+        return None if row is None else _aged(row, now - self.row_times[node])
+
+
+class FrameMerger:
+    """`add`, `fail` and `remove` record changes. `take` returns them as one frame."""
+
+    def __init__(self) -> None:
+        self._streams: dict[str, _Stream] = {}
+        self._failures: dict[str, MeshFailure] = {}
+        self._failed_at: dict[str, float] = {}
+        self._lost_rows: dict[str, NodeInfo] = {}
+        """Rows of the hosts of failed meshes, by id."""
+        self._changed: dict[str, str] = {}
+        """Nodes for the next frame: id → mesh."""
+        self._last_event_ms: dict[str, int] = {}
+        self._published: dict[str, MeshInfo] = {}
+        self._meshes_due_at = 0.0
+        self._is_first = True
+        self._primary_id: str | None = None
+
+    @property
+    def has_live_mesh(self) -> bool:
+        return bool(self._streams)
+
+    @property
+    def has_changed_rows(self) -> bool:
+        return bool(self._changed)
+
+    def published_meshes(self) -> dict[str, MeshInfo]:
+        """Returns the meshes that any connected agent knew at the last `take`, by name."""
+        return self._published
+
+    def add(self, mesh: str, frame: WatchFrame, now: float) -> None:
+        """Records a frame from an agent of `mesh`."""
+        if mesh not in self._streams:
+            self.remove(mesh)
+            self._streams[mesh] = _Stream(frame)
+        stream = self._streams[mesh]
+        events = frame.get("events") or []
+        if frame.get("full"):
+            stream.unconfirmed = set(stream.rows)
+            stream.summary = frame
+            stream.counters = {}
+            # A new stream begins with past events, which the previous one has delivered.
+            events = [event for event in events if _time_of(event) > self._last_event_ms.get(mesh, -1)]
+        if events:
+            stream.events += events
+            self._last_event_ms[mesh] = _time_of(events[-1])
+        stream.summary = {**stream.summary, **frame, "rows": [], "events": []}
+        stream.counters |= frame.get("counters") or {}
+        stream.has_new_meshes |= "meshes" in frame
+        stream.received_at = now
+        self._add_rows(mesh, stream, frame)
+
+    def _add_rows(self, mesh: str, stream: _Stream, frame: WatchFrame) -> None:
+        rows = {str(row.get("id")): row for row in frame.get("rows") or ()}
+        stream.unconfirmed -= rows.keys()
+        gone = set(frame.get("gone") or ())
+        if not frame.get("more"):
+            gone |= stream.unconfirmed
+            stream.unconfirmed = set()
+        removed = {node: stream.rows.pop(node) for node in gone if node in stream.rows}
+        stream.rows |= rows
+        for node in removed:
+            del stream.row_times[node]
+        stream.row_times |= dict.fromkeys(rows, stream.received_at)
+        for node, row in (removed | rows).items():
+            owner = str(row.get("mesh"))
+            if owner == mesh or owner not in self._streams:
+                self._changed[node] = owner
+
+    def fail(self, mesh: str, failure: MeshFailure, now: float) -> None:
+        """Records that `mesh` gives no data. Its last rows are preferred to those in `failure`."""
+        before = self._failures.get(mesh)
+        stream = self._streams.get(mesh)
+        if stream is not None:
+            silent_ms = round((now - stream.received_at) * 1000)
+            hosts = [row for row in stream.rows.values() if row.get("mesh") == mesh and is_host(row)]
+            hosts = [{**row, "since_ms": silent_ms, "last_seen_ms": silent_ms} for row in hosts]
+            failure = replace(failure, hosts=hosts or failure.hosts)
+        elif before is not None and before.hosts:
+            failure = replace(
+                failure, hosts=[_aged(row, now - self._failed_at[mesh]) for row in before.hosts]
+            )
+        if before is not None and before.access == failure.access:
+            return
+        self.remove(mesh)
+        self._failures[mesh] = failure
+        self._failed_at[mesh] = now
+        for row in failure.host_rows():
+            self._lost_rows[row["id"]] = row
+            self._changed[row["id"]] = mesh
+
+    def remove(self, mesh: str) -> None:
+        """Drops all that came from `mesh`. What other meshes report about its nodes is sent again."""
+        self._meshes_due_at = 0.0
+        self._failed_at.pop(mesh, None)
+        failure = self._failures.pop(mesh, None)
+        for row in failure.hosts if failure is not None else ():
+            self._lost_rows.pop(row["id"], None)
+            self._changed[row["id"]] = mesh
+        for source, stream in self._streams.items():
+            for node, row in stream.rows.items():
+                if mesh in (source, row.get("mesh")):
+                    self._changed[node] = str(row.get("mesh"))
+        self._streams.pop(mesh, None)
+
+    def take(self, order: Sequence[str], now: float, max_rows: int | None = None) -> WatchFrame:
+        """Returns the changes since the last call, up to `max_rows`. The first live mesh in `order` is the primary one."""
+        streams = {mesh: self._streams[mesh] for mesh in order if mesh in self._streams}
+        primary = next(iter(streams.values()))
+        self._resend_primary_node(primary)
+        rows = {
+            node: self._best_row(node, mesh, now) for node, mesh in islice(self._changed.items(), max_rows)
+        }
+        for node in rows:
+            del self._changed[node]
+        is_receiving = any(stream.summary.get("more") for stream in streams.values())
+        is_connecting = any(failure.access == "connecting" for failure in self._failures.values())
+        frame: WatchFrame = {
+            "full": self._is_first,
+            "more": is_connecting or is_receiving or self.has_changed_rows,
+            "rows": [row for row in rows.values() if row is not None],
+            "gone": [node for node, row in rows.items() if row is None],
+            "events": _take_events(streams),
+            "counters": _sum_counters(streams),
+            "counted_by": _counting_agents(streams),
+            "unheard_ms": _unheard_ms(streams),
+            "at_ms": primary.summary.get("at_ms", 0) + round((now - primary.received_at) * 1000),
+        }
+        _add_alerts(frame, streams)
+        if "me" in primary.summary:
+            frame["me"] = primary.summary["me"]
+        if primary.has_new_meshes or now >= self._meshes_due_at:
+            primary.has_new_meshes = False
+            self._meshes_due_at = now + MESHES_INTERVAL_S
+            frame["meshes"] = self._mesh_rows(streams)
+        self._is_first = False
+        return frame
+
+    def _resend_primary_node(self, primary: _Stream) -> None:
+        """Sends the row of the connected node again after a failover, so that the session can label it."""
+        me = primary.summary.get("me")
+        if not me or me["id"] == self._primary_id:
+            return
+        self._primary_id = me["id"]
+        if me["id"] in primary.rows:
+            self._changed[me["id"]] = me["mesh"]
+
+    def _best_row(self, node: str, mesh: str, now: float) -> NodeInfo | None:
+        if mesh in self._streams:
+            return self._streams[mesh].row(node, now)
+        for stream in self._streams.values():
+            if node in stream.rows and not self._is_premature(stream.rows[node]):
+                return stream.row(node, now)
+        lost = self._lost_rows.get(node)
+        return None if lost is None else _aged(lost, now - self._failed_at.get(mesh, now))
+
+    def _mesh_rows(self, streams: dict[str, _Stream]) -> list[MeshInfo]:
+        reports = {mesh: stream.summary.get("meshes") or () for mesh, stream in streams.items()}
+        self._published = {str(row.get("mesh")): row for row in merge_mesh_rows(reports, {})}
+        shown = {mesh: [row for row in rows if not self._is_premature(row)] for mesh, rows in reports.items()}
+        return merge_mesh_rows(shown, self._failures)
+
+    def _is_premature(self, row: MeshInfo | NodeInfo) -> bool:
+        """Returns True if another mesh reports the loss of a mesh to which this machine is still connecting. Only the
+        link between those two meshes may be cut."""
+        failure = self._failures.get(str(row.get("mesh")))
+        return bool(row.get("expired")) and failure is not None and failure.access == "connecting"
+
+
+def _aged(row: NodeInfo, passed_s: float) -> NodeInfo:
+    """Returns a stored row as of now. The receiver counts its ages and deadlines from the moment at which it arrives."""
+    if passed_s < AGING_MIN_S:
+        return row
+    passed_ms = round(passed_s * 1000)
+    aged = row.copy()
+    for age_key in ("since_ms", "last_seen_ms", "vitals_age_ms", "uptime_ms"):
+        age_ms = row.get(age_key)
+        if isinstance(age_ms, int):
+            aged[age_key] = age_ms + passed_ms
+    for deadline_key in ("deadline_ms", "maintenance_until_ms"):
+        left_ms = row.get(deadline_key)
+        if isinstance(left_ms, int):
+            aged[deadline_key] = left_ms - passed_ms
+    return aged
+
+
+def _counting_agents(streams: dict[str, _Stream]) -> dict[str, list[str]]:
+    agents: dict[str, list[str]] = {}
+    for mesh, stream in streams.items():
+        agent = stream.summary.get("me")
+        for code, count in stream.counters.items():
+            if count:
+                agents.setdefault(code, []).append(agent.get("name", mesh) if agent else mesh)
+    return agents
+
+
+def _sum_counters(streams: dict[str, _Stream]) -> dict[str, int]:
+    counters: Counter[str] = Counter()
+    for stream in streams.values():
+        counters.update(stream.counters)
+    return dict(counters)
+
+
+def _unheard_ms(streams: dict[str, _Stream]) -> int | None:
+    """Returns the time since a host of any mesh responded, or None unless a response is overdue in every mesh."""
+    times = []
+    for stream in streams.values():
+        unheard_ms = stream.summary.get("unheard_ms")
+        if unheard_ms is None:
+            return None
+        times.append(unheard_ms)
+    return min(times)
+
+
+def _add_alerts(frame: WatchFrame, streams: dict[str, _Stream]) -> None:
+    """Adds the alerts, acknowledgements and silences of all meshes to a merged frame."""
+    summaries = {mesh: stream.summary for mesh, stream in streams.items()}
+    frame["alerts"] = sum(summary.get("alerts") or 0 for summary in summaries.values())
+    frame["acked"] = _labelled({mesh: summary.get("acked") for mesh, summary in summaries.items()})
+    frame["silences"] = _labelled({mesh: summary.get("silences") for mesh, summary in summaries.items()})
+    frame["alert_gaps"] = {mesh: summary.get("alert_gap") for mesh, summary in summaries.items()}
+
+
+def _labelled(by_mesh: dict[str, list[Entry] | None]) -> list[Entry]:
+    """Returns the entries of all meshes, each with its mesh if there are several."""
+    labelled: list[Entry] = []
+    for mesh, entries in by_mesh.items():
+        for entry in entries or ():
+            copy = entry.copy()
+            if len(by_mesh) > 1:
+                copy["in_mesh"] = mesh
+            labelled.append(copy)
+    return labelled
+
+
+def _take_events(streams: dict[str, _Stream]) -> list[Event]:
+    connected = list(streams)
+    events: list[Event] = []
+    for mesh, stream in streams.items():
+        events += [event for event in stream.events if is_own_event(event, mesh, connected)]
+        stream.events = []
+    return sorted(events, key=_time_of)
+
+
+def _time_of(event: Event) -> int:
+    return int(event.get("at_ms") or 0)

@@ -1,0 +1,234 @@
+"""Formats problems as aligned lines: host, title, age and cause."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from agent.core import formatting
+from agent.core.safe_text import elide, pad, shorten, shorten_reason, width, wrap
+from agent.views.glyphs import RANK, UNICODE, Glyphs
+from agent.views.node_causes import plain_reason
+from agent.views.overview import BUSY, NAMES_MAX, TroubleLine, name_list
+from agent.views.spans import Line, fit, line_width
+from agent.views.trouble_text import trouble_words
+from discovery.wording import counted
+from tui.model.charts.failure_ring import shorten_cause, without_exit_status
+
+SEPARATE_HOSTS_MAX = 3
+"""Up to this many hosts in the same state get a line each, with their own reason."""
+DETAIL_MIN_CELLS = 8
+GAP = "  "
+
+
+@dataclass(frozen=True)
+class ProblemItem:
+    """One entry of a Problems panel. All texts are already free of control characters."""
+
+    role: str
+    """The node state whose glyph and colour it has: `dead`, `degraded`, … Empty for a notice."""
+    title: str
+    """`nginx failed`. Empty for a notice, whose `detail` is a whole sentence."""
+    host: str = ""
+    age_ms: float | None = None
+    detail: str = ""
+    retry: str = ""
+    """`retry in 0:28`, shown if there is room."""
+    hint: str = ""
+    """A second line, shown if there is room."""
+    badge: str = ""
+    """`new` or `2 new`."""
+    brief: str = ""
+    """Its name in the last line of a full panel; by default host and title."""
+    count: int = 1
+    """Number of problems that it stands for; 0 for a note, where nothing is broken."""
+    view: str = ""
+    """The view that shows more."""
+    row_id: str = ""
+    """Its row in that view."""
+    key: str = ""
+    """The key that opens that view."""
+    key_label: str = ""
+
+
+def problem_items(troubles: Iterable[TroubleLine], looked_ms: float | None = None) -> list[ProblemItem]:
+    """Returns the entries for the problems of a fleet. `looked_ms`: time since the user last used the console.
+
+    Busy hosts are left out: they are no problem, and their rows say so."""
+    return [
+        _item(part, looked_ms) for trouble in troubles if trouble.rank != BUSY for part in _split(trouble)
+    ]
+
+
+def state_title(word: str) -> str:
+    """Returns the title for a host's state. A dead node's host may still run, with its agent frozen, killed or cut off."""
+    return "No response" if word == "dead" else word.capitalize()
+
+
+def _split(trouble: TroubleLine) -> list[TroubleLine]:
+    is_about_few_hosts = trouble.view == "fleet" and 1 < len(trouble.cases) <= SEPARATE_HOSTS_MAX
+    if not is_about_few_hosts or trouble.reason or trouble.is_note:
+        return [trouble]
+    return [
+        replace(trouble, names=(name,), cases=(case,), reason=plain_reason(case.reason))
+        for name, case in zip(trouble.names, trouble.cases, strict=True)
+    ]
+
+
+def _item(trouble: TroubleLine, looked_ms: float | None) -> ProblemItem:
+    item = ProblemItem(
+        role=trouble.role,
+        title="",
+        detail=trouble.reason,
+        retry=trouble.wait,
+        badge=_badge(trouble, looked_ms),
+        brief=trouble_words(trouble),
+        count=0 if trouble.is_note else max(1, len(trouble.cases)),
+        view=trouble.view,
+        row_id=next(iter(trouble.ids), ""),
+    )
+    if not trouble.names:
+        return replace(item, detail=trouble.what)
+    if len(trouble.names) > 1:
+        detail = "; ".join(filter(None, (name_list(trouble.names, NAMES_MAX), trouble.reason)))
+        return replace(item, title=item.brief, detail=detail)
+
+    item = replace(item, age_ms=min((ms for ms in trouble.since_ms if ms is not None), default=None))
+    if trouble.view == "fleet":
+        return replace(item, host=trouble.names[0], title=state_title(trouble.what))
+    hosts = sorted({case.node for case in trouble.cases} - {""})
+    if not hosts and trouble.view == "checks":
+        return replace(item, host=trouble.names[0], title=f"Check {trouble.what}")
+    if not hosts:
+        return replace(item, title=item.brief)
+    subject = trouble.cases[0].subject.removesuffix(".service")
+    title = trouble.what if subject in hosts else f"{subject} {trouble.what}".rstrip()
+    host = ", ".join(hosts) if len(hosts) <= 2 else f"{len(hosts)} hosts"
+    return replace(item, host=host, title=title)
+
+
+def _badge(trouble: TroubleLine, looked_ms: float | None) -> str:
+    count = trouble.count_new(looked_ms)
+    if not count:
+        return ""
+    return "new" if count == len(trouble.cases) else f"{count} new"
+
+
+def count_label(items: Sequence[ProblemItem]) -> Line:
+    """Returns `2 and 1 note` for the title of a Problems panel; nothing if there are only notes."""
+    count = sum(item.count for item in items)
+    if not count:
+        return []
+    role = "error+bold" if any(item.role == "dead" for item in items) else "warn+bold"
+    label: Line = [(str(count), role)]
+    notes = sum(not item.count for item in items)
+    if notes:
+        label.append((f" and {counted(notes, 'note')}", "soft"))
+    return label
+
+
+def shown_items(items: Sequence[ProblemItem], height: int) -> Sequence[ProblemItem]:
+    """Returns the items that get a line of their own."""
+    return items if len(items) <= height else items[: max(1, height - 1)]
+
+
+def problem_lines(
+    items: Sequence[ProblemItem], cells: int, height: int, glyphs: Glyphs = UNICODE
+) -> list[tuple[Line, ProblemItem]]:
+    """Returns at most `height` lines, each with its item. The last line names the items that have no room.
+
+    While lines are left over, a cause that doesn't fit is wrapped, and hints are shown."""
+    if height < 1:
+        return []
+    shown = shown_items(items, height)
+    columns = _Columns(shown, cells, glyphs)
+    spare = height - len(items)
+    result: list[tuple[Line, ProblemItem]] = []
+    for item in shown:
+        lines = columns.lines(item, spare)
+        spare -= len(lines) - 1
+        result += [(line, item) for line in lines]
+
+    hidden = items[len(shown) :]
+    if hidden and len(result) < height:
+        names = ", ".join(item.brief or f"{item.host} {item.title}".strip() for item in hidden)
+        label = f"{GAP}{len(hidden)} more: "
+        names = shorten(names, max(0, cells - width(label)), glyphs.ellipsis)
+        result.append(([(label, "soft"), (names, "text")], hidden[0]))
+    return result
+
+
+class _Columns:
+    """Aligns the items that are on screen together."""
+
+    def __init__(self, items: Sequence[ProblemItem], cells: int, glyphs: Glyphs) -> None:
+        self._cells = cells
+        self._glyphs = glyphs
+        self._host_cells = min(max((width(item.host) for item in items), default=0), cells * 3 // 10)
+        # A title that is too long for the column doesn't widen it, which would shorten every other cause.
+        title_widths = [width(item.title) for item in items]
+        self._title_cells = max((each for each in title_widths if each <= cells * 3 // 10), default=0)
+        self._label_cells = max((width(item.key_label) for item in items), default=0)
+        self._has_ages = any(item.age_ms is not None for item in items)
+
+    def lines(self, item: ProblemItem, spare: int) -> list[Line]:
+        """Returns the line of an item, and up to `spare` further ones."""
+        end = self._end(item)
+        cells = max(0, self._cells - line_width(end))
+        line = self._start(item, cells)
+        indent = line_width(line)
+        room = cells - indent
+        below: list[Line] = []
+        role = "text" if item.title else item.role or "text"
+        is_cut = width(without_exit_status(item.detail)) > max(0, room)
+        if is_cut and spare > 0:
+            parts = wrap(without_exit_status(item.detail), max(2, room))
+            if len(parts) == 2 or not item.title:
+                line += [(parts[0], role), (GAP, "text")]
+                below.append(self._continuation(" ".join(parts[1:]), role, indent))
+            else:
+                # The column is too narrow, so the cause gets the whole width of the next line.
+                below.append(self._continuation(item.detail, role, indent))
+        elif item.detail and room >= DETAIL_MIN_CELLS:
+            line += [(shorten_cause(item.detail, room, self._glyphs.ellipsis), role), (GAP, "text")]
+        if item.retry and line_width(line) + width(item.retry) <= cells:
+            line.append((item.retry, "soft"))
+        if item.hint and spare > len(below):
+            below.append(self._continuation(item.hint, "soft", indent))
+        return [[*fit(line, cells), *end], *below]
+
+    def _start(self, item: ProblemItem, cells: int) -> Line:
+        ellipsis = self._glyphs.ellipsis
+        glyph = self._glyphs.state(item.role) if item.role in RANK else "!"
+        line: Line = [(f"{glyph} ", item.role or "degraded")]
+        if not item.title:
+            return line
+        title_cells = self._title_cells
+        if item.host:
+            line.append((pad(elide(item.host, self._host_cells, ellipsis), self._host_cells) + GAP, "name"))
+        elif self._host_cells:
+            title_cells += self._host_cells + len(GAP)
+        # A long title pushes its own cause to the right instead of being cut.
+        title = elide(item.title, max(1, cells - line_width(line)), ellipsis)
+        line.append((pad(title, max(title_cells, width(title))), item.role or "text"))
+        if self._has_ages:
+            age = "" if item.age_ms is None else formatting.age(item.age_ms)
+            line.append((f" {age:>3}", "soft"))
+        return [*line, (GAP, "text")]
+
+    def _end(self, item: ProblemItem) -> Line:
+        line: Line = []
+        if item.badge:
+            line.append((GAP + item.badge, "accent"))
+        if item.key:
+            # Without brackets, `4 Services` would read as a count.
+            line += [(" [", "dim"), (item.key, "key"), ("]", "dim")]
+        if item.key and self._label_cells:
+            line.append((" " + pad(item.key_label, self._label_cells), "soft"))
+        return line
+
+    def _continuation(self, text: str, role: str, indent: int) -> Line:
+        if indent + width(text) > self._cells:
+            indent = len(GAP)
+        text = shorten_reason(text, max(1, self._cells - indent), self._glyphs.ellipsis)
+        return [(" " * indent + text, role)]

@@ -1,0 +1,1 @@
+"""The Map and Meshes views: layout, node cards, and links between meshes."""

@@ -1,0 +1,1 @@
+"""Forecasts, plans, progress and output of operations."""

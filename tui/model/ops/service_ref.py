@@ -1,0 +1,137 @@
+"""Parses references to single daemons, units and containers, and forecasts ops on them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from agent.core.formatting import mappings
+from agent.core.lists.decode_row import decode_row
+from agent.core.lists.services import ListedService
+from agent.core.ops.message import VERBS
+from agent.core.safe_text import clean
+from discovery.errors import Refused
+from discovery.wording import counted
+from tui.model.ops.blast import Forecast, effect_counts
+
+KINDS = ("daemon", "unit", "container")
+RUNNING_STATES = frozenset({"starting", "running"})
+
+
+class ServiceRef(NamedTuple):
+    """Names a service: `NODE/NAME`, or `NODE/KIND:NAME` if several have that name."""
+
+    node: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.node}/{self.name}"
+
+
+def parse_service_ref(text: str) -> ServiceRef:
+    """Parses a reference. Refused `unknown` for another form."""
+    node, _, name = text.partition("/")
+    kind, colon, rest = name.partition(":")
+    if not node or not name or (colon and (kind not in (*KINDS, "project") or not rest)):
+        raise Refused("unknown", f"{text}: use NODE/NAME, as `qd services` shows it")
+    return ServiceRef(node, name)
+
+
+def is_daemon(name: str) -> bool:
+    """Returns True if a name, as ops use it, is a daemon's."""
+    return name.partition(":")[0] not in ("unit", "container")
+
+
+def find_service(name: str, rows: Sequence[Mapping[str, object]] | None) -> Mapping[str, object] | None:
+    """Returns the row with that name among a node's daemons or services; None if there is none."""
+    kind, _, bare = name.rpartition(":")
+    # The rows of the list `daemons` have no kind.
+    kinds = ("", "daemon") if is_daemon(name) else (kind,)
+    for row in mappings(rows):
+        service = decode_row(ListedService, row)
+        if service.kind in kinds and service.name == bare:
+            return row
+    return None
+
+
+def has_kind(word: str) -> bool:
+    """Returns True if a word names a service with its kind, as `unit:nginx`."""
+    kind, _, name = word.partition(":")
+    return kind in KINDS and bool(name)
+
+
+def is_named(row: Mapping[str, object], word: str) -> bool:
+    """Returns True if `word` is a name of this service: with or without `.service`, an alias, the daemon that adopts it, or
+    for an instance the name of its template."""
+    service = decode_row(ListedService, row)
+    kind, name = word.split(":", 1) if has_kind(word) else (None, word)
+    if kind not in (None, service.kind):
+        return False
+    name = name.removesuffix(".service")
+    own = [service.name, service.wanted_as, *(service.aliases or ())]
+    known = {each.removesuffix(".service") for each in own if each}
+    return name in known or name in {each.partition("@")[0] for each in known if service.kind == "unit"}
+
+
+def service_effect(verb: str, row: Mapping[str, object] | None) -> str:
+    """Returns the effect of an op on a service in this state; None as row: its node lists no such service."""
+    if row is None:
+        return "not found on its node"
+    service = decode_row(ListedService, row)
+    effect = _own_effect(verb, service)
+    dependents = service.dependents
+    if verb == "start" or not dependents:
+        return effect
+    names = ", ".join(map(clean, dependents))
+    return f"{effect}; {names} will lose its network or PID namespace until restarted"
+
+
+def _own_effect(verb: str, service: ListedService) -> str:
+    state = clean(service.state)
+    if not state:
+        return "its current state is unknown"
+    if service.kind in ("unit", "container"):
+        return _managed_effect(verb, service)
+    if verb == "stop":
+        return (
+            "stops" if state in RUNNING_STATES else "is not running"
+        ) + "; stays stopped until you start it"
+    if state in RUNNING_STATES:
+        return "is already running" if verb == "start" else "restarts"
+    waits = state in ("backing_off", "crash_looping")
+    return "starts at once; its crash count is reset" if waits else "starts"
+
+
+def _managed_effect(verb: str, service: ListedService) -> str:
+    """Returns the effect on a unit or container, which its own manager starts and stops."""
+    is_running = service.state in RUNNING_STATES
+    if verb == "stop":
+        return _stop_effect(service) if is_running else "is not running"
+    if is_running:
+        return "is already running" if verb == "start" else "restarts"
+    return "starts; it had failed" if service.state == "failed" else "starts"
+
+
+def _stop_effect(service: ListedService) -> str:
+    if service.enabled is False:
+        return "stops"
+    if service.kind == "container":
+        # `enabled` is also true for the policy `unless-stopped`.
+        return "stops; starts at boot only with `restart: always` or a unit"
+    return "stops; starts again when the host boots, if enabled"
+
+
+def as_last_known(row: Mapping[str, object]) -> Mapping[str, object]:
+    """Returns a service's row for a host that is offline, so that its state no longer looks current."""
+    return {**row, "state": None, "last_state": row.get("state") or row.get("last_state")}
+
+
+def forecast_services(
+    verb: str, effects: Sequence[tuple[str, str]], data_age_ms: float | None = 0.0
+) -> Forecast:
+    """Returns the forecast for an op on several services, from (`NODE/NAME`, effect) pairs."""
+    count = len(effects)
+    what = "daemon" if all(is_daemon(name.partition("/")[2]) for name, _ in effects) else "service"
+    title = VERBS[verb].title.format(n=counted(count, what))
+    summary = effect_counts(effect for _, effect in effects) if count > 1 else ""
+    return Forecast(title, tuple(effects), (), False, data_age_ms, count, summary=summary)

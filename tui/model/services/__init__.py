@@ -1,0 +1,1 @@
+"""The Services view: its table, Compose projects and the Details panel."""

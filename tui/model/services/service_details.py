@@ -1,0 +1,81 @@
+"""Describes the selected service or Compose project for the Details panel."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from agent.core import formatting
+from agent.core.safe_text import pad, width
+from agent.views.daemon_columns import daemon_lead
+from agent.views.daemons import NO_INTENT_TEXTS, DaemonRow, by_state, saturation
+from agent.views.glyphs import Glyphs
+from agent.views.spans import Line
+from tui.model.line_layout import join, labelled_lines
+from tui.model.services.compose_projects import ProjectRow
+from tui.model.services.service_table import ports_text
+
+
+def state_counts(services: Iterable[DaemonRow], glyphs: Glyphs) -> Line:
+    """Returns the number of services with each state symbol: `● 30  ◐ 1  ✕ 1`."""
+    counts: dict[str, int] = {}
+    roles: dict[str, str] = {}
+    for group in by_state(services):
+        [(symbol, role)] = daemon_lead(group[0], glyphs)
+        counts[symbol] = counts.get(symbol, 0) + len(group)
+        roles[symbol] = role
+    return join([(f"{symbol} {count}", roles[symbol])] for symbol, count in counts.items())
+
+
+def state_label(service: DaemonRow, glyphs: Glyphs) -> Line:
+    """Returns a state with its symbol, such as `● running, healthy`."""
+    return [*daemon_lead(service, glyphs), (" " + _listed(service.word, service.health), service.role)]
+
+
+def service_details(service: DaemonRow, now: float, glyphs: Glyphs, cells: int) -> list[Line]:
+    """Returns everything that is known about a service, as labelled lines."""
+    if isinstance(service, ProjectRow):
+        return _project_details(service, glyphs, cells)
+    fields = service.fields
+    state = state_label(service, glyphs)
+    age_ms = service.age_ms(now)
+    if age_ms is not None:
+        state.append((f" for {formatting.age(age_ms)}", "soft"))
+    kind = f"a daemon that should {service.intent}" if service.intent else NO_INTENT_TEXTS.get(service.kind)
+    entries: list[tuple[str, str | Line]] = [
+        ("State", state),
+        ("Reason", service.reason),
+        ("Log line", fields.log_line or ""),
+        ("Retry", service.restart_text(now)),
+        ("Held back", service.held_back),
+        ("Status", service.status),
+        ("Errors", _listed(service.errors_text(), service.last_error) if fields.errors_per_min else ""),
+        ("Host", _listed(service.node, f"pid {fields.pid}" if fields.pid else "")),
+        ("Service", _listed(kind, fields.engine, "starts at boot" if fields.enabled else "")),
+        ("Project", fields.project or ""),
+        ("Image", fields.image or ""),
+        ("Ports", ports_text(service)),
+        ("Load", "" if fields.saturation is None else formatting.share(saturation(service))),
+        ("Needs", service.resources),
+        ("Snapshot", service.snapshot_text()),
+    ]
+    return labelled_lines(entries, cells)
+
+
+def _project_details(project: ProjectRow, glyphs: Glyphs, cells: int) -> list[Line]:
+    entries: list[tuple[str, str | Line]] = [
+        ("State", state_label(project, glyphs)),
+        ("Host", project.node),
+        ("Ports", ports_text(project)),
+    ]
+    name_cells = max(width(member.name) for member in project.members) + 2
+    for index, member in enumerate(
+        sorted(project.members, key=lambda member: member.fields.start_order or 0)
+    ):
+        name = pad(member.name, name_cells)
+        line = [*daemon_lead(member, glyphs), (f" {name}", "text"), (member.fields.image or "", "soft")]
+        entries.append(("Containers" if index == 0 else "", line))
+    return labelled_lines(entries, cells)
+
+
+def _listed(*parts: str | None) -> str:
+    return ", ".join(filter(None, parts))

@@ -1,0 +1,128 @@
+"""Small changes to a spec, which the CLI and the console share. Each can be repeated on a newer spec. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from agent.core.safe_text import clean
+from agent.spec.parser import read_spec
+from agent.spec.spec_file import CheckSpec, FleetSpec
+from discovery.errors import LocalError
+from tui.model.spec.check_entries import Entry, entry_text
+from tui.model.spec.spec_document import SpecDocument
+
+
+class SpecEdit(Protocol):
+    def change(self, document: SpecDocument, spec: FleetSpec) -> None:
+        """Changes `document`, whose content is `spec`. Raises LocalError if the edit doesn't fit that spec."""
+
+    def is_in(self, spec: FleetSpec) -> bool:
+        """Returns True if the spec already has the result of this edit."""
+
+
+def edited_text(text: str, spec: FleetSpec, edit: SpecEdit) -> str:
+    """Returns the text after the edit; the identical text if there is nothing to change."""
+    document = SpecDocument(text)
+    before = document.text()
+    edit.change(document, spec)
+    after = document.text()
+    return text if after == before else after
+
+
+def parse_check(entry: Entry) -> CheckSpec:
+    """Validates a new check. The error has no line number, because the user wrote no file."""
+    try:
+        return read_spec(entry_text(entry)).check[0]
+    except LocalError as error:
+        raise LocalError(re.sub(r"^line \d+: ", "", str(error))) from error
+
+
+@dataclass(frozen=True)
+class AddChecks:
+    entries: Sequence[Entry]
+
+    def change(self, document: SpecDocument, spec: FleetSpec) -> None:
+        taken = {check.name for check in spec.check}
+        for entry in self.entries:
+            if entry.name in taken:
+                raise LocalError(
+                    f"check {entry.name} already exists; choose another name, or change the check with `qd edit`"
+                )
+            document.append("check", {"name": entry.name, **entry.keys}, map(clean, entry.notes))
+
+    def is_in(self, spec: FleetSpec) -> bool:
+        return all(parse_check(entry) in spec.check for entry in self.entries)
+
+
+@dataclass(frozen=True)
+class RemoveCheck:
+    name: str
+
+    def change(self, document: SpecDocument, spec: FleetSpec) -> None:
+        document.remove("check", _check_index(spec, self.name))
+
+    def is_in(self, spec: FleetSpec) -> bool:
+        return all(check.name != self.name for check in spec.check)
+
+
+@dataclass(frozen=True)
+class SetCheckEnabled:
+    name: str
+    enabled: bool
+
+    def change(self, document: SpecDocument, spec: FleetSpec) -> None:
+        index = _check_index(spec, self.name)
+        if self.is_in(spec):
+            return
+        if self.enabled:
+            # Without the key, 0.5.0 can read the spec again.
+            document.reset_key("check", index, "enabled", True)
+        else:
+            document.set_key("check", index, "enabled", False)
+
+    def is_in(self, spec: FleetSpec) -> bool:
+        return any(check.name == self.name and check.enabled == self.enabled for check in spec.check)
+
+
+@dataclass(frozen=True)
+class Ignore:
+    """Adds names to a list of `[[host]]`, such as `ignore_disks`. Reuses an entry that has the same `on`."""
+
+    key: str
+    names_by_selector: Mapping[str, Sequence[str]]
+    """The empty selector stands for all hosts."""
+
+    def change(self, document: SpecDocument, spec: FleetSpec) -> None:
+        selectors = [entry.on for entry in spec.host]
+        for on in self.names_by_selector:
+            names = self._missing(spec, on)
+            if not names:
+                continue
+            if on in selectors:
+                document.extend_list("host", selectors.index(on), self.key, names)
+            elif on:
+                document.append("host", {"on": on, self.key: names})
+            else:
+                document.append("host", {self.key: names})
+
+    def is_in(self, spec: FleetSpec) -> bool:
+        return not any(self._missing(spec, on) for on in self.names_by_selector)
+
+    def _missing(self, spec: FleetSpec, on: str) -> list[str]:
+        entries = [entry for entry in spec.host if entry.on in ("", on)]
+        listed = {name for entry in entries for name in getattr(entry, self.key) or ()}
+        return [name for name in dict.fromkeys(self.names_by_selector[on]) if name not in listed]
+
+
+def _check_index(spec: FleetSpec, name: str) -> int:
+    from difflib import get_close_matches
+
+    names = [check.name for check in spec.check]
+    if name in names:
+        return names.index(name)
+    similar = get_close_matches(name.lower(), names, n=1)
+    hint = f"did you mean {similar[0]}?" if similar else "`qd checks` lists them"
+    raise LocalError(f"{name}: no such check; {hint}")

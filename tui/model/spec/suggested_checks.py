@@ -1,0 +1,39 @@
+"""Turns the suggestions of hosts into entries of a spec, and names them. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+
+from agent.core.lists.suggestions import Suggestion
+from tui.model.spec.check_entries import Entry, Names, Value
+
+
+def suggested_entries(rows: Sequence[Suggestion], taken: Collection[str]) -> list[Entry]:
+    """Returns an entry for each row, by host and service. Its name is `HOST-SERVICE` or `HOST-SITE`, with the port
+    added if there are several."""
+    names = Names(taken)
+    uses = Counter([*taken, *map(_preferred_name, rows)])
+    entries = []
+    for row in sorted(rows, key=lambda row: (row.node or "", row.service, row.port, row.server_name)):
+        preferred = _preferred_name(row)
+        name = names.new(preferred if uses[preferred] == 1 else f"{preferred}-{row.port}")
+        entries.append(Entry(name, _keys(row), [row.note] if row.note else [], row.off))
+    return entries
+
+
+def _preferred_name(row: Suggestion) -> str:
+    return f"{row.node}-{row.server_name or row.service}"
+
+
+def _keys(row: Suggestion) -> dict[str, Value]:
+    keys: dict[str, Value] = {"url": row.url, "on": f"node={row.node}"}
+    if row.server_name:
+        keys["headers"] = {"Host": row.server_name}
+    if row.status is not None:
+        keys["status"] = [row.status]
+    if row.url.startswith("https:"):
+        keys["verify"] = False  # as in the host's trial, since the certificate may be self-signed
+        if row.server_name:
+            keys["tls_name"] = row.server_name
+    return keys
