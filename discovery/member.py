@@ -173,7 +173,7 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     """Use of the fullest local file system. This and all further fields are None up to 0.3.0."""
     fullest_mount: Annotated[str, Meta(max_length=MOUNT_MAX_BYTES)] | None = None
     load: U64 | None = None
-    """This and the following fields are declared in `agent.core.host_figures`."""
+    """This and the following fields are declared in `agent.core.host_metrics`."""
     swap: Permille | None = None
     pressure_cpu: Permille | None = None
     pressure_mem: Permille | None = None

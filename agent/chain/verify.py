@@ -52,7 +52,7 @@ Row = tuple[Blob, Sig]
 Verify = Callable[[bytes, bytes, bytes], bool]
 
 
-class Link(NamedTuple):
+class RecordRef(NamedTuple):
     """Number and hash of a record, to which the next record refers."""
 
     id: Number
@@ -63,7 +63,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     """The newest record that a node has of a feed, and the number at which the feed is forked, if it is."""
 
     writer: Pub
-    link: Link
+    link: RecordRef
     fork: Number | None = None
 
 
@@ -72,7 +72,7 @@ class RecordRun(msgspec.Struct, frozen=True, array_like=True):
     `holes`. `start` is the record before the first row. `cut`: the sender deleted everything up to `start`."""
 
     writer: Pub
-    start: Link
+    start: RecordRef
     rows: Annotated[list[Row], Meta(max_length=65_536)] = []
     holes: Annotated[list[Span], Meta(max_length=4096)] = []
     forks: Annotated[list[Row], Meta(max_length=2)] = []
@@ -87,8 +87,8 @@ class Feed(msgspec.Struct, frozen=True):
     id: int
     chain: str
     writer: bytes
-    base: Link
-    head: Link
+    base: RecordRef
+    head: RecordRef
     fork: int | None = None
     holes: tuple[Span, ...] = ()
     bytes: int = 0
@@ -312,7 +312,7 @@ class _Verifier:
         if lost_numbers is not None:
             self.holes = subtract_span(self.holes, lost_numbers)
         self.pending.append((number, *row, record.emitted_at_ms))
-        self.head = Link(number, digest)
+        self.head = RecordRef(number, digest)
 
     def _accept_pending(self) -> None:
         """Accepts the pending rows up to the last one with a valid signature."""
@@ -327,7 +327,7 @@ class _Verifier:
             self.pending.pop()
         if self.pending:
             self.verdict.rows += self.pending
-            self.head = Link(self.pending[-1][0], record_hash(self.pending[-1][1]))
+            self.head = RecordRef(self.pending[-1][0], record_hash(self.pending[-1][1]))
         else:
             self.head, self.holes = self.pending_from
         self.pending = []

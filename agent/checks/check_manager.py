@@ -26,7 +26,7 @@ from agent.core.api.checks import (
     ProbeResponse,
 )
 from agent.core.lists.checks import CHECKS, COMMAND, NO_AGGREGATOR, UP, ListedCheck
-from agent.core.lists.listing import Listing, Note, Query, Unread
+from agent.core.lists.listing import Listing, Note, Query, UnreadSource
 from agent.core.ops.endpoint import means_own_host, parse_check_url
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
@@ -128,7 +128,7 @@ class CheckManager:
             self.pings = PingInbox(self._require().loop, self._context.place.secrets, self._tasks)
         self.pings.set_checks(with_token, is_host=self._swim.local.record.is_host)
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns the monitoring gaps of this host's heartbeats: an unreadable spool folder, and unusable tokens."""
         of_spool = [] if self._inbox is None else self._inbox.spool.unread()
         return of_spool + ([] if self.pings is None else self.pings.unread())

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from agent.checks.reports import FailedRun, Runs
 from agent.host.services.service import signal_text
-from agent.process.event_log import plain
+from agent.process.event_log import without_controls
 from agent.process.home.heartbeat_spool import LINE_MAX_CHARS, LINES_MAX, Report
 from agent.process.masking import Masked, Source, mask
 from agent.process.system.textfiles import strip_colours
@@ -16,7 +16,7 @@ from agent.process.system.textfiles import strip_colours
 
 def quote_line(source: Source, line: str, *, is_truncated: bool = False) -> Masked:
     """Returns an output line without colours and secrets, safe for notifications and for every role."""
-    printable = plain(strip_colours(line).replace("\t", "    ")).rstrip()
+    printable = without_controls(strip_colours(line).replace("\t", "    ")).rstrip()
     return mask(source, printable, max_chars=LINE_MAX_CHARS, is_truncated=is_truncated)
 
 

@@ -6,7 +6,7 @@ import msgspec
 
 from agent.core.api.checks import ChecksPage
 from agent.core.lists.checks import CHECKS
-from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, fitting
+from agent.core.lists.listing import ROWS_PER_NODE, Listing, Query, rows_that_fit
 from agent.mesh.federation.fanout import Fanout
 from discovery.member import Member
 from discovery.rpc import Method
@@ -14,7 +14,7 @@ from discovery.rpc import Method
 
 def page_of(found: Listing, query: Query) -> ChecksPage:
     """Returns as many rows from offset `query.skip` as fit into one response, with the `total` number of rows."""
-    rows = fitting(found.rows[query.skip :])
+    rows = rows_that_fit(found.rows[query.skip :])
     return {"rows": rows, "total": len(found.rows), "notes": msgspec.to_builtins(found.notes), **found.more}
 
 

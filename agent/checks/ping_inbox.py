@@ -14,7 +14,7 @@ from typing import NamedTuple
 from agent.checks.check_loop import CheckLoop
 from agent.checks.heartbeat_runs import with_report
 from agent.checks.reports import Runs
-from agent.core.lists.listing import Unread
+from agent.core.lists.listing import UnreadSource
 from agent.process.event_log import wall_ms
 from agent.process.home.heartbeat_spool import Report, last_lines
 from agent.process.tasks import Tasks
@@ -104,12 +104,12 @@ class PingInbox:
         """True if this host is missing the secret of some token, so an unrecognised token may still be valid."""
         return self._tokens().has_missing_secrets
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns a monitoring gap for each heartbeat with an unusable token; none on a host that receives no
         secrets."""
         problems = self._tokens().problems if self._secrets.holder else {}
         return [
-            Unread(f"ping URL of {name}", f"ping URL of {name}: {problem}", is_absent=True)
+            UnreadSource(f"ping URL of {name}", f"ping URL of {name}: {problem}", is_absent=True)
             for name, problem in problems.items()
         ]
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent.core.rights import ADMIN
 from agent.core.settings import option_parsers
 from agent.core.settings.config import Settings
-from agent.spec.selector import Matched, read_selector
+from agent.spec.selector import SelectableNode, read_selector
 from discovery.topic import Topic
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class HostSettings:
             return None
         return round(self.current.disk_full * 10)
 
-    def update(self, entries: Sequence[HostSpec], node: Matched) -> None:
+    def update(self, entries: Sequence[HostSpec], node: SelectableNode) -> None:
         """Recomputes the settings after the spec or the node's tags have changed."""
         if self.own.max_role != ADMIN:
             return  # the host's owner has withdrawn it from the spec

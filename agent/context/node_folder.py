@@ -184,9 +184,9 @@ def _already_running(home: Home, mesh: str, node: str, entry: RunEntry | None = 
             entry = next((e for e in home.running() if pub and base64.b64decode(e.pub) == pub), None)
     if entry is None:
         return LocalError(f"node {node} of mesh {mesh}: already running; start this one with another --name")
-    from agent.process.home.hanging import hanging_text, hangs  # late: few starts find the node running
+    from agent.process.home.hanging import hanging_text, is_hanging  # late: few starts find the node running
 
-    if hangs(entry):
+    if is_hanging(entry):
         return LocalError(hanging_text(entry))
     return LocalError(
         f"node {entry.name}: already running as process {entry.pid}; start this one with another --name"

@@ -8,14 +8,14 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 if TYPE_CHECKING:
-    from agent.core.host_figures import Unit
+    from agent.core.host_metrics import Unit
 
 UNKNOWN = "–"
 HALF_DAY_MS = 12 * 3_600_000
 """A time without a date is unambiguous for this long."""
 
 
-def number(value: object) -> float | None:
+def finite_number(value: object) -> float | None:
     """Returns `value` as a finite float; None for anything else, so that an invalid figure is shown as unknown."""
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return None
@@ -110,7 +110,7 @@ def rate(bytes_s: float | None) -> str:
     return f"{bytes_s:.{int(unit != 'B' and bytes_s < 9.95)}f}{unit}/s"
 
 
-def figure_text(value: float | None, unit: Unit) -> str:
+def metric_text(value: float | None, unit: Unit) -> str:
     """Returns a figure of a host in at most six cells."""
     if value is None or unit == "share":
         return share(value)

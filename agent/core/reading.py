@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from agent.core.lists.listing import Unread
+from agent.core.lists.listing import UnreadSource
 from discovery.errors import Refused, Unreachable
 from discovery.wording import span_text
 
@@ -44,7 +44,7 @@ class Reading(Generic[T]):
         self.read_at = self.tried_at = self.clock()
 
     def fail(self, reason: str, *, is_absent: bool = False) -> None:
-        """Notes an attempt without an answer. `is_absent`: as in `Unread`."""
+        """Notes an attempt without an answer. `is_absent`: as in `UnreadSource`."""
         self.tried_at = self.clock()
         self.failed_at = self.failed_at if self.reason else self.tried_at
         self.reason, self.is_absent = reason, is_absent
@@ -93,17 +93,17 @@ class Reading(Generic[T]):
         """Age of the last good answer; None before the first."""
         return None if self.read_at == NEVER else round((self.clock() - self.read_at) * 1000)
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns the entry for a report, or none if the last attempt was good."""
         if self.ago_ms is None:
             return []
         since_ms = round((self.clock() - (self.failed_at if self.reason else self.late_at)) * 1000)
         reason = self.reason or f"{self.source}: no answer in time"
-        return [Unread(self.source, reason, since_ms, self.age_ms, self.is_absent)]
+        return [UnreadSource(self.source, reason, since_ms, self.age_ms, self.is_absent)]
 
 
-def stuck(source: str, ended_at: float, limit_s: float) -> list[Unread]:
+def unread_if_stuck(source: str, ended_at: float, limit_s: float) -> list[UnreadSource]:
     """Returns an entry for regular work whose last round ended more than `limit_s` ago, by the monotonic clock."""
     late_ms = round((time.monotonic() - ended_at - limit_s) * 1000) if ended_at != NEVER else 0
     reason = f"{source}: the agent has not completed a poll for {span_text(late_ms + limit_s * 1000)}"
-    return [Unread(source, reason, late_ms)] if late_ms > 0 else []
+    return [UnreadSource(source, reason, late_ms)] if late_ms > 0 else []

@@ -25,7 +25,7 @@ from agent.process.host_text import host_text
 from agent.process.system.file_access import access_of, resolve_guarded
 from agent.process.system.file_flags import is_immutable
 from agent.process.system.full_disk import DISK_FULL_ERRNOS
-from agent.process.system.path_calls import PathHangs, call_on_path, detach, visit
+from agent.process.system.path_calls import PathHangs, announce_path, call_on_path, detach
 from agent.programs.copies.blob_fetch import BlobSource, WantedBlob, fetch
 from agent.programs.copies.partial_file import PartialFile
 from discovery.errors import Refused
@@ -237,7 +237,7 @@ class FileWrite:
     def _move_into_place(self) -> None:
         """Sets the access to the file, then gives it its name atomically."""
         with self._moving, self._system_errors():
-            visit(self.asked)
+            announce_path(self.asked)
             self._rename()
 
     def _rename(self) -> None:
@@ -251,7 +251,7 @@ class FileWrite:
         self._before_replace(real_path(self._path))
         self.replaced = True  # first, so that a rename that hangs can still be undone
         try:
-            visit(self.asked)
+            announce_path(self.asked)
             os.replace(self._temporary, self._path.name, src_dir_fd=folder, dst_dir_fd=folder)
         except OSError:
             self.replaced = False

@@ -24,7 +24,7 @@ from agent.mesh.access.processor import OpProcessor
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.disk_threads import run_on_disk
-from agent.process.tasks import Tasks, contained
+from agent.process.tasks import Tasks, report_errors
 from agent.programs.supervisor.failed_commands import BYTES_MAX, keep_lines
 from discovery.errors import Refused
 from discovery.identity import id_text
@@ -63,7 +63,7 @@ class RunningCommands:
     def adopt(self) -> None:
         """Finds the commands that an earlier agent started, and deletes what is left of others."""
         for folder in command_folders(self._context):
-            with contained("commands"):
+            with report_errors("commands"):
                 from agent.exec.remote_command import RemoteCommand
 
                 if (command := RemoteCommand.find(folder)) is not None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from agent.host.disk_lines import MARKS, DiskLines
 from agent.host.memory_kills import KillLines, MemoryKill
-from agent.process.event_log import plain
+from agent.process.event_log import without_controls
 from agent.process.host_text import host_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Source, mask
@@ -123,5 +123,5 @@ def _whole_line(record: bytes, boot_ms: int) -> tuple[int, KernelLine] | None:
     if len(fields) < 3 or not all(field.isdigit() for field in fields[:3]):
         return None
     line = _ESCAPED.sub(lambda found: bytes([int(found[1], 16)]), rest.partition(b"\n")[0])
-    text = plain(host_text(line.replace(b"\n", b" ").replace(b"\t", b" ")))
+    text = without_controls(host_text(line.replace(b"\n", b" ").replace(b"\t", b" ")))
     return int(fields[0]), KernelLine(boot_ms + (host_time_ms(fields[2], 10**6) or 0), text)

@@ -205,7 +205,7 @@ async def messages(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncIter
         yield {"lines": group}
 
 
-def escaped(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Returns text with everything that could control a terminal as `\\xNN` or `\\uNNNN`.
 
     That is: control and format characters, line separators and lone surrogates."""

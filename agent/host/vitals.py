@@ -23,7 +23,7 @@ from agent.host.temperature import ProcessorTemperature
 from agent.host.traffic import Traffic
 from agent.process.machine import machine
 from agent.process.system.path_calls import call_on_path
-from agent.process.tasks import Tasks, contained
+from agent.process.tasks import Tasks, report_errors
 from agent.process.ticker import tick
 from discovery.member import Vitals
 
@@ -85,7 +85,7 @@ class VitalsSampler:
         while True:
             await self._look_at_disk()
             self.latest = self._sample()
-            with contained("vitals"):
+            with report_errors("vitals"):
                 self._deliver(self.latest)
             await tick(self._interval_s)
 

@@ -23,7 +23,7 @@ from agent.core.ops.job_args import SETTLE_MS, SHORT_CHARS, PatchArgs
 from agent.core.quantities import DEADLINE_MAX_MS
 from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand, last_output
 from agent.exec.running_commands import describe, keep_last_lines, node_variables
-from agent.host.log_query import escaped
+from agent.host.log_query import escape_controls
 from agent.jobs.gate_conditions import NAMES_MAX, UnmetCondition, unmet_text
 from agent.jobs.health_gate import HealthGate
 from agent.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly, with_cause
@@ -625,7 +625,7 @@ class HostTurn:
 def last_lines(output: bytes) -> str | None:
     """Returns the last lines with text, without secrets and control characters; None if there are none."""
     lines = [line for line in output.splitlines() if line.strip()][-OUTPUT_LINES:]
-    texts = [escaped(mask(Source.JOB_OUTPUT, host_text(line.rstrip()))) for line in lines]
+    texts = [escape_controls(mask(Source.JOB_OUTPUT, host_text(line.rstrip()))) for line in lines]
     texts = [text if len(text) <= LINE_CHARS else f"{text[: LINE_CHARS - 1]}…" for text in texts]
     while len("\n".join(texts)) > OUTPUT_CHARS:
         del texts[0]

@@ -31,7 +31,7 @@ from agent.metrics.last_days import LastDays
 from agent.metrics.ping_urls import PingUrls
 from agent.metrics.samples import Sample, build_samples
 from agent.process.event_log import wall_ms
-from agent.rpc.judged_rows import mesh_problems
+from agent.rpc.evaluated_rows import mesh_problems
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import LoadHistory
 from agent.rpc.local_node import LocalNode

@@ -10,7 +10,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Literal, NamedTuple
 
 from agent.core.api.nodes import NodeInfo
-from agent.core.host_figures import FIGURES
+from agent.core.host_metrics import HOST_METRICS
 from agent.core.lists.daemons import DAEMONS
 from discovery.lifecycle import State
 
@@ -75,7 +75,7 @@ _NODE_METRICS: tuple[tuple[str, str, Callable[[NodeInfo], object]], ...] = (
     ("node_cpu_ratio", "CPU usage of the host, 0 to 1.", lambda row: row.get("cpu")),
     ("node_memory_ratio", "Memory usage of the host, 0 to 1.", lambda row: row.get("mem")),
     ("node_disk_ratio", "Usage of the fullest local file system of the host, 0 to 1.", lambda row: row.get("disk")),
-    *((f"node_{each.metric}", f"{each.about[0].upper()}{each.about[1:]}.", each.of) for each in FIGURES),
+    *((f"node_{each.metric}", f"{each.about[0].upper()}{each.about[1:]}.", each.of) for each in HOST_METRICS),
     ("node_daemons", "Daemons assigned to the node.", _daemon_count("total")),
     ("node_daemons_running", "Daemons that run on the node.", _daemon_count("running")),
     ("node_rtt_seconds", "Round-trip time to the node, from the node that is scraped.",

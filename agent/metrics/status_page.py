@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from agent.core.api.lists import Row
 from agent.core.api.nodes import NodeInfo
-from agent.core.formatting import age, load_share, number, rtt, zoned_date
+from agent.core.formatting import age, finite_number, load_share, rtt, zoned_date
 from agent.core.lists.alerts import ListedAlert
 from agent.core.lists.checks import CHECKS, UP, ListedCheck, check_problems
 from agent.core.lists.decode_row import decode_row
@@ -183,12 +183,14 @@ def _host_card(row: NodeInfo) -> _Card:
         state = "degraded by load"
     shares = {"CPU": row.get("cpu"), "memory": row.get("mem"), "disk": row.get("disk")}
     facts = [
-        f"{label} {load_share(label, number(share))}" for label, share in shares.items() if share is not None
+        f"{label} {load_share(label, finite_number(share))}"
+        for label, share in shares.items()
+        if share is not None
     ]
     if facts:
-        facts.append(f"{age(number(row.get('vitals_age_ms')))} ago")
+        facts.append(f"{age(finite_number(row.get('vitals_age_ms')))} ago")
     elif row.get("last_seen_ms") is not None:
-        facts.append(f"last seen {age(number(row['last_seen_ms']))} ago")
+        facts.append(f"last seen {age(finite_number(row['last_seen_ms']))} ago")
     return _Card(
         tone, row.get("name"), state, facts if tone == GOOD else [*_since(row.get("since_ms")), *facts]
     )
@@ -212,7 +214,7 @@ def _check_card(check: ListedCheck, now_ms: int) -> _Card:
 
 
 def _since(ms: object) -> list[str]:
-    return [] if ms is None else [f"for {age(number(ms))}"]
+    return [] if ms is None else [f"for {age(finite_number(ms))}"]
 
 
 def _section(title: str, cards: Iterable[_Card]) -> str:

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from agent.node.part_failures import REPEAT_S
+from agent.node.component_failures import REPEAT_S
 from agent.process.event_log import EventLog
 from agent.process.log_setup import exception_of, install_handler, is_verbose, message_of
 from agent.process.masking import mask_message

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
-from agent.node.parts import Parts
+from agent.node.components import Parts
 from agent.process import ticker
 from discovery.levels import CALM, supports
 from discovery.lifecycle import State
@@ -84,7 +84,7 @@ class Calm:
 
     def _set_pace(self, is_calm: bool, now: float) -> None:
         network, swim = self._parts.network, self._swim
-        ticker.set_calm(is_calm)
+        ticker.set_idle(is_calm)
         network.federation.set_calm(is_calm and not self._needs_probes)
         may_rely_on_links = is_calm and not (self._needs_probes or swim.udp_unreachable or swim.slowness > 1)
         links = network.connections.sentinel_links() if may_rely_on_links else None

@@ -12,8 +12,8 @@ from agent.chain.journal.journal import OVERRIDE
 from agent.context.node_context import NodeContext
 from agent.host.capacity import capacity
 from agent.node.absence import allowed_absence_s
-from agent.node.base import Base
-from agent.node.part_stack import PartStack
+from agent.node.component_stack import ComponentStack
+from agent.node.resources import NodeResources
 from agent.process.machine import machine
 from agent.process.system import addresses
 from agent.process.system.bind_scope import own_addrs
@@ -39,7 +39,7 @@ class Gossip(msgspec.Struct, frozen=True):
     names: NodeNames
 
 
-def make_gossip(base: Base, stack: PartStack) -> Gossip:
+def make_gossip(base: NodeResources, stack: ComponentStack) -> Gossip:
     """Returns the gossip of a node, sealed with the keys of its mesh. Its effects are news of the topics."""
     context, topics = base.context, base.context.topics
     settings = context.settings

@@ -21,15 +21,15 @@ from agent.mesh.network.clock_skew import ClockSkew
 from agent.mesh.network.connections import SyncNotes
 from agent.mesh.network.duplicate_identity import refuse_duplicate
 from agent.mesh.network.scope_sockets import ScopeSockets
+from agent.node.component_stack import ComponentStack
+from agent.node.components import Parts
 from agent.node.member_events import MemberEvents
-from agent.node.part_stack import PartStack
-from agent.node.parts import Parts
 from agent.node.subscriptions import subscribe
 from agent.node.upkeep import stop_at_end_of_stdin, upkeep_loops
 from agent.process.home.host_home import GROUP, SOCKETS
 from agent.process.host_text import host_text
 from agent.process.systemd_unit import HOME
-from agent.process.tasks import Tasks, contained
+from agent.process.tasks import Tasks, report_errors
 from agent.programs.handlers.order_pickup import OrderPickup
 from discovery.error_log import log_gathered_errors
 from discovery.identity import id_text
@@ -111,7 +111,7 @@ def _user_of(sock: socket.socket) -> str:
         return str(uid)
 
 
-async def launch(parts: Parts, stack: PartStack) -> None:
+async def launch(parts: Parts, stack: ComponentStack) -> None:
     """Has the node listen, decide and gossip. LocalError when it can't."""
     base, gossip, network = parts.base, parts.gossip, parts.network
     context, name_of = base.context, gossip.names.name_of
@@ -185,7 +185,7 @@ async def launch(parts: Parts, stack: PartStack) -> None:
     )
 
 
-def _listen(parts: Parts, stack: PartStack) -> None:
+def _listen(parts: Parts, stack: ComponentStack) -> None:
     """Opens the SSH server, and serves the same methods on links that this node dials."""
     network, workload, api = parts.network, parts.workload, parts.api
     methods = api.methods.table()
@@ -219,7 +219,7 @@ def _listen(parts: Parts, stack: PartStack) -> None:
     tasks.of("group socket").retrying(group_socket.begin)(methods)
 
 
-async def _begin_work(parts: Parts, stack: PartStack) -> None:
+async def _begin_work(parts: Parts, stack: ComponentStack) -> None:
     """Starts the engine, and gives it the daemons, chains and artifacts that are on this host."""
     context, workload = parts.base.context, parts.workload
     engine, assignments, chains, data = workload.engine, workload.assignments, workload.chains, workload.data
@@ -255,10 +255,10 @@ class ContainedNotes:
 
     def note(self) -> Any:
         """Returns the part's note; None, as from a node without that part, if it fails."""
-        with contained(self._part):
+        with report_errors(self._part):
             return self._notes.note()
         return None
 
     def heard(self, node: int, note: Any, *, act: bool = False) -> None:
-        with contained(self._part):
+        with report_errors(self._part):
             self._notes.heard(node, note, act=act)

@@ -53,10 +53,10 @@ from agent.jobs.job_methods import JobMethods
 from agent.mesh.access.guard import Guard
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.relay import Relay
-from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.network import Network
 from agent.node.reject_counters import RejectCounters
+from agent.node.resources import NodeResources
 from agent.node.workload import Workload
 from agent.process.build_id import CodeWatch
 from agent.programs import build_support
@@ -109,7 +109,7 @@ class NodeMethods:
 
     def __init__(
         self,
-        base: Base,
+        base: NodeResources,
         gossip: Gossip,
         network: Network,
         workload: Workload,

@@ -18,9 +18,9 @@ from agent.mesh.network.reachability import PathChecks
 from agent.mesh.network.router import Router
 from agent.mesh.network.seeds import Seeds
 from agent.mesh.network.ssh_join import SshJoin
-from agent.node.base import Base
+from agent.node.component_stack import ComponentStack
 from agent.node.gossip import Gossip
-from agent.node.part_stack import PartStack
+from agent.node.resources import NodeResources
 
 
 class Network(msgspec.Struct, frozen=True):
@@ -39,7 +39,7 @@ class Network(msgspec.Struct, frozen=True):
     publisher_routes: PublisherRoutes
 
 
-def make_network(base: Base, gossip: Gossip, stack: PartStack) -> Network:
+def make_network(base: NodeResources, gossip: Gossip, stack: ComponentStack) -> Network:
     """Returns the links, routes and keys of a node, and its part among other meshes."""
     context, swim, pool = base.context, gossip.swim, gossip.pool
     connections = ConnectionPool(pool, context.identity, partial(usable_addrs, pool))

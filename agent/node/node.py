@@ -19,10 +19,10 @@ from functools import partial
 from agent.core.settings.config import Settings
 from agent.mesh.federation.federation import Federation
 from agent.node.absence import absence_after_goodbye_s
-from agent.node.base import StartTimes, open_base
+from agent.node.component_stack import ComponentStack
+from agent.node.components import Parts, make_parts
 from agent.node.launch import launch
-from agent.node.part_stack import PartStack
-from agent.node.parts import Parts, make_parts
+from agent.node.resources import StartTimes, open_resources
 from agent.node.upkeep import status_line
 from agent.process import build_id, signals
 from agent.process.event_log import wall_ms
@@ -31,7 +31,7 @@ from agent.process.machine import machine
 from agent.process.sd_notify import ServiceManager
 from agent.process.shutdown import Shutdown, ShutdownRequest
 from agent.process.system.disk_threads import block_until_writes_done, run_on_disk, write_in_order
-from agent.process.tasks import contained
+from agent.process.tasks import report_errors
 from agent.programs.handlers.node_handlers import UPDATE_DEADLINE_MS
 from agent.programs.loop import LoopClosed, QueueFull
 from agent.programs.reconciler.inputs import Leaving
@@ -59,9 +59,9 @@ class Node:
         """Runs the node until something asks it to stop, and returns its exit status. LocalError when it can't start; then
         nothing is left behind. After a defect systemd starts it again, by the status."""
         manager = ServiceManager()
-        async with PartStack() as stack:
+        async with ComponentStack() as stack:
             stack.callback(block_until_writes_done)  # runs last; `execv` would lose the queued writes
-            base = await open_base(self._settings, self._home, self.life, self._times, stack)
+            base = await open_resources(self._settings, self._home, self.life, self._times, stack)
             parts = make_parts(base, stack)
             await launch(parts, stack)
             self.parts = parts
@@ -94,11 +94,11 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
     engine, assignments, journal = parts.workload.engine, parts.workload.assignments, context.journal
     if reason != "update":
         _set_absence(parts, killed=reason == "control_op")
-        with contained("jobs"):
+        with report_errors("jobs"):
             await parts.workload.jobs.note_stop()
-    with contained("federation"):
+    with report_errors("federation"):
         await federation.resign(leaving=reason != "update")
-    with contained("alerts"):
+    with report_errors("alerts"):
         await parts.api.methods.alerts.close()
     if reason == "update":
         assignments.hand_over()
@@ -110,7 +110,7 @@ async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
             if reason != "error":  # a failure of the agent is no reason to stop daemons that run well
                 await engine.stop_daemons(by, op_id)
             await engine.publish(Leaving(reason=reason, by=by, op_id=op_id))
-    with contained("copies"):
+    with report_errors("copies"):
         await parts.workload.snapshots.flush()
     event = context.events.emit("node.stopping", reason=reason, by=by, op_id=op_id)
     kept = {key: event[key] for key in ("reason", "by", "op_id")}
@@ -142,7 +142,7 @@ def _set_absence(parts: Parts, *, killed: bool) -> None:
 
 
 async def _leave_backbone(federation: Federation) -> None:
-    with contained("federation"):
+    with report_errors("federation"):
         await federation.announce_shutdown()
     await federation.backbone.leave()
 

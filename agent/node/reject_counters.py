@@ -7,10 +7,10 @@ from collections import Counter
 import msgspec
 
 from agent.mesh.network.relay import Relay
-from agent.node.base import Base
 from agent.node.gossip import Gossip
 from agent.node.link_auth import LinkAuth
 from agent.node.network import Network
+from agent.node.resources import NodeResources
 from agent.node.workload import Workload
 from discovery.links import Listener
 
@@ -22,7 +22,7 @@ ACCEPTED = frozenset({"accepted", "links", "visits"})
 class RejectCounters(msgspec.Struct, frozen=True):
     """Parts of one node that refuse something."""
 
-    base: Base
+    base: NodeResources
     gossip: Gossip
     network: Network
     workload: Workload

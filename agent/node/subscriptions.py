@@ -9,8 +9,8 @@ from typing import ParamSpec
 from agent.chain.admin.admin_state import AdminState
 from agent.core.settings.config import Settings
 from agent.node.absence import allowed_absence_s
+from agent.node.components import Parts
 from agent.node.member_events import MemberEvents
-from agent.node.parts import Parts
 from agent.programs.handlers.order_pickup import OrderPickup
 from agent.programs.reconciler.inputs import Alone, LocalFailure, Synced
 from discovery.errors import Refused

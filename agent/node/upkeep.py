@@ -15,13 +15,13 @@ from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.listing import Query
 from agent.core.lists.problem import Rank
 from agent.node.calm import Calm
+from agent.node.components import Parts
 from agent.node.member_events import MemberEvents
-from agent.node.parts import Parts
 from agent.process import heap
 from agent.process.shutdown import Shutdown
 from agent.process.system.disk_threads import write_in_order
-from agent.process.tasks import contained
-from agent.process.ticker import relaxed, tick
+from agent.process.tasks import report_errors
+from agent.process.ticker import longer_when_idle, tick
 from agent.programs.supervisor import failed_commands
 from discovery.errors import QuarterdeckError
 from discovery.wording import counted
@@ -117,7 +117,7 @@ async def _repeat(
     while True:
         if inspect.isawaitable(result := step()):
             await result
-        await tick(relaxed(every_s) if may_relax else every_s)
+        await tick(longer_when_idle(every_s) if may_relax else every_s)
 
 
 async def _greet_new_nodes(parts: Parts) -> None:
@@ -128,7 +128,7 @@ async def _greet_new_nodes(parts: Parts) -> None:
         if now - greeted_at >= (GREET_ALONE_S if alone else GREET_S):
             greeted_at = now
             parts.network.seeds.greet_new(again=alone)
-        await tick(GREET_ALONE_S if alone else relaxed(UPKEEP_S))
+        await tick(GREET_ALONE_S if alone else longer_when_idle(UPKEEP_S))
 
 
 async def _look_after_disk(parts: Parts) -> None:
@@ -185,6 +185,6 @@ async def delete_expired(parts: Parts) -> None:
         steps += [workload.engine.daemons.delete_former, lambda: workload.snapshots.delete_old(chains.spec)]
     for step in steps:
         # An OSError is no failure: the node's state says what is wrong with its disk.
-        with contained("upkeep"), contextlib.suppress(OSError):
+        with report_errors("upkeep"), contextlib.suppress(OSError):
             if inspect.isawaitable(result := step()):
                 await result

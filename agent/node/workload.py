@@ -31,14 +31,14 @@ from agent.jobs.job_manager import JobManager
 from agent.mesh.access.processor import OpProcessor
 from agent.mesh.federation.fanout import Fanout
 from agent.node.access import Access, make_access
-from agent.node.base import Base
+from agent.node.component_stack import ComponentStack
 from agent.node.data_setup import make_data_service
 from agent.node.gossip import Gossip
 from agent.node.network import Network
-from agent.node.part_stack import PartStack
+from agent.node.resources import NodeResources
 from agent.patches.patch_watch import PatchWatch
 from agent.process.machine import machine
-from agent.process.tasks import contained
+from agent.process.tasks import report_errors
 from agent.programs.assignments import Assignments
 from agent.programs.build_support import BuildSupport
 from agent.programs.copies.data_service import DataService
@@ -95,7 +95,7 @@ class Workload(msgspec.Struct, frozen=True):
     access: Access
 
 
-def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack) -> Workload:
+def make_workload(base: NodeResources, gossip: Gossip, network: Network, stack: ComponentStack) -> Workload:
     """Returns the engine and all that it acts on. LocalError when their files can't be used."""
     context, life, swim, name_of = base.context, base.life, gossip.swim, gossip.names.name_of
     connections, router = network.connections, network.router
@@ -191,7 +191,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
         swim.set_vitals(engine.with_counts(vitals), time.monotonic())
         engine.record_vitals(vitals)
         if context.settings.kind != "console" and not context.settings.workstation:
-            with contained("reports"):
+            with report_errors("reports"):
                 host_reporter.take_vitals(vitals)
             usage.take_vitals(vitals)
         gossip.pool.flush()
@@ -228,7 +228,7 @@ def make_workload(base: Base, gossip: Gossip, network: Network, stack: PartStack
 
 
 def _make_disks(
-    context: NodeContext, swim: Swim, engine: Engine, kernel: KernelLog, stack: PartStack
+    context: NodeContext, swim: Swim, engine: Engine, kernel: KernelLog, stack: ComponentStack
 ) -> tuple[DiskWatch, FolderWalks]:
     """Returns the watch of the host's file systems, and what adds up their folders."""
     settings = context.settings
@@ -243,7 +243,7 @@ def _make_disks(
 
 
 def _make_hardware(
-    context: NodeContext, swim: Swim, engine: Engine, kernel: KernelLog, stack: PartStack
+    context: NodeContext, swim: Swim, engine: Engine, kernel: KernelLog, stack: ComponentStack
 ) -> HardwareMonitor:
     def mark(text: str) -> None:
         if swim.local.record.is_host:

@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.core.lists.listing import Query, Report, Unread
+from agent.core.lists.listing import Query, Report, UnreadSource
 from agent.core.lists.patches import PATCHES, ListedPatches, PlannedRestart
 from agent.core.reading import Reading
 from agent.host.services.own_cgroup import own_unit
@@ -41,7 +41,7 @@ from agent.process.machine import machine
 from agent.process.system.disk_threads import write_in_order
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
-from agent.process.ticker import relaxed, tick
+from agent.process.ticker import longer_when_idle, tick
 from discovery.errors import Refused
 from discovery.member import PatchCounts
 
@@ -158,7 +158,7 @@ class PatchWatch:
             self._load_stored(await self._stamp())
         first_at = time.monotonic() + FIRST_POLL_S
         while True:
-            await tick(relaxed(POLL_INTERVAL_S))
+            await tick(longer_when_idle(POLL_INTERVAL_S))
             is_responsible = (
                 time.monotonic() >= first_at
                 and not self._context.settings.workstation
@@ -234,12 +234,12 @@ class PatchWatch:
             busy=self._work is not None and not self._work.done(),
         )
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns the gaps in patch monitoring: a failed read, no known package manager, and unreachable package sources."""
         last = self._reading.value
         found = self._reading.unread() or self._units.unread()
         if last.stamp and last.manager is None:
-            found.append(Unread("packages", last.reason or "no known package manager", is_absent=True))
+            found.append(UnreadSource("packages", last.reason or "no known package manager", is_absent=True))
         if not self._context.settings.refresh_patches:
             return found
         for source in last.failed_sources:
@@ -247,7 +247,7 @@ class PatchWatch:
             # Short outages of a mirror are normal. A source is lost only if it once worked and has failed for days.
             is_lost = source.was_fetched and failing_ms >= SOURCE_LOST_MS
             since_ms = failing_ms - SOURCE_LOST_MS if is_lost else failing_ms
-            found.append(Unread(source.name, source.error, since_ms, is_absent=not is_lost))
+            found.append(UnreadSource(source.name, source.error, since_ms, is_absent=not is_lost))
         return found
 
     def names(self) -> list[str]:

@@ -36,7 +36,7 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def plain(text: str) -> str:
+def without_controls(text: str) -> str:
     """Returns `text` without characters that could control a terminal or reverse a line: control and format characters, line
     separators. A byte that is not UTF-8 becomes `\\xe9`."""
     if text.isascii() and text.isprintable():
@@ -58,7 +58,7 @@ def text_line(event: Event) -> str:
     words += [f"{key}={value}" for key, value in event.items() if key not in KEYS and value is not None]
     if event["reason"]:
         words.append(f"({event['reason']})")
-    return plain(" ".join(str(word) for word in words))
+    return without_controls(" ".join(str(word) for word in words))
 
 
 class EventLog:

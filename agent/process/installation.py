@@ -11,7 +11,7 @@ import msgspec
 
 from agent.process.build_id import own_version
 from agent.process.system.os_info import user_home
-from agent.process.system.path_calls import ANSWER_LIMIT_S, call_on_path, visit, which
+from agent.process.system.path_calls import ANSWER_LIMIT_S, announce_path, call_on_path, which
 from agent.process.systemd_unit import CODE
 
 USER_CODE = ".local/share/quarterdeck"
@@ -41,7 +41,7 @@ async def running_code(limit_s: float = ANSWER_LIMIT_S) -> RunningCode:
 def _copies() -> list[Path]:
     folders = [Path(entry) for entry in sys.path if entry]
     for environment in _environments():
-        visit(environment)
+        announce_path(environment)
         for packages in environment.glob("lib/python3*/site-packages"):
             folders += [packages, *_linked(packages)]
     found = (folder.resolve() for folder in folders if (folder / "discovery" / "lifecycle.py").is_file())

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.process.system.path_calls import visit, which
+from agent.process.system.path_calls import announce_path, which
 
 SHEBANG = re.compile(rb"#![ \t]*(/\S+)")
 
@@ -34,11 +34,11 @@ class Program(NamedTuple):
     def look_up(self) -> None:
         """Touches the directory and the program, so that a path that hangs is known by its name. Blocks."""
         if self.cwd is not None:
-            visit(self.cwd)
+            announce_path(self.cwd)
             with contextlib.suppress(OSError):  # unlike a stat, this is never answered from a cache
                 os.close(os.open(self.cwd, os.O_RDONLY | os.O_DIRECTORY))
         found = which(self.words[0], os.get_exec_path(self.env), self.cwd or "")
-        visit(f"{found or self.words[0]} or its interpreter")
+        announce_path(f"{found or self.words[0]} or its interpreter")
         # A child that hangs in its exec keeps the pipes of the starts beside it open, and these would fail with it.
         with contextlib.suppress(OSError, ValueError):
             if found and Path(found).is_file() and (script := SHEBANG.match(_head(found))):

@@ -13,8 +13,8 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 
-from agent.process.event_log import plain
-from agent.process.ticker import due, relaxed
+from agent.process.event_log import without_controls
+from agent.process.ticker import due, longer_when_idle
 
 STATUS_EVERY_S = 5.0
 WATCHDOG_DIVISOR = 3
@@ -54,14 +54,14 @@ class ServiceManager:
         self.send("READY=1")
 
     def stopping(self, why: str) -> None:
-        self.send("STOPPING=1", f"STATUS={plain(why)[:STATUS_MAX]}")
+        self.send("STOPPING=1", f"STATUS={without_controls(why)[:STATUS_MAX]}")
 
     async def report_status(self, status: Callable[[], str]) -> None:
         """Reports regularly that the loop runs, and the status whenever that has changed."""
         while self._address:
-            every_s = min(relaxed(STATUS_EVERY_S), self.watchdog_s / WATCHDOG_DIVISOR or math.inf)
+            every_s = min(longer_when_idle(STATUS_EVERY_S), self.watchdog_s / WATCHDOG_DIVISOR or math.inf)
             lines = ["WATCHDOG=1"]
-            if (now := plain(status())[:STATUS_MAX]) != self._status:
+            if (now := without_controls(status())[:STATUS_MAX]) != self._status:
                 self._status = now
                 lines.append(f"STATUS={now}")
             self.send(*lines)

@@ -2,7 +2,7 @@
 the work is started again after a growing pause, and nothing else is disturbed.
 
 Reports go to the exception handler of the event loop, as those of timers and forgotten tasks do. In an agent that
-handler is `agent.node.part_failures.PartFailures`.
+handler is `agent.node.component_failures.ComponentFailures`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from functools import partial
 from typing import Any, ParamSpec
 
-from agent.process.event_log import plain
+from agent.process.event_log import without_controls
 from agent.process.masking import mask_message
 from discovery.errors import QuarterdeckError
 
@@ -31,7 +31,7 @@ PEER_ERRORS = (QuarterdeckError, ConnectionError, TimeoutError)
 
 def cause_text(why: BaseException) -> str:
     """Returns an error as one short, masked line that can be stored and sent, whatever its message holds."""
-    message = plain(" ".join(mask_message(str(why)).split()))
+    message = without_controls(" ".join(mask_message(str(why)).split()))
     text = f"{type(why).__name__}: {message}".removesuffix(": ")
     return text if len(text) <= CAUSE_MAX else text[: CAUSE_MAX - 1] + "…"
 
@@ -43,7 +43,7 @@ def report_failure(part: str, why: BaseException, pause_s: float | None = None) 
 
 
 @contextlib.contextmanager
-def contained(part: str) -> Iterator[None]:
+def report_errors(part: str) -> Iterator[None]:
     """Reports an error of the block as a failure of this part, and goes on behind the block."""
     try:
         yield
@@ -109,7 +109,7 @@ class Tasks:
 
     async def begin(self, work: Callable[[], Awaitable[object]]) -> None:
         """Waits for the first try of a part's start. If that fails, it is repeated in the background."""
-        with contained(self._part):
+        with report_errors(self._part):
             await work()
             return
         self.keep_running(work)
@@ -118,7 +118,7 @@ class Tasks:
         """Returns the callback without its errors: they are reported, and that call is lost."""
 
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
-            with contained(self._part):
+            with report_errors(self._part):
                 callback(*args, **kwargs)
 
         return guarded

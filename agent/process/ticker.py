@@ -19,16 +19,16 @@ CALM_MULT = 3
 _is_calm = False
 
 
-def set_calm(is_calm: bool) -> None:
+def set_idle(is_calm: bool) -> None:
     global _is_calm  # the pace belongs to the process, as its moments do
     _is_calm = is_calm
 
 
-def is_calm() -> bool:
+def is_node_idle() -> bool:
     return _is_calm
 
 
-def relaxed(every_s: float) -> float:
+def longer_when_idle(every_s: float) -> float:
     """Returns the period of work that only catches up on what nobody has told: longer while the node is calm."""
     return every_s * CALM_MULT if _is_calm else every_s
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from agent.process.system.full_disk import FullDisk, is_full, mount_of, nearest_folder
 from agent.process.system.mounts import on_local_disks
-from agent.process.system.path_calls import call_on_path, visit
+from agent.process.system.path_calls import announce_path, call_on_path
 from agent.programs.reconciler.inputs import DiskFreed
 from agent.programs.reconciler.state import EngineState
 from agent.spec.spec_file import DaemonSpec
@@ -17,7 +17,7 @@ from agent.spec.spec_file import DaemonSpec
 def full_disk_among(folders: list[Path], *, test_write: bool = True) -> FullDisk | None:
     """Returns the first of these folders whose disk is full. Blocks."""
     for folder in folders:
-        visit(folder)
+        announce_path(folder)
         if is_full(folder, test_write=test_write):
             return FullDisk(folder, mount_of(folder))
     return None
@@ -40,7 +40,7 @@ def used_folders(spec: DaemonSpec) -> list[Path]:
     paths = [Path(word.rpartition("=")[2]) for word in words]
     folders = []
     for path in on_local_disks([path for path in paths if path.is_absolute()]):
-        visit(path)
+        announce_path(path)
         folders.append(nearest_folder(path))
     return folders
 

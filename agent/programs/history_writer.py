@@ -17,7 +17,7 @@ from agent.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, Rollup, extend
 from agent.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, Scalar, fold_postmortem
 from agent.chain.record import FAILURE_KIND_PREFIX, Failed
 from agent.core.failure_record import FailureRecord
-from agent.core.host_figures import figures_of, shown_disk
+from agent.core.host_metrics import metrics_of, shown_disk
 from agent.process.event_log import wall_ms
 from agent.programs.reconciler.snapshot import Snapshot
 from discovery.member import Vitals
@@ -78,7 +78,7 @@ class HistoryWriter:
         body: dict[str, object] = {
             key: None if value is None else value / 1000 for key, value in shares.items()
         }
-        body[FIGURES_KEY] = [_mean(values) for values in zip(*map(figures_of, self._unstored), strict=True)]
+        body[FIGURES_KEY] = [_mean(values) for values in zip(*map(metrics_of, self._unstored), strict=True)]
         self._unstored.clear()
         body |= self.take_usage()
         running, total = self._counts()

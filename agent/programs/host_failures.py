@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from agent.context.node_context import NodeContext
-from agent.core.lists.listing import Unread
+from agent.core.lists.listing import UnreadSource
 from agent.core.rights import OBSERVE
 from agent.host.host_events import HostEvents
 from agent.host.kernel_log import KernelLog
@@ -74,7 +74,7 @@ class HostFailures:
         earlier = self._past.recovered(current) if recovered and is_reporter else []
         return [*events, *earlier, *current]
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns the sources whose rows are the last known ones."""
         return [each for each in self._failed_services.unread() if not each.is_absent]
 

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from agent.core.api.node_page import DiskUse, ReportedLine
-from agent.core.host_figures import shown_disk
+from agent.core.host_metrics import shown_disk
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import Row
 from agent.core.rights import OBSERVE, OPERATE

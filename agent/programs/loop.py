@@ -24,7 +24,7 @@ import msgspec
 from agent.core.api.engine_snapshot import EngineSnapshot
 from agent.daemons.daemon_controls import DaemonControl
 from agent.process.system.disk_threads import writes_done
-from agent.process.ticker import relaxed
+from agent.process.ticker import longer_when_idle
 from agent.programs.reconciler.actions import Action
 from agent.programs.reconciler.fold import fold
 from agent.programs.reconciler.idleness import is_idle
@@ -349,7 +349,7 @@ class MeshLoop:
         for action in self._reconcile(at_ms):
             self._submit(action, at_ms)
         self._publish_snapshot()
-        idle_s = relaxed(self.config.idle_tick_interval_ms / 1000)
+        idle_s = longer_when_idle(self.config.idle_tick_interval_ms / 1000)
         if (
             self._next_tick == self._next_busy_tick
             and self._scoring_complete

@@ -43,7 +43,7 @@ from agent.process.home.own_keys import WatchedFingerprint
 from agent.process.shutdown import Shutdown
 from agent.process.system.disk_threads import is_stalled
 from agent.process.tasks import Tasks
-from agent.process.ticker import relaxed, tick_or_event
+from agent.process.ticker import longer_when_idle, tick_or_event
 from agent.programs.build_support import BuildSupport
 from agent.programs.commit_checks import CommitChecks
 from agent.programs.copies.member_fitness import NonHosts
@@ -206,7 +206,7 @@ class NodeChains:
                     self._context.events.emit("chains.damaged", reason=problem)
                     self._engine.publish_nowait(LocalFailure("chains", "chains.db", problem))
             reported = problems
-            await tick_or_event(relaxed(FOLD_EVERY_S), self._admin_changed)
+            await tick_or_event(longer_when_idle(FOLD_EVERY_S), self._admin_changed)
             self._admin_changed.clear()
             state = await self.admin.catch_up()
             self._topics.admin_state_changed.publish(state)

@@ -34,7 +34,7 @@ from agent.process.system.interpreter import running_python
 from agent.programs.node_chains import NodeChains
 from agent.rpc.access_checks import access_checks
 from agent.rpc.disk_check import disk_check
-from agent.rpc.judged_rows import mesh_problems
+from agent.rpc.evaluated_rows import mesh_problems
 from agent.rpc.lists import Lists
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import unmatched_adoptions

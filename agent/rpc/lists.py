@@ -25,14 +25,14 @@ from agent.core.lists.listing import (
     Note,
     Query,
     Report,
-    Unread,
-    fitting,
+    UnreadSource,
+    rows_that_fit,
 )
 from agent.core.restrictions import METHOD_EFFECTS, require_allowed
 from agent.core.rights import OPERATE, require_max_role, require_role, role_here, role_of
 from agent.mesh.federation.fanout import Fanout, Responses, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME
-from agent.rpc.kept_answers import KeptAnswers
+from agent.rpc.cached_responses import KeptAnswers
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link
@@ -189,7 +189,7 @@ class Lists:
         """Returns this node's response. `cut` has the number of listed rows for each node that has more."""
         report = await read(query)
         rows = [_named(msgspec.to_builtins(row), self._me) for row in report.rows]
-        kept = fitting(rows[:ROWS_PER_NODE])
+        kept = rows_that_fit(rows[:ROWS_PER_NODE])
         counts = Counter(row["node"] for row in kept)
         cut = {str(row["node"]): counts[row["node"]] for row in rows[len(kept) :]}
         notes = report.lines(brief=query.brief)
@@ -232,7 +232,7 @@ class Lists:
 
     async def _respond(self, spec: ListSpec, link: Link, query: Query) -> ListResponse:
         found = await self._for_caller(spec, link, query)
-        if (count := len(fitting(found.rows))) < len(found.rows):
+        if (count := len(rows_that_fit(found.rows))) < len(found.rows):
             found.notes.append(_cut_note(spec, self._context.name, count, 0))
         response = next(found.parts(count))
         if spec.single_key:
@@ -255,13 +255,15 @@ def _texts(response: OwnListResponse) -> list[str]:
     return list(map(str, texts[:NOTES_PER_NODE])) if isinstance(texts, list) else []
 
 
-def _unread(node: str, response: OwnListResponse) -> list[Unread]:
+def _unread(node: str, response: OwnListResponse) -> list[UnreadSource]:
     """Returns the sources that a node could not read. Up to 0.4.0 only its notes say that."""
     if UNREAD not in response:
         return [
-            Unread(text.split(":")[0], text, node=node) for text in _texts(response) if ": no answer" in text
+            UnreadSource(text.split(":")[0], text, node=node)
+            for text in _texts(response)
+            if ": no answer" in text
         ]
-    return [msgspec.structs.replace(each, node=node) for each in Unread.parse(response[UNREAD])]
+    return [msgspec.structs.replace(each, node=node) for each in UnreadSource.parse(response[UNREAD])]
 
 
 def _notes(spec: ListSpec, query: Query, node: str, response: OwnListResponse, invalid: int) -> list[Note]:

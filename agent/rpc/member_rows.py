@@ -21,7 +21,7 @@ from agent.core.api.nodes import (
     PlannedOutage,
     StateCause,
 )
-from agent.core.host_figures import figure_keys, figures_of, shown_disk
+from agent.core.host_metrics import metric_keys, metrics_of, shown_disk
 from agent.mesh.inventory.inventory_entry import (
     Entry,
     away_member,
@@ -122,7 +122,7 @@ class MemberRows(msgspec.Struct):
             "mem": _share(vitals.mem if vitals else None),
             "disk": _share(shown_disk(vitals) if vitals else None),
             "disk_mount": vitals.fullest_mount if vitals else None,
-            **figure_keys(figures_of(vitals) if vitals else ()),
+            **metric_keys(metrics_of(vitals) if vitals else ()),
             "rtt_ms": None if mine or gone or member.rtt_s is None else round(member.rtt_s * 1000, 3),
             "addr": addr_text(addr) if addr else None,
             "build": record.build or None,
@@ -227,7 +227,7 @@ class MemberRows(msgspec.Struct):
             "deadline_ms": None,
             "vitals_age_ms": None,
             **_patches(None),
-            **figure_keys(),
+            **metric_keys(),
             "disk_mount": None,
             "daemons": _daemons(None),
         }
@@ -287,7 +287,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "disk": None,
         "disk_mount": None,
         "rtt_ms": None,
-        **figure_keys(),
+        **metric_keys(),
         "addr": addr,
         "build": None,
         "fresh": None,

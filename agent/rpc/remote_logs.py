@@ -15,7 +15,7 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.list_spec import Row
 from agent.core.rights import CARRIERS, OPERATE, require_max_role
-from agent.host.log_query import LogQuery, escaped, messages, select_lines
+from agent.host.log_query import LogQuery, escape_controls, messages, select_lines
 from agent.process.masking import Source, mask
 from agent.process.ticker import tick
 from agent.programs.copies.last_copies import LastCopies
@@ -171,7 +171,11 @@ class RemoteLogs:
             return []
         names = {plain, unit_name(plain)}
         return [
-            {"at_ms": line.at_ms, "line": mask(Source.UNIT_LOG, escaped(line.text)), "kept_by": seen.kept_by}
+            {
+                "at_ms": line.at_ms,
+                "line": mask(Source.UNIT_LOG, escape_controls(line.text)),
+                "kept_by": seen.kept_by,
+            }
             for line in _service_lines(seen.data)
             if line.source in names
         ]

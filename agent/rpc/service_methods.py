@@ -18,7 +18,7 @@ from agent.core.api.logs import (
     ServiceNamedRequest,
     ServiceNamedResponse,
 )
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.ops.message import Service
 from agent.host.log_query import LogQuery, messages, select_lines
 from agent.host.services.containers.container_ends import ENDS, WatchedEnds
@@ -130,7 +130,7 @@ class ServiceMethods:
                     last += checked_rows(message.get("lines")) or [message]
         # The other node may hold no secrets, or run a version that doesn't mask its logs.
         return cause_line(
-            (number(line.get("at_ms")), mask(Source.CONTAINER_LOG, str(line.get("line") or "")))
+            (finite_number(line.get("at_ms")), mask(Source.CONTAINER_LOG, str(line.get("line") or "")))
             for line in last
         )
 

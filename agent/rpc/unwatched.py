@@ -25,7 +25,7 @@ from agent.core.lists.checks import (
 )
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import AWAY, Listing, Query, Report, Unread
+from agent.core.lists.listing import AWAY, Listing, Query, Report, UnreadSource
 from agent.core.lists.unwatched import (
     CHECK,
     CONTACT,
@@ -73,7 +73,7 @@ OF_MESH: Final = "of_mesh"
 class Sources(NamedTuple):
     """What one agent reads."""
 
-    unread: Callable[[], Iterable[Unread]]
+    unread: Callable[[], Iterable[UnreadSource]]
     names: Callable[[], Iterable[str]]
     """Those that have answered, beside PARTS."""
     read: Callable[[], Awaitable[object]]
@@ -114,12 +114,14 @@ class Unwatched:
         ]
         more: OwnExtras = {OF_MESH: msgspec.to_builtins(of_mesh)}
         if not me.is_host or is_planned(me, me.state):
-            return Report([], more=more, unread=[Unread(AGENT, "it is out of service")] if query.all else [])
+            return Report(
+                [], more=more, unread=[UnreadSource(AGENT, "it is out of service")] if query.all else []
+            )
         if not query.brief:
             await sources.read()
         found = list(sources.unread())
         if os.geteuid() != 0:
-            found.append(Unread("root", AS_USER, is_absent=True))
+            found.append(UnreadSource("root", AS_USER, is_absent=True))
         now = time.monotonic()
         self._seen_since = {each.source: self._seen_since.get(each.source, now) for each in found}
         found = [
@@ -134,7 +136,9 @@ class Unwatched:
             ListedUnwatched(subject=name, state=SEEN)
             for name in (*sources.names(), *(() if is_young else PARTS))
         ]
-        return Report(rows, more=more, unread=[Unread(AGENT, "it has only just started")] if is_young else [])
+        return Report(
+            rows, more=more, unread=[UnreadSource(AGENT, "it has only just started")] if is_young else []
+        )
 
     async def gather(self, query: Query) -> Listing:
         """Returns the rows of all hosts, and of this mesh's checks and contacts; if brief, maybe only the lost contacts."""
@@ -192,7 +196,7 @@ async def _nothing() -> Listing:
     return Listing()
 
 
-def source_rows(unread: Iterable[Unread], ignored: Sequence[str]) -> list[ListedUnwatched]:
+def source_rows(unread: Iterable[UnreadSource], ignored: Sequence[str]) -> list[ListedUnwatched]:
     """Returns a row for each source of a host, the lost ones first."""
     found = {each.source: each for each in sorted(unread, key=lambda each: not each.is_absent)}
     shown = {name: each for name, each in found.items() if not matches_any(name, ignored)}
@@ -217,7 +221,7 @@ def source_rows(unread: Iterable[Unread], ignored: Sequence[str]) -> list[Listed
     return sorted(rows, key=lambda row: not row.lost)
 
 
-def _waits_for_systemd(gap: Unread, lost: Sequence[Unread]) -> bool:
+def _waits_for_systemd(gap: UnreadSource, lost: Sequence[UnreadSource]) -> bool:
     """Returns True if a container list is only late, because each list also queries an unresponsive systemd."""
     is_late = gap.source in ("docker", "podman") and (gap.since_ms or 0) <= READ_TIMEOUT_S * 1000
     return is_late and any(each.source in ("systemd", "systemd --user") for each in lost)

@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterable, Iterator
 
 from agent.core.ops.endpoint import means_own_host, parse_check_url
 from agent.process.masking import Source, mask
-from agent.spec.selector import Matched, read_selector
+from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import CheckSpec
 
 
-def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[Matched] = ()) -> Iterator[str]:
+def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[SelectableNode] = ()) -> Iterator[str]:
     """Yields a sentence for each warning. `nodes`: those of the mesh, if they are known."""
     hosts = sorted(node.name for node in filter(read_selector("").matches, nodes))
     for check in checks:
@@ -22,7 +22,7 @@ def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[Matched] = ())
             yield from (f"check {check.name}: {why}" for why in _of_url(check, hosts))
 
 
-def host_name_warnings(checks: Iterable[CheckSpec], nodes: Iterable[Matched]) -> Iterator[str]:
+def host_name_warnings(checks: Iterable[CheckSpec], nodes: Iterable[SelectableNode]) -> Iterator[str]:
     """Yields a sentence for each check whose URL has a node's short name, which DNS may not know."""
     names = {node.name.lower() for node in nodes if "." not in node.name} - {"localhost"}
     for check in checks:

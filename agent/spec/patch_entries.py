@@ -10,7 +10,7 @@ from agent.core.ops.job_args import SETTLE_MAX_MS
 from agent.core.ops.job_batches import batch_size, tag_key
 from agent.core.quantities import UNIT_MS, duration_ms, duration_text
 from agent.spec.schedule import check_schedule, check_timezone, local_text, next_time
-from agent.spec.selector import CONSOLE, Matched, read_selector
+from agent.spec.selector import CONSOLE, SelectableNode, read_selector
 from agent.spec.spec_file import PatchSpec
 from discovery.wording import some_names
 
@@ -46,7 +46,7 @@ def _check_hosts(on: str) -> None:
         raise ValueError('empty; write "all" for all hosts')
 
 
-def selects(entry: PatchSpec, node: Matched) -> bool:
+def selects(entry: PatchSpec, node: SelectableNode) -> bool:
     """Returns True for a host that an entry is about. That is never a console or a workstation, even if it is named."""
     return node.kind != CONSOLE and not node.workstation and read_selector(entry.on).matches(node)
 
@@ -61,7 +61,7 @@ class Preview(msgspec.Struct, frozen=True):
     text: str
 
 
-def preview(entry: PatchSpec, nodes: Iterable[Matched], now_ms: int) -> Preview:
+def preview(entry: PatchSpec, nodes: Iterable[SelectableNode], now_ms: int) -> Preview:
     hosts = sorted(node.name for node in nodes if selects(entry, node))
     at_ms = last_ms = next_time(entry.schedule, entry.timezone, now_ms)
     later: list[str] = []

@@ -15,7 +15,7 @@ from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import routed_rules
 from agent.spec.daily_hours import DAY_MINUTES, MINUTE_MS, DailyHours, local_minute
 from agent.spec.routing import Timing, timings_by_contact
-from agent.spec.selector import Matched, read_selector
+from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import FleetSpec, RouteSpec
 from discovery.wording import some_names, span_text
 
@@ -30,8 +30,8 @@ class MeshFacts(NamedTuple):
 
     contacts: Mapping[str, bool]
     """The contacts that take messages; True for those that take built-in alerts."""
-    hosts: Sequence[Matched]
-    hosts_by_check: Mapping[str, Sequence[Matched]]
+    hosts: Sequence[SelectableNode]
+    hosts_by_check: Mapping[str, Sequence[SelectableNode]]
     now_ms: int
 
 
@@ -39,7 +39,7 @@ class _Subject(NamedTuple):
     """A check, or hosts that all routes treat alike."""
 
     names: Sequence[str] = ()
-    hosts: Sequence[Matched] = ()
+    hosts: Sequence[SelectableNode] = ()
     check: str = ""
 
 
@@ -66,7 +66,7 @@ def route_warnings(old: FleetSpec, new: FleetSpec, mesh: MeshFacts) -> list[str]
 
 
 def contacts_not_due(
-    rule: AlertRule, hosts: Sequence[Matched], checks: Sequence[str], now_ms: int
+    rule: AlertRule, hosts: Sequence[SelectableNode], checks: Sequence[str], now_ms: int
 ) -> dict[str, str]:
     """Returns the contacts that no alert of the rule would reach if it fired now, each with the reason."""
     if rule.routing is None:
@@ -101,9 +101,9 @@ def _rules_by_name(spec: FleetSpec, mesh: MeshFacts) -> dict[str, AlertRule]:
     return {rule.name: rule for rule in routed_rules(spec, builtin_contacts, mesh.contacts)}
 
 
-def _host_subjects(routes: Sequence[RouteSpec], hosts: Sequence[Matched]) -> list[_Subject]:
+def _host_subjects(routes: Sequence[RouteSpec], hosts: Sequence[SelectableNode]) -> list[_Subject]:
     selectors = [read_selector(route.on) for route in routes if route.on]
-    alike: dict[tuple[bool, ...], list[Matched]] = defaultdict(list)
+    alike: dict[tuple[bool, ...], list[SelectableNode]] = defaultdict(list)
     for host in hosts:
         alike[tuple(selector.matches(host) for selector in selectors)].append(host)
     return [_Subject([host.name for host in group], group[:1]) for group in alike.values()]

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from agent.core.quantities import duration_ms
 from agent.spec.alert_rules import AlertRule, Routing, is_url, severity_of
 from agent.spec.daily_hours import DailyHours, read_hours
-from agent.spec.selector import Matched, read_selector
+from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import FleetSpec, RouteSpec
 
 _cached_selector = functools.lru_cache(maxsize=256)(read_selector)
@@ -67,7 +67,12 @@ def _with_routing(rule: AlertRule, routes: dict[int, RouteSpec], always: list[st
 
 
 def timings_by_contact(
-    rule: AlertRule, hosts: Sequence[Matched], check: str = "", *, is_event: bool = False, not_to: str = ""
+    rule: AlertRule,
+    hosts: Sequence[SelectableNode],
+    check: str = "",
+    *,
+    is_event: bool = False,
+    not_to: str = "",
 ) -> dict[str, set[Timing]]:
     """Returns the contacts for an alert of the rule about these hosts and this check, with their routes' timings.
 
@@ -88,7 +93,7 @@ def timings_by_contact(
 
 
 def failing_key(
-    route: RouteSpec, rule: AlertRule, hosts: Sequence[Matched], check: str, *, is_event: bool
+    route: RouteSpec, rule: AlertRule, hosts: Sequence[SelectableNode], check: str, *, is_event: bool
 ) -> str:
     """Returns the first key of the route that an alert doesn't satisfy, or an empty string if the route matches."""
     if route.severity and route.severity != severity_of(rule, [check]):

@@ -24,7 +24,7 @@ CONSOLE = "console"
 MAX_TERMS = 32
 
 
-class Matched(Protocol):
+class SelectableNode(Protocol):
     """Fields of a node that selectors read."""
 
     @property
@@ -45,7 +45,7 @@ class Term(msgspec.Struct, frozen=True):
     key: str
     values: tuple[str, ...]
 
-    def matches(self, node: Matched) -> bool:
+    def matches(self, node: SelectableNode) -> bool:
         match self.key:
             case "kind":
                 words = [node.kind]
@@ -56,7 +56,7 @@ class Term(msgspec.Struct, frozen=True):
                 words = [] if word is None else [word]
         return any(matches_pattern(value, word) for value in self.values for word in words)
 
-    def names(self, node: Matched) -> bool:
+    def names(self, node: SelectableNode) -> bool:
         """Returns True if the term has the name or the id of the node, without `*`."""
         return self.key == "node" and not {node.name, id_text(node.id)}.isdisjoint(self.values)
 
@@ -64,16 +64,16 @@ class Term(msgspec.Struct, frozen=True):
 class FilterTerm(Term, frozen=True):
     """A term in the spelling of filters. `values` is empty unless the term lists whole names."""
 
-    test: Callable[[Matched], bool]
+    test: Callable[[SelectableNode], bool]
 
-    def matches(self, node: Matched) -> bool:
+    def matches(self, node: SelectableNode) -> bool:
         return self.test(node)
 
 
 class _FilterRow(msgspec.Struct, frozen=True):
     """A node in the form in which filters test it."""
 
-    node: Matched
+    node: SelectableNode
     host_ids: tuple[str, ...]
 
 
@@ -94,7 +94,7 @@ class Selector(msgspec.Struct, frozen=True):
             term.key == "node" and len(term.values) == 1 and "*" not in term.values[0] for term in self.terms
         )
 
-    def matches(self, node: Matched) -> bool:
+    def matches(self, node: SelectableNode) -> bool:
         if node.kind == CONSOLE and not any(term.key in ("kind", "node") for term in self.terms):
             return False
         if node.workstation and not any(term.names(node) for term in self.terms):

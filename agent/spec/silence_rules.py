@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 from agent.core.quantities import UNIT_MS, duration_ms
 from agent.spec.alert_rules import printable
 from agent.spec.schedule import check_schedule, check_timezone, local_text, next_time
-from agent.spec.selector import Matched, read_selector
+from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import SilenceSpec
 from discovery.wording import some_names
 
@@ -32,7 +32,7 @@ def window_ms(entry: SilenceSpec) -> int:
     return length_ms
 
 
-def plan_line(entry: SilenceSpec, nodes: Collection[Matched], now_ms: int) -> str:
+def plan_line(entry: SilenceSpec, nodes: Collection[SelectableNode], now_ms: int) -> str:
     """Returns the entry's hosts and its current or next window. A warning begins with `!`."""
     label = f"silence {printable(entry.on)}"
     names = some_names(sorted(node.name for node in filter(read_selector(entry.on).matches, nodes)))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from agent.spec.selector import Matched, read_selector
+from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import FleetSpec
 
 
-def newly_selecting(spec: FleetSpec, before: Matched, after: Matched) -> list[str]:
+def newly_selecting(spec: FleetSpec, before: SelectableNode, after: SelectableNode) -> list[str]:
     """Returns the entries that run programs or use secrets, and select the node only after the change."""
     entries = []
     for entry, on in _privileged_entries(spec):

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from agent.core import formatting
 from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.safe_text import clean, elide, shorten, shorten_reason, width
-from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, States, list_view
+from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, text_column
 from agent.views.typed_row import typed_row
@@ -130,7 +130,7 @@ class AlertRow(ReportedRow):
         ]
 
 
-class Alerts(FleetAnswers[AlertRow]):
+class Alerts(PolledRows[AlertRow]):
     """Holds the alerts of the last answer."""
 
     def __init__(self) -> None:

@@ -7,13 +7,13 @@ from typing import Literal, cast
 
 from agent.core import formatting
 from agent.core.api.audit import AuditRecord
-from agent.core.formatting import list_of, number
+from agent.core.formatting import finite_number, list_of
 from agent.core.lists.listing import Listing
 from agent.core.safe_text import clean, elide, shorten_reason, width
 from agent.views.command_outcome import exit_status, failure_text
-from agent.views.fleet_answers import ROWS_MAX, STALE_S, FleetAnswers, PollResponse
+from agent.views.polled_rows import ROWS_MAX, STALE_S, PolledRows, PollResponse
 from agent.views.spans import Line
-from agent.views.table import CellContext, Column, hidden, text_column
+from agent.views.table import CellContext, Column, hidden_column, text_column
 from agent.views.view_spec import PolledView
 
 BAD_RESULTS = frozenset({"refused", "void", "failed"})
@@ -40,7 +40,7 @@ class AuditRow:
     def __init__(self, data: NamedRecord, now: float) -> None:
         self.data = data
         self.received = now
-        self.at_ms = number(data.get("at_ms"))
+        self.at_ms = finite_number(data.get("at_ms"))
         self.op = clean(data.get("op")).replace("_", " ")
         self.target = clean(data.get("target_name")) or clean(data.get("target"))
         self.operator = clean(data.get("operator"))
@@ -188,11 +188,12 @@ def merge_histories(records: Sequence[AuditHistory]) -> list[AuditRecord]:
     if len(records) == 1:
         return records[0].rows
     return sorted(
-        (row for record in records for row in record.rows), key=lambda row: number(row.get("at_ms")) or 0.0
+        (row for record in records for row in record.rows),
+        key=lambda row: finite_number(row.get("at_ms")) or 0.0,
     )
 
 
-class Audit(FleetAnswers[AuditRow]):
+class Audit(PolledRows[AuditRow]):
     """Holds the ops of one mesh or several."""
 
     def __init__(self) -> None:
@@ -294,13 +295,15 @@ AUDIT: tuple[Column[AuditRow], ...] = (
 
 
 AUDIT_HIDDEN: tuple[Column[AuditRow], ...] = (
-    hidden("op_id", "word", "the id of the command", lambda e, now: e.text("op_id") or None),
-    hidden("id", "word", "the id of its target", lambda e, now: e.text("target") or None),
-    hidden("by", "text", "the node that recorded it", lambda e, now: e.by_node or None),
-    hidden("fingerprint", "word", "the key that signed it", lambda e, now: e.text("fingerprint") or None),
-    hidden("status", "number", "the exit status of a command", lambda e, now: exit_status(e.data)),
-    hidden("verified", "flag", "whether its signature is valid", lambda e, now: e.verified),
-    hidden(
+    hidden_column("op_id", "word", "the id of the command", lambda e, now: e.text("op_id") or None),
+    hidden_column("id", "word", "the id of its target", lambda e, now: e.text("target") or None),
+    hidden_column("by", "text", "the node that recorded it", lambda e, now: e.by_node or None),
+    hidden_column(
+        "fingerprint", "word", "the key that signed it", lambda e, now: e.text("fingerprint") or None
+    ),
+    hidden_column("status", "number", "the exit status of a command", lambda e, now: exit_status(e.data)),
+    hidden_column("verified", "flag", "whether its signature is valid", lambda e, now: e.verified),
+    hidden_column(
         "trouble",
         "flag",
         "whether it had no effect or failed, or its signature is not valid",

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from agent.core import formatting
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.lists.chains import ADMIN_CHAIN, CHAINS, ChainPull, ListedChain, is_system_chain
 from agent.core.safe_text import clean, shorten, width
 from agent.core.unanswered import mesh_source
-from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, list_view
 from agent.views.locator import Locator, Term
+from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
-from agent.views.table import CellContext, hidden, text_cell, text_column
+from agent.views.table import CellContext, hidden_column, text_cell, text_column
 from agent.views.typed_row import typed_row
 from agent.views.view_spec import PolledView
 
@@ -30,8 +30,8 @@ class Pull:
 
     def __init__(self, data: ChainPull) -> None:
         self.node = clean(data.get("node"))
-        done = number(data.get("done"))
-        total = number(data.get("total"))
+        done = finite_number(data.get("done"))
+        total = finite_number(data.get("total"))
         self.share = None if done is None or not total or total < 0 else max(0.0, min(1.0, done / total))
 
     @property
@@ -166,7 +166,7 @@ def read_chain(data: Mapping[str, object], now: float) -> ChainRow | None:
     return row if row.name else None
 
 
-class Chains(FleetAnswers[ChainRow]):
+class Chains(PolledRows[ChainRow]):
     """Holds the chains and artifacts of the last answer."""
 
     def __init__(self) -> None:
@@ -240,8 +240,8 @@ VIEW: PolledView[ChainRow] = list_view(
         cell=text_cell(_held_by, cut=shorten), ideal=lambda c, s: width(_held_by(c)), grows=(6,),
     ),
     hidden=(
-        hidden("missing", "number", "number of copies missing", lambda c, now: float(c.missing)),
-        hidden("underheld", "flag", "whether copies are missing", lambda c, now: c.missing > 0),
+        hidden_column("missing", "number", "number of copies missing", lambda c, now: float(c.missing)),
+        hidden_column("underheld", "flag", "whether copies are missing", lambda c, now: c.missing > 0),
     ),
     model=Chains,
     order=lambda chain: (chain.rank, chain.is_system, chain.name, chain.kind, chain.mesh),

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from agent.core import formatting
 from agent.core.lists.changes import CHANGES, ListedChange
 from agent.core.safe_text import shorten
-from agent.views.fleet_answers import FleetAnswers
 from agent.views.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.locator import Locator, Term
+from agent.views.polled_rows import PolledRows
 from agent.views.table import time_column
 from agent.views.view_spec import PolledView
 from discovery.wording import some_names
@@ -83,7 +83,7 @@ VIEW: PolledView[ChangeRow] = list_view(
     TEXT,
     BY,
     printed=(field("at_ms", "AT"), NODE, KIND, TEXT, or_blank(BY)),
-    model=lambda: FleetAnswers(lambda data, now: ChangeRow(CHANGES, data, now)),
+    model=lambda: PolledRows(lambda data, now: ChangeRow(CHANGES, data, now)),
     order=lambda row: (-(row.at_ms or 0.0), row.node, row.fields.kind, row.name),
     empty=("no changes in the last day", "`qd changes --since 7d` goes back further"),
 )

@@ -22,11 +22,11 @@ from agent.core.lists.checks import (
 )
 from agent.core.lists.checks import STATES as STATE_WORDS
 from agent.core.safe_text import clean, shorten
-from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.glyphs import Glyphs
 from agent.views.list_view import Fields, States, list_view
+from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
-from agent.views.table import CellContext, hidden
+from agent.views.table import CellContext, hidden_column
 from agent.views.typed_row import typed_row
 from agent.views.view_spec import PolledView
 
@@ -162,8 +162,8 @@ VIEW: PolledView[CheckRow] = list_view(
     field("uptime", "", (6,), 3, cell=lambda row, c, n: [(uptime_text(row.fields.uptime), "text")]),
     field("cert_left_ms", "CERT", (4,), 4, cell=_certificate, needs="certificates"),
     field("target", "", (14, 80), 2, cut=shorten, grows=(3,)),
-    hidden=(hidden("node", "text", "the host that it belongs to", lambda row, now: row.node or None),),
-    model=lambda: FleetAnswers(CheckRow),
+    hidden=(hidden_column("node", "text", "the host that it belongs to", lambda row, now: row.node or None),),
+    model=lambda: PolledRows(CheckRow),
     order=lambda row: (_rank(row), not row.fields.expiring, row.mesh, row.name),
     detail=CheckRow.detail,
     facts=_facts,

@@ -14,7 +14,7 @@ from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.list_view import Fields, is_failing, list_view, mesh_facts
 from agent.views.spans import Line
-from agent.views.table import CellContext, Column, hidden, text_column
+from agent.views.table import CellContext, Column, hidden_column, text_column
 from agent.views.view_spec import PolledView
 
 
@@ -123,9 +123,9 @@ VIEW: PolledView[DaemonRow] = list_view(
         of_service.hidden("name", "daemon"),
         of_service.hidden("project"),
         of_service.hidden("image"),
-        hidden("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
-        hidden("trouble", "flag", "whether it has a problem", lambda d, now: d.has_trouble),
-        hidden("failing", "flag", "whether the alert `service failed` applies to it", is_failing),
+        hidden_column("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
+        hidden_column("trouble", "flag", "whether it has a problem", lambda d, now: d.has_trouble),
+        hidden_column("failing", "flag", "whether the alert `service failed` applies to it", is_failing),
     ),
     values={"state": (*STATES, "none"), "health": (*HEALTHS, "none"), "kind": KINDS},
     model=Daemons,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from agent.core import formatting
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.lists.daemons import DAEMONS, PAUSED_REASON, WAITING_STATES, AnyService
 from agent.core.quantities import cores_text, size_text
-from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.typed_row import typed_row
 
 STATES = (
@@ -240,7 +240,7 @@ def resources_text(given: object) -> str:
     """Returns `0.5 cores, 512M memory` for `{"cpu": cores, "memory": bytes}`; empty if neither is known."""
     if not isinstance(given, Mapping):
         return ""
-    cpu, memory = number(given.get("cpu")), number(given.get("memory"))
+    cpu, memory = finite_number(given.get("cpu")), finite_number(given.get("memory"))
     amounts = []
     if cpu is not None and 0 <= cpu < RESOURCE_MAX:
         amounts.append(f"{cores_text(round(cpu * 1000))} core{'s' * (cpu != 1)}")
@@ -260,7 +260,7 @@ def daemon_key(daemon: DaemonRow) -> tuple[int, str, str, str]:
     return daemon.rank, daemon.name, daemon.node, daemon.node_id
 
 
-class Daemons(FleetAnswers[DaemonRow]):
+class Daemons(PolledRows[DaemonRow]):
     """Holds the daemons of the last answer, and those of single nodes from their own pages."""
 
     def __init__(self) -> None:

@@ -8,10 +8,10 @@ from agent.core import formatting
 from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, MISSING, OK, READ_ONLY, STATES, ListedDisk
 from agent.core.safe_text import shorten_reason
 from agent.views.du import folder_locator
-from agent.views.fleet_answers import FleetAnswers
 from agent.views.fleet_columns import load_role
 from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
 from agent.views.locator import Locator
+from agent.views.polled_rows import PolledRows
 from agent.views.table import Column
 from agent.views.view_spec import PolledView
 
@@ -74,7 +74,7 @@ VIEW: PolledView[DiskRow] = list_view(
     field("fstype", "TYPE", (5, 16), 5),
     field("device", "", (8, 40), 6),
     or_blank(field("reason", "", (16, 400), 4, cut=shorten_reason, needs="reason")),
-    model=lambda: FleetAnswers(DiskRow),
+    model=lambda: PolledRows(DiskRow),
     order=disk_key,
     lead=SIGNS.lead,
     summary=SIGNS.summary,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from agent.core import formatting
 from agent.core.lists.disks import DELETED, DU, FOLDER, ListedEntry
-from agent.views.fleet_answers import FleetAnswers
 from agent.views.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.locator import Locator, Term
+from agent.views.polled_rows import PolledRows
 from agent.views.table import Column, text_column
 from agent.views.view_spec import PolledView
 
@@ -70,7 +70,7 @@ VIEW: PolledView[EntryRow] = list_view(
     DU,
     *(SIZE, PATH, FILES, REMARK, field("node", priority=3, role="name")),
     printed=(SIZE, PATH, FILES, REMARK),
-    model=lambda: FleetAnswers(lambda data, now: EntryRow(DU, data, now)),
+    model=lambda: PolledRows(lambda data, now: EntryRow(DU, data, now)),
     order=lambda row: (-(row.fields.size_bytes or 0), row.id),
     noun=("entry", "entries"),
     every_s=3600,

@@ -8,7 +8,7 @@ from agent.views.events import EventRow
 from agent.views.glyphs import Glyphs
 from agent.views.locator import Kind, Value
 from agent.views.spans import Line
-from agent.views.table import CellContext, Column, hidden, time_column
+from agent.views.table import CellContext, Column, hidden_column, time_column
 from agent.views.view_spec import ViewSpec
 
 
@@ -66,13 +66,13 @@ def _event_hidden(key: EventKey, kind: Kind, about: str) -> Column[EventRow]:
     def value(event: EventRow, now: float) -> Value:
         return event.text(key) or None
 
-    return hidden(key, kind, about, value)
+    return hidden_column(key, kind, about, value)
 
 
 EVENTS_HIDDEN: tuple[Column[EventRow], ...] = (
     _event_hidden("id", "word", "the node's id"),
     _event_hidden("from", "word", "the previous state"),
-    hidden("to", "word", "the new state", lambda e, now: e.text("to") or None),
+    hidden_column("to", "word", "the new state", lambda e, now: e.text("to") or None),
     _event_hidden("source", "word", "evidence: left, exited, silent"),
     _event_hidden("reason", "text", "why"),
     _event_hidden("op_id", "word", "the id of the command"),

@@ -7,7 +7,7 @@ from bisect import bisect_left, insort
 from collections import Counter, deque
 from typing import TYPE_CHECKING
 
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event
@@ -39,7 +39,7 @@ class SeenEvents:
             event = {**event, "kind": "node.changed", "op_id": None}
         keys = ("kind", "id", "mesh", "from", "to", "op_id", "daemon", "target", "subject")
         key = tuple(str(event.get(name)) for name in keys)
-        at_ms = number(event.get("at_ms")) or 0.0
+        at_ms = finite_number(event.get("at_ms")) or 0.0
         apart_ms = SAME_EVENT_MS if key[0].startswith(REPORTED_BY_ALL) else 0
         times = self._held.setdefault(key, [])
         near = bisect_left(times, [at_ms - apart_ms])
@@ -77,8 +77,8 @@ class SeenLines:
                 self._again[at_ms, line] -= 1
                 self._again += Counter()
                 return False
-            newest = number(self._last[-1][0]) if self._last else None
-            at = number(at_ms)
+            newest = finite_number(self._last[-1][0]) if self._last else None
+            at = finite_number(at_ms)
             if at is not None and newest is not None and at < newest:
                 return False
         self._last.append((at_ms, line))

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.safe_text import clean
 from agent.views.command_outcome import failure_text
 from agent.views.event_dedup import SeenEvents
@@ -38,7 +38,7 @@ class EventRow:
         self.data = data
         self.key = key
         self.id = str(key)
-        self.at_ms = number(data.get("at_ms"))
+        self.at_ms = finite_number(data.get("at_ms"))
         self.order = (self.at_ms or 0.0, key)
         self.kind = clean(data.get("kind"))
         self.node = clean(data.get("node"))
@@ -253,7 +253,9 @@ class RecentEvents:
 
         Adds none if there is a gap between them and those held.
         """
-        if self.items and (not events or (number(events[-1].get("at_ms")) or 0.0) < self.items[0].order[0]):
+        if self.items and (
+            not events or (finite_number(events[-1].get("at_ms")) or 0.0) < self.items[0].order[0]
+        ):
             return 0  # there is a gap between them and those held
         before = len(self.items)
         self.replace(events)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from agent.core import formatting
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.lists.failures import EVENT_SOURCES, FAILURES, ListedFailure
 from agent.core.safe_text import shorten_reason
-from agent.views.fleet_answers import FleetAnswers, PollResponse, ReportedRow
 from agent.views.list_view import Fields, list_view
 from agent.views.locator import Locator, Term
+from agent.views.polled_rows import PolledRows, PollResponse, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, text_column, time_column
 from agent.views.typed_row import typed_row
@@ -36,7 +36,7 @@ class FailureRow(ReportedRow):
     def __init__(self, data: Mapping[str, object], now: float) -> None:
         super().__init__(data, now)
         self.fields = failure = typed_row(ListedFailure, data)
-        self.at_ms = number(data.get("at_ms"))  # the struct would have 0 for a missing time
+        self.at_ms = finite_number(data.get("at_ms"))  # the struct would have 0 for a missing time
         self.source = failure.source or ""
         self.action = failure.action or ""
         self.target = failure.target or ""
@@ -104,7 +104,7 @@ class FailureRow(ReportedRow):
         return [self.source, self.action, self.target, self.from_replica]
 
 
-class Failures(FleetAnswers[FailureRow]):
+class Failures(PolledRows[FailureRow]):
     """Holds the failures of the last answer."""
 
     def __init__(self) -> None:

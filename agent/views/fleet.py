@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import msgspec
 
-from agent.core.formatting import list_of, minute, number
+from agent.core.formatting import finite_number, list_of, minute
 from agent.core.lists.contacts import GAP, GAPS, AlertGap
 from agent.core.safe_text import clean
 from agent.views.events import EventRow, RecentEvents
@@ -67,7 +67,7 @@ def acked_text(alert: AckedAlert) -> str:
 
 def silence_text(silence: ActiveSilence) -> str:
     """Returns `ops silenced daemons name:noisy until 12-24 15:20: known trouble`."""
-    until = minute(number(silence.get("until_ms")))
+    until = minute(finite_number(silence.get("until_ms")))
     sentence = f"{clean(silence.get('by'))} silenced {clean(silence.get('about'))} until {until}"
     return ": ".join(filter(None, (sentence + _in_mesh(silence), clean(silence.get("reason")))))
 
@@ -161,13 +161,13 @@ class Fleet:
         """Applies one frame of `watch`. Invalid parts are skipped and never raise, so that the screen goes on."""
         change = FleetChange(full=frame.get("full") is True)
         self.received = now
-        self.unheard_ms = number(frame.get("unheard_ms"))
+        self.unheard_ms = finite_number(frame.get("unheard_ms"))
         self.version += 1
         me = frame.get("me")
         if isinstance(me, Mapping):
             self.me = me
         if change.full or "alerts" in frame:
-            self.firing = int(number(frame.get("alerts")) or 0)
+            self.firing = int(finite_number(frame.get("alerts")) or 0)
             gaps = frame.get(GAPS)
             if not isinstance(gaps, Mapping):
                 gaps = {self.mesh: frame.get(GAP)}
@@ -207,7 +207,7 @@ class Fleet:
             if change.full:
                 self.counters = {}
             for code, count in counters.items():
-                if (figure := number(count)) is not None:
+                if (figure := finite_number(count)) is not None:
                     self.counters[clean(code)] = int(figure)
             self.counted_by = frame.get("counted_by") or {}
             if self.counters != before:

@@ -8,14 +8,14 @@ from functools import lru_cache
 
 from agent.core import formatting
 from agent.core.safe_text import elide, pad, width
-from agent.views import figure_columns, patch_columns
+from agent.views import metric_columns, patch_columns
 from agent.views.glyphs import GLYPH_SETS, STATES, UNSEEN, Glyphs, bar, spark
 from agent.views.locator import Kind, Value
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import plain_reason
 from agent.views.node_row import FlagKey, NodeRow, NumberKey, TextKey, node_marks, node_rows
 from agent.views.spans import Line
-from agent.views.table import CellContext, Column, hidden
+from agent.views.table import CellContext, Column, hidden_column
 from agent.views.view_spec import ViewSpec
 from discovery.wording import counted
 
@@ -222,7 +222,7 @@ FLEET: tuple[Column[NodeRow], ...] = (
     ),
     _load("mem", "MEM", 3, "memory in use on its host"),
     _load("disk", "DISK", 3, "use of the fullest local file system of its host", urgent="full"),
-    *figure_columns.SHOWN,
+    *metric_columns.SHOWN,
     Column(
         "rtt", "RTT", "number", (5,), 7, _rtt, lambda r, now: r.fields.rtt_ms,
         "round-trip time from the node that the console is connected to, in milliseconds", right=True, needs="far",
@@ -259,40 +259,40 @@ FLEET: tuple[Column[NodeRow], ...] = (
 
 
 def _hidden_flag(key: FlagKey, about: str) -> Column[NodeRow]:
-    return hidden(key, "flag", about, lambda row, now: row.flag(key))
+    return hidden_column(key, "flag", about, lambda row, now: row.flag(key))
 
 
 def _hidden_number(key: NumberKey, about: str) -> Column[NodeRow]:
-    return hidden(key, "number", about, lambda row, now: row.figure(key))
+    return hidden_column(key, "number", about, lambda row, now: row.figure(key))
 
 
 def _hidden_text(key: TextKey, kind: Kind, about: str) -> Column[NodeRow]:
-    return hidden(key, kind, about, lambda row, now: row.text(key) or None)
+    return hidden_column(key, kind, about, lambda row, now: row.text(key) or None)
 
 
 FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
-    hidden("id", "word", "its id", lambda r, now: r.id),
-    hidden("node", "text", "the node's name", lambda r, now: r.name),
-    hidden("since", "duration", "how long it has been in its state", NodeRow.since_ms),
-    hidden("fresh", "flag", "whether it runs the version installed on its host", lambda r, now: r.fields.fresh),
-    hidden(
+    hidden_column("id", "word", "its id", lambda r, now: r.id),
+    hidden_column("node", "text", "the node's name", lambda r, now: r.name),
+    hidden_column("since", "duration", "how long it has been in its state", NodeRow.since_ms),
+    hidden_column("fresh", "flag", "whether it runs the version installed on its host", lambda r, now: r.fields.fresh),
+    hidden_column(
         "stale", "flag", "whether it runs an older version than the one installed on its host",
         lambda r, now: r.runs_old_code,
     ),
     _hidden_flag("suspect", "whether it doesn't respond and other nodes are checking it"),
     _hidden_flag("cordoned", "whether it takes no new work"),
     _hidden_flag("overdue", "whether it is out of service beyond the planned end"),
-    hidden("away", "flag", "whether it is away: gone, and neither back nor forgotten", lambda r, now: r.away),
+    hidden_column("away", "flag", "whether it is away: gone, and neither back nor forgotten", lambda r, now: r.away),
     _hidden_flag("workstation", "whether it is an operator's own machine"),
     _hidden_flag("behind_nat", "whether it is behind a NAT router"),
     _hidden_text("max_role", "text", "the highest role that anybody has there"),
     _hidden_text("disk_mount", "text", "the folder of the fullest local file system"),
-    *figure_columns.HIDDEN,
+    *metric_columns.HIDDEN,
     _hidden_text("os", "text", "the operating system of its host"),
     _hidden_text("source", "word", "how the queried node knows it"),
-    hidden("expired", "flag", "whether its mesh has expired", lambda r, now: r.expired),
-    hidden("evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence.kind or None),
-    hidden("reason", "text", "why it is in its state", lambda r, now: r.reason or None),
+    hidden_column("expired", "flag", "whether its mesh has expired", lambda r, now: r.expired),
+    hidden_column("evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence.kind or None),
+    hidden_column("reason", "text", "why it is in its state", lambda r, now: r.reason or None),
     _hidden_number("wire", "its protocol version"),
     _hidden_number("incarnation", "how often it was started"),
 )  # fmt: skip
@@ -321,7 +321,7 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
         facts.discard("hosts")
     hosts = [row for row in rows if row.is_host]
     facts |= {f"{key}s" for key in ("kind", "build") if len({row.text(key) for row in hosts} - {""}) > 1}
-    return frozenset(facts | figure_columns.figure_facts(rows))
+    return frozenset(facts | metric_columns.figure_facts(rows))
 
 
 RELEASED_COLUMNS = (

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Literal
 
-from agent.core.formatting import figure_text, list_of, load_share, number, share
-from agent.core.host_figures import FIGURES, Figure
+from agent.core.formatting import finite_number, list_of, load_share, metric_text, share
+from agent.core.host_metrics import HOST_METRICS, HostMetric
 from agent.core.safe_text import width
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.spans import Line
@@ -104,7 +104,7 @@ def each_graph(
 
     A load without records is one line that says so.
     """
-    from_ms, to_ms = number(series.get("from_ms")) or 0.0, number(series.get("to_ms")) or 0.0
+    from_ms, to_ms = finite_number(series.get("from_ms")) or 0.0, finite_number(series.get("to_ms")) or 0.0
     for key, most, name in LOADS:
         values = read_shares(series.get(key))
         peaks = read_shares(series.get(most)) or values
@@ -116,11 +116,11 @@ def each_graph(
             yield [[(f" {name}", "title"), (f"  {caption}", "soft")], *plot]
         else:
             yield [[(f" {name}", "title"), ("  nothing recorded", "soft")]]
-    for figure in FIGURES:
+    for figure in HOST_METRICS:
         values = [None if value is None else value / figure.scale for value in read_figure(series, figure)]
         if not (known := [value for value in values if value is not None]):
             continue
-        caption = f"{figure_text(known[-1], figure.unit)} last, {figure_text(max(known), figure.unit)} peak"
+        caption = f"{metric_text(known[-1], figure.unit)} last, {metric_text(max(known), figure.unit)} peak"
         drawn: list[Line] = [[(f" {figure.name}", "title"), (f"  {caption}", "soft")]]
         if figure.unit != "share" or max(known) >= FLAT_SHARE:
             top, label = figure_top(figure, max(known))
@@ -131,7 +131,7 @@ def each_graph(
         yield drawn
 
 
-def figure_top(figure: Figure, highest: float) -> tuple[float, str]:
+def figure_top(figure: HostMetric, highest: float) -> tuple[float, str]:
     """Returns a round value for the top of a figure's graph, with its label in four cells."""
     if figure.unit == "share":
         return next((top, share(top)) for top in (0.1, 0.2, 0.5, 1.0) if highest <= top or top == 1)
@@ -148,17 +148,19 @@ def round_top(highest: float, base: int = 1024) -> tuple[float, str]:
     return highest, ""
 
 
-def read_figure(series: LoadSeries, figure: Figure) -> list[float | None]:
+def read_figure(series: LoadSeries, figure: HostMetric) -> list[float | None]:
     """Returns the values of a figure in a time series, as nodes send them; none if it wasn't recorded."""
     given = series.get("figures")
     values = list_of(given.get(figure.key)) if isinstance(given, Mapping) else []
-    return [None if number(value) is None else value for value in values]
+    return [None if finite_number(value) is None else value for value in values]
 
 
 def read_shares(permille: object) -> list[Share]:
     """Returns shares of 1 from permille values of another node. Invalid ones are unknown."""
     found = permille if isinstance(permille, list | tuple) else ()
-    return [None if (value := number(each)) is None else min(1.0, max(0.0, value / 1000)) for each in found]
+    return [
+        None if (value := finite_number(each)) is None else min(1.0, max(0.0, value / 1000)) for each in found
+    ]
 
 
 def resample(values: Sequence[Share], columns: int, of: Callable[[list[float]], float]) -> list[Share]:

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 
 from agent.core.lists.hardware import HARDWARE, KINDS, STATES, ListedHardware
 from agent.core.safe_text import shorten_reason
-from agent.views.fleet_answers import FleetAnswers
 from agent.views.glyphs import UNSEEN
 from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
+from agent.views.polled_rows import PolledRows
 from agent.views.table import text_cell
 from agent.views.view_spec import PolledView
 
@@ -54,7 +54,7 @@ VIEW: PolledView[HardwareRow] = list_view(
     field("age_ms", priority=3),
     or_blank(field("model", "", (8, 32), 5, needs="model")),
     or_blank(field("reason", "", (20, 60, 400), 0, cut=shorten_reason, grows=(1, 6))),
-    model=lambda: FleetAnswers(HardwareRow),
+    model=lambda: PolledRows(HardwareRow),
     order=hardware_key,
     lead=VERDICTS.lead,
     summary=VERDICTS.summary,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from agent.core import formatting
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.jobs import (
     JOBS,
@@ -17,11 +17,11 @@ from agent.core.lists.jobs import (
     stage_text,
 )
 from agent.core.safe_text import clean, shorten, width
-from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.list_view import Fields, States, is_failing, list_view, or_blank
 from agent.views.locator import Locator, Term
+from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
-from agent.views.table import CellContext, hidden, text_cell, text_column
+from agent.views.table import CellContext, hidden_column, text_cell, text_column
 from agent.views.view_spec import PolledView
 
 STATES = States(
@@ -113,10 +113,10 @@ VIEW: PolledView[JobRow] = list_view(
     )),
     field.mesh(1),
     hidden=(
-        hidden("trouble", "flag", "whether it has failed, is overdue, or waits for a majority", is_failing),
-        hidden("report", "flag", "whether it is a window that sends a `patch report`", lambda j, now: j.is_report),
+        hidden_column("trouble", "flag", "whether it has failed, is overdue, or waits for a majority", is_failing),
+        hidden_column("report", "flag", "whether it is a window that sends a `patch report`", lambda j, now: j.is_report),
     ),
-    model=lambda: FleetAnswers(JobRow),
+    model=lambda: PolledRows(JobRow),
     order=lambda job: (-(job.fields.started_at_ms or 0.0), job.id),
     lead=STATES.lead,
     summary=STATES.summary,
@@ -132,7 +132,7 @@ def hosts_lines(job: Mapping[str, object]) -> list[list[str]]:
     """Returns the titles, then a list of texts for each host of a job."""
     lines = [["NODE", "BATCH>", "STATE", "STATUS>", "REBOOTED", "TOOK>", "WHY"]]
     for host in decode_row(ListedJob, job).hosts:
-        status = number(host.get("status"))
+        status = finite_number(host.get("status"))
         lines.append(
             [
                 clean(host.get("node")),
@@ -140,7 +140,7 @@ def hosts_lines(job: Mapping[str, object]) -> list[list[str]]:
                 stage_text(host),
                 formatting.UNKNOWN if status is None else f"{status:.0f}",
                 "yes" if host.get("rebooted") else "",
-                formatting.age(number(host.get("took_ms"))),
+                formatting.age(finite_number(host.get("took_ms"))),
                 clean(host.get("reason") if host.get("failed") else host_outcome(host)),
             ]
         )

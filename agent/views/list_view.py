@@ -12,10 +12,10 @@ from agent.core import formatting
 from agent.core.lists.list_spec import NAMES, FieldKind, Listed, ListField, ListSpec
 from agent.core.lists.problem import Rank
 from agent.core.safe_text import clean, elide
-from agent.views.fleet_answers import FleetAnswers, ReportedRow
 from agent.views.locator import Kind, Value
+from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
-from agent.views.table import CellContext, Column, ColumnOptions, hidden, text_column
+from agent.views.table import CellContext, Column, ColumnOptions, hidden_column, text_column
 from agent.views.typed_row import typed_row
 from agent.views.view_spec import PolledView
 
@@ -154,7 +154,7 @@ class Fields(Generic[T]):
 
     def hidden(self, name: str, key: str = "") -> Column[T]:
         column = self(name)
-        return hidden(key or column.key, column.kind, column.about, column.value)
+        return hidden_column(key or column.key, column.kind, column.about, column.value)
 
 
 def or_blank(column: Column[T]) -> Column[T]:
@@ -214,7 +214,7 @@ def list_view(
     spec: ListSpec,
     *columns: Column[T],
     hidden: tuple[Column[T], ...] = (),
-    model: Callable[[], FleetAnswers[T]] | None = None,
+    model: Callable[[], PolledRows[T]] | None = None,
     **options: Unpack[ViewOptions[T]],
 ) -> PolledView[T]:
     """Returns the view of a list. Without `columns` it shows each field. Fields that have no column become hidden ones.
@@ -228,7 +228,7 @@ def list_view(
     hidden += tuple(each for each in map(field.hidden, plain) if each.key not in given)
     if "node_id" in spec.fields and "id" not in given | spec.fields.keys():
         hidden += (field.hidden("node_id", "id"),)
-    new_model: Callable[[], FleetAnswers[Any]] = model or (lambda: FleetAnswers(partial(ListRow, spec)))
+    new_model: Callable[[], PolledRows[Any]] = model or (lambda: PolledRows(partial(ListRow, spec)))
 
     def facts(rows: list[T], me: str) -> frozenset[str]:
         found = {c.needs for c in columns if c.needs and any(_has_content(c, row) for row in rows)} - {

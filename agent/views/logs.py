@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, TypeGuard
 import msgspec
 
 from agent.core.api.logs import SentLine
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.safe_text import clean, elide, fold, shorten, width
 from agent.process.system.log_levels import LEVELS, level_of
 from agent.process.system.textfiles import strip_colours
 from agent.views.events import EventRow
 from agent.views.locator import Locator, Term, split_values
 from agent.views.spans import Line
-from agent.views.table import CellContext, Column, hidden, time_column
+from agent.views.table import CellContext, Column, hidden_column, time_column
 from agent.views.view_spec import ViewSpec
 
 if TYPE_CHECKING:
@@ -162,7 +162,7 @@ class LogBuffer:
         """Returns True if a new stream that begins with this item leaves no line out after those of the earlier one."""
         if not any(line.source.key == source.key and not line.is_event for line in self.lines):
             return True
-        return self._repeated[source.key][(number(item.get("at_ms")), item_text(source, item))] > 0
+        return self._repeated[source.key][(finite_number(item.get("at_ms")), item_text(source, item))] > 0
 
     def drop_source(self, source: LogSource) -> None:
         """Drops the lines of a source, which are on the disk of its host."""
@@ -171,7 +171,7 @@ class LogBuffer:
 
     def add(self, source: LogSource, item: SentLine | Event) -> bool:
         """Adds one item of a source's stream. Returns True if it is new."""
-        text, at_ms = item_text(source, item), number(item.get("at_ms"))
+        text, at_ms = item_text(source, item), finite_number(item.get("at_ms"))
         again = self._repeated.get(source.key)
         if again and again[(at_ms, text)] > 0:
             again[(at_ms, text)] -= 1
@@ -322,10 +322,10 @@ LOGS: tuple[Column[LogLine], ...] = (
 
 
 LOGS_HIDDEN: tuple[Column[LogLine], ...] = (
-    hidden("from", "text", "the logs to follow: NODE/DAEMON, or NODE", lambda n, now: n.source.name),
-    hidden("node", "text", "the node", lambda n, now: n.source.node),
-    hidden("daemon", "text", "the daemon", lambda n, now: n.source.daemon or None),
-    hidden("mesh", "word", "the node's mesh", lambda n, now: n.source.mesh or None),
+    hidden_column("from", "text", "the logs to follow: NODE/DAEMON, or NODE", lambda n, now: n.source.name),
+    hidden_column("node", "text", "the node", lambda n, now: n.source.node),
+    hidden_column("daemon", "text", "the daemon", lambda n, now: n.source.daemon or None),
+    hidden_column("mesh", "word", "the node's mesh", lambda n, now: n.source.mesh or None),
 )
 
 

@@ -10,7 +10,7 @@ from agent.views.fleet_columns import load_role
 from agent.views.glyphs import PROBLEM, STATES, UNICODE, UNSEEN, Glyphs
 from agent.views.meshes import MeshRow, NumberKey, TextKey, mesh_rows
 from agent.views.spans import Line, line_width
-from agent.views.table import CellContext, Column, hidden
+from agent.views.table import CellContext, Column, hidden_column
 from agent.views.view_spec import ViewSpec
 
 MeshCell = Callable[[MeshRow, CellContext, int], Line]
@@ -181,31 +181,33 @@ MESHES: tuple[Column[MeshRow], ...] = (
 
 
 def _count(state: str) -> Column[MeshRow]:
-    return hidden(state, "number", f"nodes that are {state}", lambda m, now: m.counts.get(state, 0))
+    return hidden_column(state, "number", f"nodes that are {state}", lambda m, now: m.counts.get(state, 0))
 
 
 MESHES_HIDDEN: tuple[Column[MeshRow], ...] = (
-    hidden("expired", "flag", "whether its hosts have stopped reporting", lambda m, now: m.expired),
-    hidden(
+    hidden_column("expired", "flag", "whether its hosts have stopped reporting", lambda m, now: m.expired),
+    hidden_column(
         "impostor",
         "flag",
         "whether another key publishes a mesh of the same name",
         lambda m, now: bool(m.impostors),
     ),
-    hidden("listed", "flag", "whether this mesh may see its nodes", lambda m, now: not m.counts_only),
-    hidden(
+    hidden_column("listed", "flag", "whether this mesh may see its nodes", lambda m, now: not m.counts_only),
+    hidden_column(
         "home",
         "flag",
         "whether this configuration folder has its keys",
         lambda m, now: m.data.get("home") is True,
     ),
-    hidden("id", "word", "the id of its publisher", lambda m, now: m.publisher_id or None),
-    hidden("addr", "text", "the address of its publisher", lambda m, now: m.publisher_addr or None),
-    hidden("pub", "text", "the fingerprint of its publisher's key", lambda m, now: m.text("pub") or None),
-    hidden(
+    hidden_column("id", "word", "the id of its publisher", lambda m, now: m.publisher_id or None),
+    hidden_column("addr", "text", "the address of its publisher", lambda m, now: m.publisher_addr or None),
+    hidden_column(
+        "pub", "text", "the fingerprint of its publisher's key", lambda m, now: m.text("pub") or None
+    ),
+    hidden_column(
         "version", "number", "the version of its published list of nodes", lambda m, now: m.figure("version")
     ),
-    hidden("reason", "text", "a note from the agent", lambda m, now: m.text("reason") or None),
+    hidden_column("reason", "text", "a note from the agent", lambda m, now: m.text("reason") or None),
     *(_count(state) for state in STATES),
 )
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from agent.core import formatting
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.safe_text import clean
 from agent.views.glyphs import STATES, UNSEEN
 
@@ -88,18 +88,18 @@ class MeshRow:
         self.impostors = tuple(_impostors(data.get("impostors")))
         nodes = data.get("hosts") or data.get("nodes")
         counts = nodes if isinstance(nodes, Mapping) else {}
-        self.total = number(counts.get("total"))
+        self.total = finite_number(counts.get("total"))
         """Number of its hosts, the dead included; None if unknown."""
-        figures = {state: number(counts.get(state)) for state in STATES}
+        figures = {state: finite_number(counts.get(state)) for state in STATES}
         self.counts = {state: int(count) for state, count in figures.items() if count and count > 0}
         if self.expired:  # the last reported states are no longer known to be true
-            met = number(counts.get("total")) or sum(self.counts.values())
+            met = finite_number(counts.get("total")) or sum(self.counts.values())
             self.counts = {UNSEEN: int(met)} if met > 0 else {}
         self._search: str | None = None
 
     def figure(self, key: NumberKey) -> float | None:
         """Returns a number of the row; None if it is unknown or invalid."""
-        return number(self.data.get(key))
+        return finite_number(self.data.get(key))
 
     def text(self, key: TextKey) -> str:
         """Returns a field as clean text; empty if it is unknown."""
@@ -264,7 +264,7 @@ def _impostors(given: list[ImpostorInfo] | None) -> Iterable[Impostor]:
         if isinstance(item, Mapping):
             by = item.get("publisher")
             name = by.get("name") if isinstance(by, Mapping) else by
-            yield Impostor(clean(item.get("pub")), clean(name), number(item.get("age_ms")))
+            yield Impostor(clean(item.get("pub")), clean(name), finite_number(item.get("age_ms")))
 
 
 def mesh_rows(documents: Iterable[MeshInfo], now: float = 0.0) -> list[MeshRow]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Literal
 
-from agent.core.formatting import age, countdown, minute, number
+from agent.core.formatting import age, countdown, finite_number, minute
 from agent.core.safe_text import clean
 from agent.views.glyphs import PROBLEM, RANK, UNICODE, UNSEEN
 from agent.views.node_causes import ailments, causes_of, only_busy
@@ -128,7 +128,7 @@ class NodeRow:
         maintenance = clean(data.get("maintenance"))
         self.maintenance = "" if maintenance == "active" else maintenance
         """Maintenance state; empty if active or unknown."""
-        self.period_ms = number(data.get("period_ms")) or DEFAULT_PERIOD_MS
+        self.period_ms = finite_number(data.get("period_ms")) or DEFAULT_PERIOD_MS
         """Milliseconds after which a newer row is expected."""
         self.causes = causes_of(data) if data.get("reason") else ()
         is_marked = bool(data.get("reason") or data.get("incompatible") or data.get("cordoned"))
@@ -156,7 +156,7 @@ class NodeRow:
             self._sample(now)
 
     def _sample(self, now: float) -> None:
-        cpu = number(self.data.get("cpu"))
+        cpu = finite_number(self.data.get("cpu"))
         permille = None if cpu is None else round(cpu * 1000)
         if self.history and now - self.sampled < self.period_ms / 1000 * 0.8:
             self.history[-1] = permille
@@ -173,7 +173,7 @@ class NodeRow:
 
     def figure(self, key: NumberKey) -> float | None:
         """Returns the number that a column or filter names; None if it is unknown or invalid."""
-        return number(self.data.get(key))
+        return finite_number(self.data.get(key))
 
     def text(self, key: TextKey) -> str:
         """Returns such a field as clean text; empty if it is unknown."""
@@ -369,7 +369,7 @@ class NodeRow:
 
 def _sample_of(value: object) -> int | None:
     """Reads a sample that is no plain integer. Nearly all are, and a full frame of a large fleet has 300,000."""
-    known = number(value)
+    known = finite_number(value)
     return None if known is None else int(known)
 
 

@@ -11,18 +11,18 @@ from agent.core import formatting
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import END_WAITS
 from agent.core.lists.daemons import is_healthy_service
-from agent.core.lists.problem import DAEMON, Problem, Rank, place, worst
+from agent.core.lists.problem import DAEMON, Problem, Rank, subject_on_node, worst
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.safe_text import clean, width
 from agent.views.alerts import AlertRow
 from agent.views.daemons import DaemonRow
 from agent.views.events import EventRow
-from agent.views.fleet_answers import ReportedRow
 from agent.views.fleet_columns import detail_for_scripts, node_detail
 from agent.views.glyphs import RANK, UNSEEN
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments, only_busy
 from agent.views.node_row import NodeRow
+from agent.views.polled_rows import ReportedRow
 
 NAMES_MAX = 8
 """Number of names in a line; the rest is counted."""
@@ -38,7 +38,7 @@ _RANKS = {Rank.FAILING: (DOWN, "dead"), Rank.WARNING: (WAITING, "degraded"), Ran
 """Rank and colour role of the line for each rank of a trouble."""
 
 
-class Case(NamedTuple):
+class AffectedObject(NamedTuple):
     """One of the nodes, services or other things that share a trouble."""
 
     id: str
@@ -52,11 +52,11 @@ class Case(NamedTuple):
 
     @property
     def title(self) -> str:
-        return place(self.subject, self.node)
+        return subject_on_node(self.subject, self.node)
 
 
 @dataclass(frozen=True)
-class TroubleLine:
+class ProblemLine:
     """Describes one trouble, of one or several nodes or services."""
 
     rank: int
@@ -70,7 +70,7 @@ class TroubleLine:
     reason: str = ""
     view: str = ""
     """View that shows more."""
-    cases: tuple[Case, ...] = field(default=(), compare=False)
+    cases: tuple[AffectedObject, ...] = field(default=(), compare=False)
     wait: str = ""
     """Time until it is tried again, shown where there is room for it."""
     brief: str = ""
@@ -97,9 +97,9 @@ class TroubleLine:
         return 0 if looked_ms is None else sum(ms is not None and ms < looked_ms for ms in self.since_ms)
 
 
-def notice(rank: int, view: str, sentence: str, brief: str = "") -> TroubleLine:
+def notice(rank: int, view: str, sentence: str, brief: str = "") -> ProblemLine:
     """Returns a trouble that is about no row."""
-    return TroubleLine(rank, "", (), sentence, view=view, brief=brief)
+    return ProblemLine(rank, "", (), sentence, view=view, brief=brief)
 
 
 def affects_overview(row: ReportedRow) -> bool:
@@ -118,9 +118,9 @@ def overview(
     meshes: Mapping[str, MeshRow] = {},
     lists: Mapping[str, Sequence[ReportedRow]] = {},
     alerts: Iterable[AlertRow] = (),
-    notes: Iterable[TroubleLine] = (),
+    notes: Iterable[ProblemLine] = (),
     for_scripts: bool = False,
-) -> list[TroubleLine]:
+) -> list[ProblemLine]:
     """Returns all troubles, the worst first. `lists`: rows of the watched lists. `notes`: troubles beyond rows.
     `for_scripts` keeps the words of earlier versions."""
     nodes = list(rows)
@@ -157,7 +157,7 @@ def _nodes(
     meshes: Mapping[str, MeshRow],
     daemons: Sequence[DaemonRow],
     for_scripts: bool,
-) -> list[TroubleLine]:
+) -> list[ProblemLine]:
     detail, noun = (detail_for_scripts, "nodes") if for_scripts else (node_detail, "hosts")
     kinds: dict[tuple[int, str, str], list[NodeRow]] = {}
     with_unwell_daemons = {daemon.node_id for daemon in daemons if daemon.problems[0].rank > Rank.NOTE}
@@ -184,10 +184,10 @@ def _nodes(
         if lost := sorted({name for row in of for name in ran.get(row.id, ())}):
             why = "; ".join(filter(None, (f"ran {name_list(lost, 3)}", why)))
         cases = tuple(
-            Case(row.id, row.name, row.name, row.mesh, why or row.reason, _began(row, now, seen_ms))
+            AffectedObject(row.id, row.name, row.name, row.mesh, why or row.reason, _began(row, now, seen_ms))
             for row in of
         )
-        found.append(TroubleLine(rank, role, _distinct_titles(cases), what, noun, why, "fleet", cases))
+        found.append(ProblemLine(rank, role, _distinct_titles(cases), what, noun, why, "fleet", cases))
     return found
 
 
@@ -232,10 +232,10 @@ SETTLING_MS = 5_000
 
 def _of_list(
     name: str, rows: Iterable[ReportedRow], now: float, dead: Container[str], most: int
-) -> list[TroubleLine]:
+) -> list[ProblemLine]:
     """Returns the troubles of a list. Equal troubles share a line if they have one name and reason, or are over `most`.
     `dead`: ids of the dead hosts, which have their own lines."""
-    kinds: dict[tuple[Rank, str, bool], list[tuple[Problem, Case]]] = {}
+    kinds: dict[tuple[Rank, str, bool], list[tuple[Problem, AffectedObject]]] = {}
     for row in rows:
         found, passed_ms = worst(row.problems), (now - row.received) * 1000
         if found.rank == Rank.HEALTHY:
@@ -246,13 +246,13 @@ def _of_list(
             found = found._replace(retry_ms=found.retry_ms - passed_ms)
         node = found.node if LISTS[name].asks != "nobody" else None
         since_ms = None if found.since_ms is None else found.since_ms + passed_ms
-        case = Case(row.id, found.label, node or "", row.mesh, found.reason or "", since_ms)
+        case = AffectedObject(row.id, found.label, node or "", row.mesh, found.reason or "", since_ms)
         kinds.setdefault((found.rank, found.plural or found.status, found.is_blind_spot), []).append(
             (found, case)
         )
     lines = []
     for of_kind in kinds.values():
-        groups: dict[tuple[str, str], list[tuple[Problem, Case]]] = {}
+        groups: dict[tuple[str, str], list[tuple[Problem, AffectedObject]]] = {}
         for found, case in of_kind:
             groups.setdefault((case.subject, case.reason), []).append((found, case))
         has_own_reasons = len({reason for _, reason in groups}) == len(groups)
@@ -265,13 +265,13 @@ def _of_list(
     return lines
 
 
-def _marked(line: TroubleLine, first: Problem) -> TroubleLine:
+def _marked(line: ProblemLine, first: Problem) -> ProblemLine:
     is_unsent = first.rank == Rank.WARNING or (first.is_ignored and first.cause == DAEMON)
     rank = min(line.rank, AWAY) if first.is_blind_spot else line.rank
     return replace(line, rank=rank, is_blind_spot=first.is_blind_spot, is_unsent=is_unsent)
 
 
-def without_lasting_notes(troubles: Iterable[TroubleLine]) -> list[TroubleLine]:
+def without_lasting_notes(troubles: Iterable[ProblemLine]) -> list[ProblemLine]:
     """Returns the troubles for a first screen, which would else say for ever what a host never could watch."""
     return [
         each
@@ -280,27 +280,27 @@ def without_lasting_notes(troubles: Iterable[TroubleLine]) -> list[TroubleLine]:
     ]
 
 
-def all_is_well(troubles: Iterable[TroubleLine], words: str = "all healthy") -> str:
+def all_healthy_text(troubles: Iterable[ProblemLine], words: str = "all healthy") -> str:
     """Returns these words, with what is no longer seen."""
     names = [name for each in troubles if each.is_blind_spot for name in each.names]
     return f"{words}, but not watched: {name_list(names, 3)}" if names else words
 
 
-def _line(name: str, troubles: Sequence[Problem], cases: tuple[Case, ...]) -> TroubleLine:
+def _line(name: str, troubles: Sequence[Problem], cases: tuple[AffectedObject, ...]) -> ProblemLine:
     first, noun = troubles[0], WATCHED[name].noun or name
     if len({(case.subject, case.reason) for case in cases}) > 1 or (len(cases) > 1 and not cases[0].node):
         names = _distinct_titles(cases)
-        return TroubleLine(*_RANKS[first.rank], names, first.plural or first.status, noun, "", name, cases)
+        return ProblemLine(*_RANKS[first.rank], names, first.plural or first.status, noun, "", name, cases)
     nodes = (
         ", ".join(sorted(case.node for case in cases)) if len(cases) <= LINES_MAX else f"{len(cases)} nodes"
     )
-    title, wait = place(first.label, nodes), ""
+    title, wait = subject_on_node(first.label, nodes), ""
     if first.retry_ms is not None and len(cases) == 1:
         wait = f"retry in {formatting.countdown(first.retry_ms)}" if first.retry_ms > 0 else "retry now"
-    return TroubleLine(*_RANKS[first.rank], (title,), first.status, noun, cases[0].reason, name, cases, wait)
+    return ProblemLine(*_RANKS[first.rank], (title,), first.status, noun, cases[0].reason, name, cases, wait)
 
 
-def _distinct_titles(cases: Sequence[Case]) -> tuple[str, ...]:
+def _distinct_titles(cases: Sequence[AffectedObject]) -> tuple[str, ...]:
     """Returns the title of each case, with its mesh if another mesh has the same."""
     meshes = Counter(title for title, _ in {(case.title, case.mesh) for case in cases})
     return tuple(
@@ -308,13 +308,13 @@ def _distinct_titles(cases: Sequence[Case]) -> tuple[str, ...]:
     )
 
 
-def _case(row: ReportedRow, subject: str, now: float) -> Case:
-    return Case(row.id, subject, row.node, row.mesh, row.reason, row.age_ms(now))
+def _case(row: ReportedRow, subject: str, now: float) -> AffectedObject:
+    return AffectedObject(row.id, subject, row.node, row.mesh, row.reason, row.age_ms(now))
 
 
 def _alerts(
     alerts: Iterable[AlertRow], listed: Mapping[str, set[str]], now: float, for_scripts: bool
-) -> list[TroubleLine]:
+) -> list[ProblemLine]:
     """Returns firing alerts, one line for each name. `listed`: the subjects of other troubles with their nodes (empty: any),
     which aren't repeated. Neither is the same text under the name of another alert."""
     names: dict[str, list[AlertRow]] = {}
@@ -332,11 +332,11 @@ def _alerts(
             word = f"firing ({len(of)} alerts)" if for_scripts else f"({len(of)} alerts)"
             why = name_list([alert.subject for alert in of], NAMES_MAX)
         cases = tuple(_case(alert, title, now) for alert in of)
-        found.append(TroubleLine(FIRING, "dead", (title,), word, "", why, "alerts", cases))
+        found.append(ProblemLine(FIRING, "dead", (title,), word, "", why, "alerts", cases))
     return found
 
 
-def _broken_mesh_links(meshes: Mapping[str, MeshRow]) -> list[TroubleLine]:
+def _broken_mesh_links(meshes: Mapping[str, MeshRow]) -> list[ProblemLine]:
     """Returns a note for each mesh that this machine reaches, but other meshes don't. Until their `mesh down` alerts
     fire, nothing else shows that the link between two sites is broken."""
     notes = []
@@ -349,7 +349,7 @@ def _broken_mesh_links(meshes: Mapping[str, MeshRow]) -> list[TroubleLine]:
 
 def recovered(
     events: Iterable[EventRow], rows: Mapping[str, NodeRow], wall_ms: float, looked_ms: float
-) -> TroubleLine | None:
+) -> ProblemLine | None:
     """Returns the nodes that were dead or degraded since the user last looked, and are well again."""
     found: dict[str, str] = {}
     for event in events:
@@ -365,7 +365,7 @@ def recovered(
     names = tuple(
         f"{name} (was {word})" for name, word in sorted(found.items(), key=lambda item: item[1] != "dead")
     )
-    return TroubleLine(RECOVERED, "alive", names, "healthy again", "hosts", view="events")
+    return ProblemLine(RECOVERED, "alive", names, "healthy again", "hosts", view="events")
 
 
 def name_list(names: Sequence[str], most: int, cells: int = 10**6) -> str:

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from agent.core import formatting
 from agent.core.lists.patches import PATCHES, ListedPatches, kept_texts
 from agent.core.safe_text import shorten
-from agent.views.fleet_answers import FleetAnswers
 from agent.views.list_view import Fields, ListRow, list_view
+from agent.views.polled_rows import PolledRows
 from agent.views.spans import Line
-from agent.views.table import CellContext, hidden, text_column
+from agent.views.table import CellContext, hidden_column, text_column
 from agent.views.view_spec import PolledView
 from discovery.wording import counted, some_names
 
@@ -111,13 +111,13 @@ VIEW: PolledView[PatchRow] = list_view(
         cut=shorten, grows=(5,),
     ),
     hidden=(
-        hidden("packages", "text", "names of the packages", lambda row, now: " ".join(row.names) or None),
-        hidden(
+        hidden_column("packages", "text", "names of the packages", lambda row, now: " ".join(row.names) or None),
+        hidden_column(
             "restart_needed", "text", "units that still run a replaced program or library",
             lambda row, now: " ".join(row.fields.restart_needed or ()) or None,
         ),
     ),
-    model=lambda: FleetAnswers(PatchRow),
+    model=lambda: PolledRows(PatchRow),
     order=lambda row: (not row.fields.security, row.fields.reboot_needed is not True, row.node),
     summary=_summary,
     noun=("host", "hosts"),

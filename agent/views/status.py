@@ -13,12 +13,12 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.views.alerts import Alerts
 from agent.views.fleet import Fleet
-from agent.views.overview import NOTED, WAITING, TroubleLine, all_is_well, notice, overview
+from agent.views.overview import NOTED, WAITING, ProblemLine, all_healthy_text, notice, overview
 from agent.views.plain_text import without_signs
+from agent.views.problem_text import trouble_sentence
 from agent.views.registry import LIST_VIEWS
 from agent.views.spans import line_text
 from agent.views.status_lines import out_of_reach, ranked_notices
-from agent.views.trouble_text import trouble_sentence
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import counted
 
@@ -29,7 +29,7 @@ SENTENCE_CELLS = 500
 
 class MeshLists(NamedTuple):
     lists: dict[str, Listing]
-    unknown: list[TroubleLine]
+    unknown: list[ProblemLine]
     """A notice for each list that could not be read."""
 
     def note_unknown(self, name: str, mesh: str, error: QuarterdeckError) -> None:
@@ -39,7 +39,7 @@ class MeshLists(NamedTuple):
 
 def fleet_problems(
     fleet: Fleet, meshes: Sequence[MeshLists], now_ms: float, *, for_scripts: bool = False
-) -> list[TroubleLine]:
+) -> list[ProblemLine]:
     """Returns all troubles, the worst first. A list or a running node that gave no answer is a trouble, too."""
 
     def rows(name: str) -> list[Row]:
@@ -49,7 +49,7 @@ def fleet_problems(
     found = [trouble for mesh in meshes for trouble in mesh.unknown]
     silent = {name for mesh in meshes for name in mesh.lists.get(DAEMONS.name, Listing()).missing.silent}
     if names := sorted(silent & {row.name for row in fleet.rows.values() if row.is_host and row.present}):
-        found.append(TroubleLine(WAITING, "degraded", tuple(names), "did not respond", "nodes"))
+        found.append(ProblemLine(WAITING, "degraded", tuple(names), "did not respond", "nodes"))
     return overview(
         [*fleet.rows.values(), *fleet.away.values()],
         0.0,
@@ -65,10 +65,10 @@ def count_hosts(fleet: Fleet) -> int:
     return sum(row.is_host for row in {**fleet.away, **fleet.rows}.values())
 
 
-def verdict(fleet: Fleet, troubles: Sequence[TroubleLine]) -> str:
+def verdict(fleet: Fleet, troubles: Sequence[ProblemLine]) -> str:
     """Returns `3 hosts: all healthy` or `3 hosts: 2 problems`."""
     count = sum(len(trouble.cases) or 1 for trouble in troubles if not trouble.is_note)
-    words = counted(count, "problem") if count else all_is_well(troubles)
+    words = counted(count, "problem") if count else all_healthy_text(troubles)
     return f"{counted(count_hosts(fleet), 'host')}: {words}"
 
 
@@ -103,5 +103,5 @@ def _is_operators_mesh(fleet: Fleet, mesh: str) -> bool:
     return has_console and len(fleet.meshes()) > 1
 
 
-def plain_sentence(trouble: TroubleLine, cells: int = SENTENCE_CELLS) -> str:
+def plain_sentence(trouble: ProblemLine, cells: int = SENTENCE_CELLS) -> str:
     return without_signs(line_text(trouble_sentence(trouble, cells)).replace("…", "..."))

@@ -12,9 +12,9 @@ from agent.views.fleet import Fleet, PendingRollback
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.meshes import MeshRow, impostor_text
 from agent.views.node_row import NodeRow
-from agent.views.overview import AWAY, DEAD, EXPIRED, IMPOSTOR, NOTED, Case, TroubleLine, notice
+from agent.views.overview import AWAY, DEAD, EXPIRED, IMPOSTOR, NOTED, AffectedObject, ProblemLine, notice
+from agent.views.problem_text import trouble_words
 from agent.views.table import Table
-from agent.views.trouble_text import trouble_words
 from discovery.wording import counted, some_names
 
 NOTICE_MS = 600_000
@@ -86,7 +86,7 @@ def notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.
 
 def ranked_notices(
     fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0
-) -> list[TroubleLine]:
+) -> list[ProblemLine]:
     """Returns the same notices as troubles."""
     found = []
     meshes = sorted(fleet.directory.rows.values(), key=lambda m: m.name)
@@ -125,13 +125,15 @@ def ranked_notices(
     return found + [notice(NOTED, "", f"{what}: {advice}", what) for what, advice in of_nodes]
 
 
-def _unreachable_meshes(meshes: Sequence[MeshRow], now: float) -> list[TroubleLine]:
+def _unreachable_meshes(meshes: Sequence[MeshRow], now: float) -> list[ProblemLine]:
     """Returns a problem for each unreachable mesh, or one for many."""
     cases = [
-        Case("", f"mesh {mesh.name} expired", "", mesh.name, _outage_text(mesh, now), mesh.age_ms(now))
+        AffectedObject(
+            "", f"mesh {mesh.name} expired", "", mesh.name, _outage_text(mesh, now), mesh.age_ms(now)
+        )
         for mesh in meshes
     ]
-    line = TroubleLine(EXPIRED, "dead", (), "", view="meshes")
+    line = ProblemLine(EXPIRED, "dead", (), "", view="meshes")
     if len(cases) <= TEXTS_MAX:
         return [replace(line, what=case.reason, brief=case.subject, cases=(case,)) for case in cases]
     brief = f"{len(cases)} meshes expired, their nodes are unreachable"
@@ -148,7 +150,7 @@ def _outage_text(mesh: MeshRow, now: float) -> str:
     return f"mesh {mesh.name} is unreachable {extent}; check its network and hosts; {advice}"
 
 
-def _hidden_mesh(mesh: MeshRow) -> TroubleLine:
+def _hidden_mesh(mesh: MeshRow) -> ProblemLine:
     """Returns a note about a mesh that isn't known to be down, but whose hosts this machine can't query."""
     what, reason = {
         "connecting": ("is connecting", ""),
@@ -158,8 +160,8 @@ def _hidden_mesh(mesh: MeshRow) -> TroubleLine:
         ),
     }.get(mesh.text("access"), ("is unreachable", mesh.text("reason")))
     name = mesh_source(mesh.name)
-    case = Case("", name, "", mesh.name, reason, None)
-    return TroubleLine(
+    case = AffectedObject("", name, "", mesh.name, reason, None)
+    return ProblemLine(
         AWAY, "degraded", (name,), what, "meshes", reason, "meshes", (case,), is_blind_spot=True
     )
 
@@ -205,7 +207,7 @@ def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[
     return found
 
 
-def out_of_reach(fleet: Fleet) -> TroubleLine | None:
+def out_of_reach(fleet: Fleet) -> ProblemLine | None:
     """Returns the only trouble that a machine knows of when all of several hosts have fallen silent for it."""
     if fleet.unheard_ms is None:
         return None

@@ -106,7 +106,7 @@ class ColumnOptions(TypedDict, Generic[T], total=False):
     weight: Callable[[T], float] | None
 
 
-def hidden(key: str, kind: Kind, about: str, value: Callable[[T, float], Value]) -> Column[T]:
+def hidden_column(key: str, kind: Kind, about: str, value: Callable[[T, float], Value]) -> Column[T]:
     """Returns a column for filters and sorting that the table doesn't show."""
     return Column(key, "", kind, (1,), 99, lambda item, context, cells: [], value, about, needs=HIDDEN_FACT)
 

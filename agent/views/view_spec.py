@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
 
 from agent.core.lists.list_spec import ListSpec
-from agent.views.fleet_answers import FleetAnswers, PolledRow
 from agent.views.locator import Locator, Schema
+from agent.views.polled_rows import PolledRow, PolledRows
 from agent.views.row_filter import check_columns
 from agent.views.spans import Line, line_text
 from agent.views.table import CellContext, Column, Table
@@ -141,7 +141,7 @@ class PolledView(ViewSpec[P]):
 
     of: ListSpec | None = None
     """None for the audit, which is read page by page."""
-    model: Callable[[], FleetAnswers[P]]
+    model: Callable[[], PolledRows[P]]
     noun: tuple[str, str]
     """One row, and several."""
     every_s: int = 5

@@ -23,7 +23,7 @@ from agent.process.host_text import with_host_text
 from discovery.error_log import log_gathered_errors
 from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say, suggest_mesh
+from tui.ops.scope import Scope, print_notice, suggest_mesh
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable
                 suggest_mesh(scope.mesh)
             status = command(scope=scope, **given)
             if not status and click.get_current_context().meta.get(UNASKED):
-                say("no terminal: continued without confirmation, as with --yes")
+                print_notice("no terminal: continued without confirmation, as with --yes")
             return status
 
         functools.update_wrapper(wrapped, command)
@@ -89,7 +89,7 @@ def _or_home_of_host(home: Home) -> Home:
     return found if attach.given_client is None else home
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run_async(work: Coroutine[Any, Any, T]) -> T:
     """Runs an async command to its end. Raises BrokenPipeError when the reader of its output is gone."""
     return asyncio.run(_while_read(work))
 
@@ -159,9 +159,9 @@ def read_text(path: str, most_bytes: int, what: str, too_large: str) -> str:
         raise Fail(USAGE, f"{path}: {error}") from error
 
 
-def out(text: str) -> None:
+def print_text(text: str) -> None:
     """Prints text for people on stdout. Removes colours unless a terminal shows them and NO_COLOR is unset."""
-    click.echo(text, color=colours())
+    click.echo(text, color=use_colours())
 
 
 async def cancel_tasks(activity: str, *tasks: asyncio.Task[None] | None) -> None:
@@ -173,12 +173,12 @@ async def cancel_tasks(activity: str, *tasks: asyncio.Task[None] | None) -> None
     log_gathered_errors(logger, activity, results)
 
 
-def document(value: object) -> None:
+def print_json(value: object) -> None:
     """Prints the one JSON document of a command."""
     json_out().write(msgspec.json.format(_json(value), indent=2).decode() + "\n")
 
 
-def json_line(value: Any) -> None:
+def print_json_line(value: Any) -> None:
     """Prints one JSON object on a line of its own and flushes it."""
     stdout = json_out()
     stdout.write(_json(value).decode() + "\n")
@@ -202,7 +202,7 @@ def json_out() -> TextIO:
     return sys.stdout
 
 
-def colours() -> bool:
+def use_colours() -> bool:
     """Returns True if stdout is a terminal and colours are wanted."""
     return is_terminal(sys.stdout) and not os.environ.get("NO_COLOR")
 
@@ -230,7 +230,7 @@ def must_confirm(yes: bool, as_json: bool) -> bool:
     return not (yes or as_json) and on_terminal()
 
 
-def node_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+def complete_node_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     """Completes a NODE with the names of this home's running nodes and known hosts, without a network request."""
     from tui.keys.known_hosts import KnownHosts
 

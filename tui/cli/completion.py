@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from tui.cli.common import node_names
+from tui.cli.common import complete_node_names
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ def service_names(ctx: click.Context, param: click.Parameter, incomplete: str) -
     """Completes NODE/NAME: first the node, and after the slash its services."""
     node, slash, _ = incomplete.partition("/")
     if not slash:
-        return node_names(ctx, param, incomplete)
+        return complete_node_names(ctx, param, incomplete)
     names = _listed_names(ctx, "services", "--all", "--", node)
     return _matching((f"{node}/{name}" for name in names), incomplete)
 

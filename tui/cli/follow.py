@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from discovery.errors import QuarterdeckError
-from tui.cli.common import cancel_tasks, is_terminal, json_line, out
+from tui.cli.common import cancel_tasks, is_terminal, print_json_line, print_text
 from tui.cli.row_selection import RowSelection
 from tui.client.all_nodes import has_left, watch
 from tui.client.reconnect import reconnecting
@@ -82,9 +82,9 @@ async def watch_nodes(scope: Scope, selection: RowSelection) -> None:
         gone = [rows.pop(node) for node in sorted(left) if node in rows]
         if scope.json:
             for row in changed:
-                json_line({**row, "gone": False})
+                print_json_line({**row, "gone": False})
             for row in gone:
-                json_line({**row, "gone": True})
+                print_json_line({**row, "gone": True})
             continue
         needs_print = needs_print or redraw or bool(changed or gone)
         began = time.monotonic()
@@ -94,9 +94,9 @@ async def watch_nodes(scope: Scope, selection: RowSelection) -> None:
         table = nodes_table(shown, own_id, scope.more["all"])
         if redraw:
             click.clear()
-            out(first_lines(table, shutil.get_terminal_size().lines - 1))
+            print_text(first_lines(table, shutil.get_terminal_size().lines - 1))
         else:
-            out(table + "\n")
+            print_text(table + "\n")
         drawn = time.monotonic()
         needs_print = False
         rest_s = max(REDRAW_EVERY_S if redraw else 0.0, DRAWING_SHARE * (drawn - began))
@@ -134,9 +134,9 @@ async def follow_events(scope: Scope, selection: RowSelection, limit: int | None
     async for event in reconnecting(lambda: attached(scope), events):
         last_ms = max(last_ms or 0, _at_ms(event))
         if scope.json:
-            json_line(event)
+            print_json_line(event)
         else:
-            out(event_line(event))
+            print_text(event_line(event))
 
 
 async def _live(client: Client, *, fleet: bool) -> AsyncGenerator[Event, None]:

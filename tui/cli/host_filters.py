@@ -11,10 +11,10 @@ from agent.views.locator import Locator, Schema, split_values
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS
 from tui.cli.common import must_confirm
-from tui.cli.send_op import asks, require_yes
+from tui.cli.send_op import needs_confirmation, require_yes
 from tui.client.all_nodes import all_nodes
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
@@ -41,7 +41,9 @@ async def warn_of_unknown_exclusions(resolver: TargetResolver, verb: str, locato
         for name in split_values(term.value):
             excluded = Locator("fleet", (replace(term, negated=False, value=name),))
             if not VIEWS["fleet"].select_rows(rows, excluded):
-                say(f"{verb}: the filter excludes {name!r}, but no host has that name; check the spelling")
+                print_notice(
+                    f"{verb}: the filter excludes {name!r}, but no host has that name; check the spelling"
+                )
 
 
 def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequence[NodeInfo]) -> None:
@@ -55,8 +57,8 @@ def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequenc
     if not added:
         return
     notice = f"`{locator.filter_text()}` selects {', '.join(added)}, which it didn't before version 0.6.0"
-    if scope.more.get("dry_run") or asks(scope):
-        say(notice)  # The command sends nothing, or asks by itself.
+    if scope.more.get("dry_run") or needs_confirmation(scope):
+        print_notice(notice)  # The command sends nothing, or asks by itself.
     elif must_confirm(yes=False, as_json=False):
         require_yes(verb, "continue?", notice)
     else:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from agent.core.host_figures import FIGURES
+from agent.core.host_metrics import HOST_METRICS
 from agent.core.lists import LISTS
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.config import CONFIG, JSON_KEYS
@@ -89,7 +89,7 @@ ANSWERS: dict[str, Answer] = {
             "mem": "memory use of its host, 0 to 1",
             "disk": "use of the fullest local file system of its host, by space or inodes, 0 to 1",
             "disk_mount": "the folder of that file system; null: `disk` is that of the node's state, as up to 0.3.0",
-            **{each.key: each.about + ", 0 to 1" * (each.unit == "share") for each in FIGURES},
+            **{each.key: each.about + ", 0 to 1" * (each.unit == "share") for each in HOST_METRICS},
             "vitals_age_ms": "age of these metrics",
             "capacity.cpu": "cores for daemons",
             "capacity.memory": "bytes of memory for daemons",

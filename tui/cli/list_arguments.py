@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from tui.cli.common import node_names, run
+from tui.cli.common import complete_node_names, run_async
 from tui.cli.help_layout import QdGroup
 from tui.cli.row_selection import EVERYTHING, ListArguments
 from tui.cli.time_options import time_option
@@ -38,7 +38,7 @@ def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], An
             if (words or since is not None) and not has_subcommand:
                 from tui.cli.list_selection import select_rows  # late: loading the views takes time
 
-                selection = run(select_rows(scope, declared, words, since))
+                selection = run_async(select_rows(scope, declared, words, since))
             return command(scope=scope, selection=selection, **given)
 
         wrapped.__doc__ = _with_help(command.__doc__ or "")
@@ -65,7 +65,9 @@ def _with_help(text: str) -> str:
 def _complete_word(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     is_first_word_of_group = isinstance(ctx.command, ListGroup) and not ctx.params.get("words")
     subcommands = sorted(getattr(ctx.command, "commands", ())) if is_first_word_of_group else []
-    return [name for name in subcommands if name.startswith(incomplete)] + node_names(ctx, param, incomplete)
+    return [name for name in subcommands if name.startswith(incomplete)] + complete_node_names(
+        ctx, param, incomplete
+    )
 
 
 class ListGroup(QdGroup):

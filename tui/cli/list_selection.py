@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.lists.config import CONFIG
 from agent.views.host_terms import needs_hosts
 from agent.views.list_view import list_view
@@ -22,7 +22,7 @@ from tui.cli.targets import is_term, select_for_reading
 from tui.client.all_nodes import all_nodes
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,9 @@ def _without_sorting(view: AnyView, words: Sequence[str]) -> list[str]:
     """Removes `sort:` words with a notice. They are no error, because version 0.6.0 ignored them among the hosts."""
     sorting = [word for word in words if word.startswith("sort:") and " " not in word]
     if sorting:
-        say(f"`qd {_command()}` has a fixed order; `qd view '{view.name} {' '.join(sorting)}'` sorts")
+        print_notice(
+            f"`qd {_command()}` has a fixed order; `qd view '{view.name} {' '.join(sorting)}'` sorts"
+        )
     return [word for word in words if word not in sorting]
 
 
@@ -78,7 +80,7 @@ async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms
             logger.debug("%s selects hosts by their name or mesh", term)
         elif selected_hosts_in_0_6 and await _matches_a_host(scope, host_locator):
             if not scope.json:
-                say(f"`{term}` selects hosts here; `qd view '{view.name} {term}'` filters the rows")
+                print_notice(f"`{term}` selects hosts here; `qd view '{view.name} {term}'` filters the rows")
         else:
             row_terms.append(term)
     if row_terms and not selected_hosts_in_0_6:
@@ -127,7 +129,7 @@ def _since_test(time_key: str, since_ms: int) -> RowTest:
     now_ms = time.time() * 1000
 
     def is_recent(row: Mapping[str, Any]) -> bool:
-        value = number(row.get(time_key))
+        value = finite_number(row.get(time_key))
         if value is None:
             return False
         at_ms = value if time_key.endswith("at_ms") else now_ms - value

@@ -22,7 +22,7 @@ from agent.core.lists.services import SERVICES
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.restrictions import METHOD_EFFECTS, Effect
 from discovery.errors import Refused
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
 from tui.cli.mesh_choice import is_for_script
@@ -31,7 +31,7 @@ from tui.cli.row_selection import ListArguments, RowSelection, own_node, whole_m
 from tui.client.failure_history import fetch_failure_history
 from tui.client.reconnect import optional_request, retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -159,13 +159,13 @@ def print_list(
     if has_no_match:
         pass
     elif scope.json:
-        document(found.rows)
+        print_json(found.rows)
     elif by_name and found.missing.names and not found.rows:
         pass  # nobody has said that there are none
     elif empty and not found.rows:
-        say(empty)
+        print_notice(empty)
     else:
-        out(list_table(spec.name, found.rows, with_mesh=_has_mesh_column(scope, spec, found)))
+        print_text(list_table(spec.name, found.rows, with_mesh=_has_mesh_column(scope, spec, found)))
     # An unnamed host could accept a key that the list of operators doesn't show.
     most_names = len(found.notes) if spec is OPERATORS else NAMED
     return say_missing(found, by_name=by_name, most_names=most_names)
@@ -183,7 +183,7 @@ def _has_mesh_column(scope: Scope, spec: ListSpec, found: Listing) -> bool | Non
 def say_missing(found: Listing, *, by_name: bool = False, most_names: int = NAMED) -> int:
     """Says on stderr what a list lacks. Returns the exit status, as `print_list` does."""
     for line in found.lines(most_names):
-        say(line)
+        print_notice(line)
     denied = any(refusal_status(why.code) == NOT_AUTHORISED for why in found.missing.refused.values())
     return OK if not by_name or not found.missing.names else NOT_AUTHORISED if denied else UNREACHABLE
 
@@ -199,7 +199,7 @@ def list_command(
 
     def command(scope: Scope, selection: RowSelection, refresh: bool = False) -> int:
         limit = ROWS_PER_NODE if selection.is_filtered else None
-        found = run(read_list(scope, spec, selection.hosts, refresh=refresh, limit=limit))
+        found = run_async(read_list(scope, spec, selection.hosts, refresh=refresh, limit=limit))
         return print_list(scope, spec, found, selection)
 
     command.__doc__ = f"{about or f'List {spec.about}.'}\n\n\b\nExample:\n  qd {spec.command_name}"
@@ -242,7 +242,7 @@ def daemons(scope: Scope, selection: RowSelection) -> int:
     Example:
       qd daemons
     """
-    found = run(read_list(scope, DAEMONS, all=scope.more["all"] or not scope.json))
+    found = run_async(read_list(scope, DAEMONS, all=scope.more["all"] or not scope.json))
     return print_list(scope, DAEMONS, found, selection)
 
 
@@ -268,7 +268,7 @@ def changes(scope: Scope, selection: RowSelection, skip: int) -> int:
       qd changes web-1 --since 2h
     """
     since_ms = selection.since_ms and max(0, selection.since_ms)
-    found = run(read_list(scope, CHANGES, selection.hosts, since_ms=since_ms, skip=skip))
+    found = run_async(read_list(scope, CHANGES, selection.hosts, since_ms=since_ms, skip=skip))
     sort_rows(found, lambda change: change.at_ms)
     return print_list(scope, CHANGES, found, selection, by_name=False)
 
@@ -287,5 +287,5 @@ def failures(scope: Scope, selection: RowSelection) -> int:
       qd failures --since 1h
     """
     with_history = scope.more["all"] or not is_for_script(scope)
-    found = run(read_list(scope, FAILURES, selection.hosts, recovered=with_history))
+    found = run_async(read_list(scope, FAILURES, selection.hosts, recovered=with_history))
     return print_list(scope, FAILURES, found, selection)

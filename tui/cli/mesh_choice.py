@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from discovery.wording import some_names
 from tui.cli.common import is_terminal
-from tui.ops.scope import Scope, say, suggest_mesh
+from tui.ops.scope import Scope, print_notice, suggest_mesh
 from tui.prompts import ask_text
 
 log = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ def choose_mesh(scope: Scope) -> Scope:
         mesh = ask_text("which mesh", choices=meshes)
     else:
         mesh = meshes[0]
-        say(f"using mesh {mesh}; for {some_names(meshes[1:])} add --mesh")
+        print_notice(f"using mesh {mesh}; for {some_names(meshes[1:])} add --mesh")
     log.debug("chose mesh %s of %s", mesh, meshes)
     suggest_mesh(mesh)
     return replace(scope, mesh=mesh)
@@ -52,5 +52,5 @@ def say_omitted(scope: Scope, shown: str) -> None:
     """Names the meshes that output about the mesh `shown` leaves out."""
     omitted = [mesh for mesh in mesh_choices(scope) if mesh != shown]
     if omitted:
-        say(f"this covers only mesh {shown}; for {', '.join(omitted)} add --mesh")
+        print_notice(f"this covers only mesh {shown}; for {', '.join(omitted)} add --mesh")
         suggest_mesh(shown)

@@ -10,7 +10,7 @@ from agent.views.node_kinds import is_host
 from discovery.errors import Refused, Unreachable
 from discovery.wording import some_names
 from tui.cli.mesh_choice import say_omitted
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.meshes import MeshInfo
@@ -119,7 +119,7 @@ async def tell_hidden(client: Client, mesh: str | None) -> None:
         nodes = row.get("nodes")
         total = nodes.get("total") if isinstance(nodes, dict) else None
         if row.get("mesh") == mesh != client.mesh and total and not await client.nodes(mesh):
-            say(
+            print_notice(
                 f"mesh {mesh}: its {total} node{'s are' if total != 1 else ' is'} hidden from mesh {client.mesh}; "
                 f"add the key of {client.mesh} to authorized_meshes on a node of {mesh}, or get a role there"
             )
@@ -140,7 +140,7 @@ async def tell_split(scope: Scope, client: Client, mesh: str) -> None:
     names = {str(row["name"]) for row in rows if _is_silent(row)}
     names |= {host.name for host in KnownHosts(scope.home).of(mesh)} - {row["name"] for row in rows}
     if names:
-        say(
+        print_notice(
             f"{client.name} can't reach {some_names(sorted(names))}: if the mesh is split, a newer spec may be "
             f"active there; check with `qd apply --show --via {min(names)}`"
         )

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from tui.cli.common import document, out
-from tui.cli.send_op import Missed, asks, require_yes
+from tui.cli.common import print_json, print_text
+from tui.cli.send_op import Missed, needs_confirmation, require_yes
 from tui.exit_codes import FAILED, OK, Fail
 from tui.ops.op_result import blank_result
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_text
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator
     from tui.cli.targets import Selection
-    from tui.model.ops.blast import Forecast
+    from tui.model.ops.blast_radius import Forecast
     from tui.ops.prepare import MeshOperation, Operation, Prepared
     from tui.ops.sender import Target, TargetResolver
 
@@ -45,7 +45,7 @@ async def prepare_for(
     details = await read_details(operation, view, client_by_node.__getitem__)
     prepared = prepare(operation, view, details, HostChoice(host_filter))
     for sentence in prepared.forecast.left_out:
-        say(sentence)
+        print_notice(sentence)
     return prepared
 
 
@@ -53,7 +53,7 @@ async def confirm_mesh_operation(
     scope: Scope, operation: MeshOperation, receiver: Target, question: str
 ) -> None:
     """Asks a person on a terminal to confirm an operation on alerts or jobs. Raises unless the person agrees."""
-    if not asks(scope):
+    if not needs_confirmation(scope):
         return
     from tui.cli.mesh_choice import mesh_choices
     from tui.ops.prepare import Details, FleetView, HostChoice, prepare
@@ -67,7 +67,7 @@ async def confirm_command(
     scope: Scope, resolver: TargetResolver, verb: str, summary: str, selection: Selection
 ) -> None:
     """Asks a person on a terminal to confirm a `run` or `copy`. Raises unless the person agrees."""
-    if not selection.targets or not asks(scope):
+    if not selection.targets or not needs_confirmation(scope):
         return
     from tui.ops.prepare import CommandOperation  # late: a script shouldn't wait for these imports
 
@@ -101,9 +101,9 @@ def show_forecast(
             }
             for target in targets
         ]
-        document(printed_row + [row for _, _, row in missed])
+        print_json(printed_row + [row for _, _, row in missed])
     else:
-        out("\n".join([*forecast_lines(forecast), "nothing was sent"]))
+        print_text("\n".join([*forecast_lines(forecast), "nothing was sent"]))
     return max((status for _, status, _ in missed), default=OK)
 
 
@@ -123,7 +123,7 @@ async def confirm(
 
     signer = await choose_signer(await scope.signer(), targets[0].client, targets[0].id, verb)
     for line in (*forecast_lines(forecast), f"signed as {signer.fingerprint}"):
-        say(line)
+        print_notice(line)
     if not forecast.must_type_count:
         return require_yes(command or verb, question)
     asked = f"type {forecast.count} to confirm, anything else to cancel"
@@ -134,7 +134,7 @@ async def confirm(
 def forecast_lines(forecast: Forecast) -> list[str]:
     """Formats a forecast as lines."""
     from agent.core.safe_text import pad, width
-    from tui.model.ops.blast import age_text
+    from tui.model.ops.blast_radius import age_text
 
     widest = max((width(name) for name, _ in forecast.lines), default=0)
     lines = [f"{forecast.title}:", *(f"  {pad(name, widest)}  {effect}" for name, effect in forecast.lines)]

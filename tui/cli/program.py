@@ -527,7 +527,7 @@ def _restart_hanging(why: QuarterdeckError) -> bool:
     """Offers to restart a node that hangs, where this is why a command found no agent. Returns True if the node runs
     again."""
     from agent.process.home.hanging import Hanging
-    from tui.cli.common import on_terminal, run
+    from tui.cli.common import on_terminal, run_async
     from tui.client.spawner import restart_hanging
 
     if not isinstance(why, Hanging) or not on_terminal():
@@ -535,7 +535,7 @@ def _restart_hanging(why: QuarterdeckError) -> bool:
     try:
         if not ask_yes("terminate the process and restart it?"):
             return False
-        run(restart_hanging(why.home, why.entry))
+        run_async(restart_hanging(why.home, why.entry))
     except (click.Abort, KeyboardInterrupt):
         return False
     except QuarterdeckError as failed:

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from tui.cli.common import document, out
-from tui.ops.scope import Scope, say
+from tui.cli.common import print_json, print_text
+from tui.ops.scope import Scope, print_notice
 
 Row = TypeVar("Row", bound=Mapping[str, Any])
 HostsOf = Callable[[Mapping[str, Any]], Iterable[object] | None]
@@ -66,10 +66,10 @@ class RowSelection:
         noun = self.noun if len(rows) > 1 else "row"
         text = f"none of {len(rows)} {noun} matches"
         if scope.json:
-            document([])
-            say(text)
+            print_json([])
+            print_notice(text)
         else:
-            out(text)
+            print_text(text)
         return True
 
 

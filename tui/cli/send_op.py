@@ -11,10 +11,10 @@ import click
 
 from discovery.errors import Refused
 from discovery.wording import span_text
-from tui.cli.common import document, must_confirm, out
+from tui.cli.common import must_confirm, print_json, print_text
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
 from tui.ops.op_result import RESULT_KEYS, OpResult, exit_status, failure_line
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def reason_field(verb: str, reason: str | None) -> dict[str, object]:
     return {"reason": reason}
 
 
-def asks(scope: Scope) -> bool:
+def needs_confirmation(scope: Scope) -> bool:
     """Returns True if a person has to agree before something is sent."""
     return must_confirm(scope.more["yes"], scope.json)
 
@@ -46,7 +46,7 @@ def asks(scope: Scope) -> bool:
 def require_yes(command: str, question: str, *lines: str) -> None:
     """Prints the lines and asks. Raises unless the answer is yes."""
     for line in filter(None, lines):
-        say(line)
+        print_notice(line)
     if not ask_yes(question):
         raise Fail(FAILED, f"{command}: not confirmed; nothing was sent")
 
@@ -61,7 +61,7 @@ async def send_op(
 
     if not ops:
         return []
-    if question and asks(scope):
+    if question and needs_confirmation(scope):
         require_yes(verb.replace("_", " "), question)
     signer = await scope.signer()
     room = asyncio.Semaphore(1 if VERBS[verb].mesh_wide else SIDE_BY_SIDE)
@@ -115,7 +115,7 @@ def report(
     for result in results[printed:]:
         print_result(scope, verb, result)
     if scope.json:
-        document([*map(printed_row, results), *(row for _, _, row in missed or ())])
+        print_json([*map(printed_row, results), *(row for _, _, row in missed or ())])
     return max([*map(exit_status, results), *(status for _, status, _ in missed or ())], default=OK)
 
 
@@ -134,7 +134,7 @@ def print_result(scope: Scope, verb: str, result: OpResult) -> None:
         result = {**result, "reason": f"{wait['reason']}, {span_text(wait['ms'])} after the command"}
     if not print_failure(verb, result["target"], result) and not scope.json:
         back = f"; healthy again after {wait['ms'] / 1000:.1f} s" if wait and result.get("well") else ""
-        out(f"{result_line(result)}{back}")
+        print_text(f"{result_line(result)}{back}")
 
 
 def print_failure(command: str, what: str, result: Mapping[str, object]) -> int:
@@ -147,4 +147,4 @@ def print_failure(command: str, what: str, result: Mapping[str, object]) -> int:
 def warn_of_clock(name: str, skew_ms: int | None) -> None:
     if skew_ms is not None and abs(skew_ms) > SKEW_WARNING_MS:
         way = "ahead" if skew_ms > 0 else "behind"
-        say(f"{name}: its clock is {span_text(abs(skew_ms))} {way}; check time sync on its host")
+        print_notice(f"{name}: its clock is {span_text(abs(skew_ms))} {way}; check time sync on its host")

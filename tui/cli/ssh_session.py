@@ -31,7 +31,7 @@ with StartupInterrupt():
     from tui.cli.sandbox import confine
     from tui.cli.unprintable import replace_unprintable
     from tui.exit_codes import NOT_AUTHORISED, USAGE
-    from tui.ops.scope import Scope, say
+    from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -124,7 +124,7 @@ def serve(text: str) -> int:
     try:
         words = shlex.split(text)
     except ValueError as error:
-        say(f"qd: {text!r}: {error}; check the quotes")
+        print_notice(f"qd: {text!r}: {error}; check the quotes")
         return USAGE
     command, *more = command_first(words[1:] if words and words[0] in NAMES else words)
     if command == "console":
@@ -139,17 +139,19 @@ def run(words: Sequence[str]) -> int:
     command, *more = command_first(words)
     for word in more:
         if word.partition("=")[0] in OF_A_HOME:
-            say(
+            print_notice(
                 f"qd: {word}: not available over ssh; only this agent can be queried, and no files are read or written"
             )
             return USAGE
     acts = command in ACTING or not ACTING_BELOW.get(command, set()).isdisjoint(more)
     if acts and "SSH_AUTH_SOCK" not in os.environ:
-        say(f"qd: {command}: needs your ssh-agent, which signs commands; connect again with `ssh -A`")
+        print_notice(
+            f"qd: {command}: needs your ssh-agent, which signs commands; connect again with `ssh -A`"
+        )
         return NOT_AUTHORISED
     if command not in ASKING | ACTING:
         there = ", ".join(sorted(ASKING))
-        say(
+        print_notice(
             f"qd: {command}: not available over ssh. Without a command the console opens. Available commands: {there}"
         )
         return USAGE

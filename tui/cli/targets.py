@@ -20,7 +20,7 @@ from tui.cli.send_op import Missed
 from tui.client.all_nodes import all_nodes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
@@ -151,12 +151,12 @@ async def select_targets(
         )
         raise Fail(USAGE, f"{verb} {' '.join(words)}: no node is selected; {hint}")
     if skipped_offline:  # said here, because a script gets no preview
-        say(f"{verb}: {skipped_offline}")
+        print_notice(f"{verb}: {skipped_offline}")
     if terms and confirm_with is not None:
         await warn_of_unknown_exclusions(resolver, verb, locator)
         confirm_added_hosts(confirm_with, verb, locator, [target.row for target in kept if target.row])
     if candidates.elsewhere:
-        say(candidates.elsewhere)
+        print_notice(candidates.elsewhere)
     return Selection(kept, missed, None if is_named else locator)
 
 
@@ -210,7 +210,7 @@ def _parse_filter(verb: str, terms: Sequence[str]) -> Locator:
         raise Fail(USAGE, f"{verb} {' '.join(terms)}: {error.text}; see `qd view --help`") from error
     warning = comma_warning(locator)
     if warning:
-        say(f"{verb}: {warning}")
+        print_notice(f"{verb}: {warning}")
     return locator
 
 

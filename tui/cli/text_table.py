@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agent.core.formatting import UNKNOWN, age, countdown, date, fill, moment, number, rtt, share
+from agent.core.formatting import UNKNOWN, age, countdown, date, fill, finite_number, moment, rtt, share
 from agent.core.safe_text import clean, pad, width
 from agent.views.glyphs import UNICODE
 from agent.views.node_causes import plain_reason
@@ -100,7 +100,7 @@ def nodes_table(rows: Sequence[NodeInfo], me: str | None = None, every: bool = T
 def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
     """Returns the cells of `qd nodes` by their heading: all for a pipe, and on a terminal those that have something to say
     and room."""
-    from agent.views import figure_columns, patch_columns
+    from agent.views import metric_columns, patch_columns
     from agent.views.fleet_columns import FAR_MS
     from agent.views.table import CellContext
 
@@ -111,21 +111,21 @@ def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
     found = {
         "NODE": [clean(row.get("name")) for row in data],
         "STATE": [state_words(row.state, row.word) for row in rows],
-        "FOR>": [age(number(row.get("since_ms"))) for row in data],
+        "FOR>": [age(finite_number(row.get("since_ms"))) for row in data],
         "KIND": [clean(row.get("kind")) for row in data],
-        "CPU>": [share(number(row.get("cpu"))) for row in data],
-        "MEM>": [share(number(row.get("mem"))) for row in data],
-        "DISK>": [fill(number(row.get("disk"))) for row in data],
-        "RTT>": [rtt(number(row.get("rtt_ms"))) for row in data],
+        "CPU>": [share(finite_number(row.get("cpu"))) for row in data],
+        "MEM>": [share(finite_number(row.get("mem"))) for row in data],
+        "DISK>": [fill(finite_number(row.get("disk"))) for row in data],
+        "RTT>": [rtt(finite_number(row.get("rtt_ms"))) for row in data],
         "ADDR": [clean(row.get("addr")) or UNKNOWN for row in data],
         "BUILD": [build_words(row) for row in data],
-        "SEEN>": [age(number(row.get("last_seen_ms"))) for row in data],
+        "SEEN>": [age(finite_number(row.get("last_seen_ms"))) for row in data],
     }
     up = {"UP>": [age(row.fields.uptime_ms if row.present else None) for row in rows]}
     if not is_terminal(sys.stdout):
         return (
             found
-            | {f"{one.title}>": cells(one) for one in (*figure_columns.SHOWN, *patch_columns.SHOWN)}
+            | {f"{one.title}>": cells(one) for one in (*metric_columns.SHOWN, *patch_columns.SHOWN)}
             | up
         )
     found["STATE"] = [state_words(row.role, row.label) for row in rows]
@@ -139,10 +139,10 @@ def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
         "BUILD": len({row.fields.build for row in hosts}) > 1 or any(row.runs_old_code for row in rows),
     }
     found = {head: column for head, column in (found | up).items() if says.get(head, True)}
-    facts = {*figure_columns.figure_facts(rows), *patch_columns.patch_facts(rows)}
+    facts = {*metric_columns.figure_facts(rows), *patch_columns.patch_facts(rows)}
     room = shutil.get_terminal_size().columns - len("  you")
     room -= sum(max(map(width, (head.rstrip(">"), *column))) + 2 for head, column in found.items())
-    for one in (*patch_columns.SHOWN, *figure_columns.SHOWN):
+    for one in (*patch_columns.SHOWN, *metric_columns.SHOWN):
         if one.key in facts and (room := room - one.widths[0] - 2) >= 0:
             found[f"{one.title}>"] = cells(one)
     return found
@@ -338,7 +338,7 @@ def result_line(row: OpResult) -> str:
     phrases = [clean(row.get("result")) or UNKNOWN]
     if state := clean(row.get("state")):
         phrases.append(state)
-    if (ms := number(row.get("took_ms"))) is not None:
+    if (ms := finite_number(row.get("took_ms"))) is not None:
         phrases.append(elapsed(ms))
     if route := clean(row.get("route")):
         phrases.append(route)

@@ -13,7 +13,7 @@ from pathlib import Path
 from agent.core.api.nodes import Hello, NodeInfo
 from agent.core.rights import ADMIN
 from agent.process.home import Home, RunEntry
-from agent.process.home.hanging import Hanging, hanging_text, hangs, is_stopped
+from agent.process.home.hanging import Hanging, hanging_text, is_hanging, is_stopped
 from agent.process.home.host_home import GROUP, SOCKETS, deployed_home, service_command
 from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
@@ -236,7 +236,7 @@ async def first_local_agent(
             return client
     if first_refusal is not None:
         raise first_refusal
-    hang_results = await asyncio.gather(*(asyncio.to_thread(hangs, entry) for entry in unresponsive))
+    hang_results = await asyncio.gather(*(asyncio.to_thread(is_hanging, entry) for entry in unresponsive))
     for entry, is_hung in zip(unresponsive, hang_results, strict=True):
         if is_hung:
             raise Hanging(home, entry)

@@ -96,7 +96,7 @@ def start(
     Raises LocalError if this machine has no key for the mesh, if the kind or name is invalid, or if the node is
     already running.
     """
-    from agent.process.home.hanging import Hanging, hangs
+    from agent.process.home.hanging import Hanging, is_hanging
     from agent.process.home.spawn import free_slot, identity_of, register, start_node
     from agent.process.linux import require_linux
     from discovery.identity import id_text
@@ -107,7 +107,7 @@ def start(
         raise LocalError(f"mesh {mesh}: not known on this machine; {mesh_choices(home.meshes())}")
     for entry in home.running():
         if entry.mesh == mesh and entry.name == name:
-            if hangs(entry):
+            if is_hanging(entry):
                 raise Hanging(home, entry)
             raise LocalError(f"{name} already runs in {mesh}; choose another --name")
     log = slot.log_file(home)
@@ -289,9 +289,9 @@ class Spawner:
 
     async def restart(self, entry: RunEntry) -> ReadyNode:
         """Kills and restarts a hung node. Raises LocalError if the node still responds."""
-        from agent.process.home.hanging import hangs
+        from agent.process.home.hanging import is_hanging
 
-        if not await asyncio.to_thread(hangs, entry):
+        if not await asyncio.to_thread(is_hanging, entry):
             raise LocalError(
                 f"{entry.name}: process {entry.pid} still responds; try again when it has exited"
             )

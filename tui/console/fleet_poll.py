@@ -12,7 +12,7 @@ from textual.widget import Widget
 
 from agent.core.lists.listing import PENDING, Listing
 from agent.core.safe_text import clean
-from agent.views.fleet_answers import FleetAnswers, ReportedRow
+from agent.views.polled_rows import PolledRows, ReportedRow
 from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import too_old
@@ -174,7 +174,7 @@ class FleetPoll(Poll, Generic[Response]):
     async def _fold(self, response: Response) -> None:
         model = self._model
         is_large = isinstance(response, Listing) and len(response.rows) > LARGE_ROWS
-        if not is_large or not isinstance(model, FleetAnswers):
+        if not is_large or not isinstance(model, PolledRows):
             model.fold(response, self.ctx.now())
             return
         for count, row in enumerate(model.fold_stepwise(response, self.ctx.now())):

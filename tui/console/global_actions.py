@@ -198,7 +198,7 @@ class GlobalActions:
         time_key, *text_keys = OP_COLUMNS
         rows = []
         for document in documents:
-            sent_at = formatting.zoned_date(formatting.number(document[time_key]))
+            sent_at = formatting.zoned_date(formatting.finite_number(document[time_key]))
             rows.append([sent_at, *(str(document[key] or "") for key in text_keys)])
         titles = ["TIME", *map(str.upper, text_keys)]
         about = f"commands of this session: {len(rows)}"

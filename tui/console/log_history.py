@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 import msgspec
 
-from agent.core.formatting import number as number_of
+from agent.core.formatting import finite_number as number_of
 from agent.host.log_query import LogQuery, next_position, select_lines
 from agent.mesh.network.call_params import LIMIT_MAX
 from agent.views.logs import END_EVENTS, LogLine, LogSource, is_line, item_text, run_event

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.core.formatting import date, number
+from agent.core.formatting import date, finite_number
 from agent.core.safe_text import clean
 from agent.host.log_query import LogQuery
 from agent.views.logs import BACKLOG, LogBuffer, LogSource, is_line, run_event
@@ -175,7 +175,7 @@ class LogPoll:
                     is_first = False
                     kept_by = clean(item.get("kept_by")) if is_line(item) else ""
                     if kept_by:
-                        last = date(number(item.get("at_ms")), year=False)
+                        last = date(finite_number(item.get("at_ms")), year=False)
                         self._copies[source.key] = (
                             f"{source.node} is away; {kept_by} kept these lines until {last}"
                         )

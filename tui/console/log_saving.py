@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import IO, TYPE_CHECKING
 
-from agent.core.formatting import number, zoned_date
+from agent.core.formatting import finite_number, zoned_date
 from agent.core.safe_text import clean
 from agent.views.logs import LogSource, item_text
 from discovery.errors import QuarterdeckError
@@ -62,7 +62,7 @@ async def _write_log(client: Client, source: LogSource, file: IO[str], *, with_s
     last_ms = 0.0
     async with contextlib.aclosing(all_lines(client, source)) as lines:
         async for item in lines:
-            at_ms = number(item.get("at_ms"))
+            at_ms = finite_number(item.get("at_ms"))
             last_ms = max(last_ms, at_ms or 0.0)
             fields = (zoned_date(at_ms), source.name if with_source else "", item_text(source, item))
             file.write(f"{last_ms:.0f} {'  '.join(filter(None, fields))}\n")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.core.api.events import OTHERS_EVENTS, Event, OthersEventsRequest
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from discovery.errors import Refused
 from tui.client.mesh_requests import ask_meshes
 from tui.model.fleet.merged_rows import is_own_event
@@ -20,7 +20,7 @@ async def others_events(client: Client, after: int | None) -> tuple[list[Event],
     from. Raises Refused `unknown_method` if the agent doesn't collect them."""
     response = await client.ask(OTHERS_EVENTS, OthersEventsRequest(after=after))
     given = response.get("events")
-    next_cursor = number(response.get("next"))
+    next_cursor = finite_number(response.get("next"))
     events = [event for event in given if isinstance(event, dict)] if isinstance(given, list) else []
     return events, None if next_cursor is None else int(next_cursor)
 

@@ -20,7 +20,7 @@ from tui.deploy.operator_commands import operators_command
 from tui.deploy.planned_host import PlannedHost
 from tui.exit_codes import FAILED, Fail
 from tui.keys.signers import KeySigner
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ async def check_access(scope: Scope, mesh: str, plans: Sequence[PlannedHost], su
     if lost:
         _print_lost_keys(scope, mesh, lost, host_keys, {host.name for host in survey.hosts})
     for line, names in undecided:
-        say(
+        print_notice(
             f"{line.comment} may have been copied to {some_names(names)}; it keeps the role {line.role} there for now, "
             "and `qd doctor` will ask you to decide"
         )
@@ -63,7 +63,7 @@ def _print_lost_keys(
     host_keys: Collection[str],
     host_names: Collection[str],
 ) -> None:
-    say(
+    print_notice(
         "this upgrade removes access that `qd operators` doesn't list. To keep a key, grant it in the whole mesh:"
     )
     has_host_key = False
@@ -73,10 +73,12 @@ def _print_lost_keys(
         is_host_key = line.key.fingerprint in host_keys or machine in host_names
         has_host_key = has_host_key or is_host_key
         label = f"{line.comment} (a host's key)" if is_host_key else line.comment
-        say(f"  {label} loses the role {line.role} on {some_names(names)}")
-        say(f"    {_grant_command(scope, mesh, line)}")
+        print_notice(f"  {label} loses the role {line.role} on {some_names(names)}")
+        print_notice(f"    {_grant_command(scope, mesh, line)}")
     if has_host_key:
-        say("granting a host's key makes root on that host an admin of the mesh, which is usually not wanted")
+        print_notice(
+            "granting a host's key makes root on that host an admin of the mesh, which is usually not wanted"
+        )
 
 
 def _changes_policy(plan: PlannedHost) -> bool:
@@ -152,6 +154,6 @@ def warn_of_leftover_key(
     key = rows[0]  # the mesh's operators come first
     where = f"in {mesh}" if key.node is None else f"on {some_names(sorted({str(row.node) for row in rows}))}"
     command = operators_command(scope.home, mesh, "revoke", key.fingerprint)
-    say(
+    print_notice(
         f"{key.comment}, the key that was stored on {name}, still has the role {key.role} {where}; to revoke it: {command}"
     )

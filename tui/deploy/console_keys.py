@@ -13,7 +13,7 @@ from tui.deploy.login_key import LoginKey, shown
 from tui.deploy.membership import MeshMembership
 from tui.deploy.operator_commands import operators_command
 from tui.deploy.ssh_login import Ssh
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
 
 ROLE = "operate"
@@ -67,20 +67,24 @@ class ConsoleKeys:
         elif self._confirmed is None and (self._keys or (self._has_unknown_key and new_hosts)):
             to_open = f"to open the console with `ssh {place}`, first allow"
             for key in self._keys.values():
-                say(f"{to_open} your ssh key: {self._command(key)}")
+                print_notice(f"{to_open} your ssh key: {self._command(key)}")
             if not self._keys:
-                say(f"{to_open} your ssh key (FILE.pub is its public key file): {self._command(None)}")
+                print_notice(
+                    f"{to_open} your ssh key (FILE.pub is its public key file): {self._command(None)}"
+                )
 
     async def _grant(self, key: LoginKey, place: str) -> None:
         reason = await self._membership.grant(key.commented, ROLE)
         if reason:
-            say(f"ssh key {key.label} can't use the console: {reason}; to try again: {self._command(key)}")
+            print_notice(
+                f"ssh key {key.label} can't use the console: {reason}; to try again: {self._command(key)}"
+            )
             return
         has_identity_option = any(
             option.lower().startswith("identityfile") for option in self._scope.more["ssh_option"]
         )
         arguments = f"-i {shown(key.private)} {place}" if has_identity_option and key.private else place
-        say(f"ssh key {key.label} has the role {ROLE} now; open the console with `ssh {arguments}`")
+        print_notice(f"ssh key {key.label} has the role {ROLE} now; open the console with `ssh {arguments}`")
 
     def _command(self, key: LoginKey | None) -> str:
         """Returns the command that grants the role to a key. None stands for a key that isn't known."""

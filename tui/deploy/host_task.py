@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from discovery.errors import LocalError, QuarterdeckError
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, status_of
-from tui.ops.scope import say
+from tui.ops.scope import print_notice
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class HostTask:
         self.row["host"] = self.to.rpartition("@")[2]
 
     def report(self, text: str) -> None:
-        say(f"{self.row['host']}: {text}")
+        print_notice(f"{self.row['host']}: {text}")
 
     def end(self, result: str, **more: Any) -> None:
         took_ms = round((time.monotonic() - self.began) * 1000)

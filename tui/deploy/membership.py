@@ -42,7 +42,7 @@ from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_up
 from tui.ops.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
 from tui.ops.op_result import TAKEN, OpResult
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
 
@@ -124,7 +124,7 @@ class MeshMembership:
                 logger.debug("mesh %s: all known hosts are outdated or damaged", self.mesh)
                 host = None
             else:
-                host = await attach_nearby(home, self.mesh, key, say)
+                host = await attach_nearby(home, self.mesh, key, print_notice)
         except (NoHostAnswers, Refused) as error:
             host = None
             self.failure = error
@@ -172,20 +172,20 @@ class MeshMembership:
         Raises Hanging if the only available agent is local and unresponsive, and Refused if the operator's key is
         rejected.
         """
-        from agent.process.home.hanging import Hanging, hangs
+        from agent.process.home.hanging import Hanging, is_hanging
 
         if await self.find() is not None:
             return
         home = self._scope.home
         mesh = self.mesh
         for entry in home.running():
-            if entry.mesh == mesh and await asyncio.to_thread(hangs, entry):
+            if entry.mesh == mesh and await asyncio.to_thread(is_hanging, entry):
                 raise Hanging(home, entry)
         if isinstance(self.failure, Refused):
             raise self.failure
         if mesh not in home.meshes() and not has_members and self.failure is None:
             founding = create_mesh(home, mesh)
-            say(
+            print_notice(
                 f"mesh {mesh}: created in {home.config}, with your key "
                 f"{founding.operator_fingerprint} as admin; back up this folder"
             )
@@ -203,7 +203,7 @@ class MeshMembership:
         if is_silent and self.mesh in home.meshes():
             if self.failure is not None:
                 self.is_apart = True
-                say(
+                print_notice(
                     f"no host of {self.mesh} responds; new hosts get the keys on this machine, and find the others later"
                 )
             logger.debug("mesh %s: no agent responds, so new hosts get the locally stored keys", self.mesh)

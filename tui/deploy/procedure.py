@@ -28,7 +28,7 @@ from tui.deploy.planned_host import PlannedHost
 from tui.deploy.ssh_login import HostError
 from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts, is_up
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
 
@@ -316,6 +316,6 @@ async def mark_own_node(home: Home, mesh: str) -> None:
         process.terminate()
         await asyncio.to_thread(process.wait, STOP_TIMEOUT_S)
         found = await wait_until_ready(start(home, mesh, "gateway", slot=slot, workstation=True))
-        say(
+        print_notice(
             f"{found['name']}: is now marked as your own machine; filters and specs exclude it unless they name it"
         )

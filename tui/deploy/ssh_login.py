@@ -21,7 +21,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from agent.process.event_log import plain
+from agent.process.event_log import without_controls
 from agent.process.host_text import HOST_ERRORS, host_text
 from discovery.errors import LocalError, QuarterdeckError
 from tui.client.openssh import (
@@ -93,7 +93,9 @@ class PasswordRefused(HostError):
 def destination(text: str) -> str:
     """Checks `[USER@]HOST` and returns it. LocalError for anything that ssh could take for an option."""
     if not DESTINATION.fullmatch(text) or not text.isprintable():
-        raise LocalError(f"{plain(text)[:80]!r}: not a host; write it as HOST or USER@HOST, as for ssh")
+        raise LocalError(
+            f"{without_controls(text)[:80]!r}: not a host; write it as HOST or USER@HOST, as for ssh"
+        )
     return text
 
 
@@ -247,7 +249,7 @@ class Ssh:
             lines = _text(stderr_file).splitlines(keepends=True)
             for line in lines[reported:]:
                 if TOUCH in line:
-                    self._say(plain(line).strip()[:ERROR_TEXT_MAX])
+                    self._say(without_controls(line).strip()[:ERROR_TEXT_MAX])
             reported = len(lines)
             if ended:
                 return ssh_failure(without_debug(_text(self._log)), without_debug("".join(lines)), jump)
@@ -291,9 +293,9 @@ class Ssh:
                 if "done" in response:
                     return response["done"]
                 if "failed" in response:
-                    raise HostError(plain(str(response["failed"]))[:ERROR_TEXT_MAX])
+                    raise HostError(without_controls(str(response["failed"]))[:ERROR_TEXT_MAX])
                 if "step" in response:
-                    self._say(plain(str(response["step"]))[:ERROR_TEXT_MAX])
+                    self._say(without_controls(str(response["step"]))[:ERROR_TEXT_MAX])
         raise AssertionError("unreachable: `_run` raises at the end of the output")
 
     async def script(

@@ -17,7 +17,7 @@ from agent.process.home import Home, read_identity
 from discovery.errors import QuarterdeckError
 from discovery.identity import Identity, verify
 from discovery.rpc import Empty
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -83,7 +83,7 @@ async def take_new_key(scope: Scope, client: Client) -> None:
         try:
             update_own_keys(scope.home, client.mesh, await bundle_of_agent(scope, client))
         except QuarterdeckError as error:
-            say(f"this machine keeps the old key, so its console will attach to a host: {error}")
+            print_notice(f"this machine keeps the old key, so its console will attach to a host: {error}")
 
 
 def _identity(home: Home, mesh: str) -> Identity:

@@ -26,7 +26,7 @@ from tui.client.client import Client
 from tui.client.mesh_config import read_mesh_config
 from tui.exit_codes import USAGE, Fail
 from tui.keys.signers import KeySigner
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
 
@@ -121,7 +121,9 @@ def save_for_rebuild(
     try:
         save_revocation(home, mesh, _saved_revocation(key, admins, op_id), admins[0].line if admins else None)
     except (LocalError, OSError) as error:
-        say(f"a rebuild from this machine's backup would accept the key again: {error}; repeat the command")
+        print_notice(
+            f"a rebuild from this machine's backup would accept the key again: {error}; repeat the command"
+        )
 
 
 def _saved_revocation(

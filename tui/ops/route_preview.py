@@ -10,7 +10,7 @@ from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.listing import Query
 from agent.spec.route_plan import MeshFacts, route_warnings
 from agent.spec.route_rules import broken_routes, unknown_contact
-from agent.spec.selector import Matched, Selector, read_selector
+from agent.spec.selector import SelectableNode, Selector, read_selector
 from agent.spec.spec_file import FleetSpec
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text
@@ -26,7 +26,7 @@ async def route_refusal(client: Client, mesh: str, spec: FleetSpec) -> str:
 
 
 async def preview_routes(
-    client: Client, mesh: str, old: FleetSpec, new: FleetSpec, nodes: Sequence[Matched], now_ms: int
+    client: Client, mesh: str, old: FleetSpec, new: FleetSpec, nodes: Sequence[SelectableNode], now_ms: int
 ) -> list[str]:
     """Returns the warnings about a change of routes."""
     contacts = await _fetch_contacts(client, mesh)
@@ -52,8 +52,8 @@ async def _fetch_contacts(client: Client, mesh: str) -> dict[str, bool] | None:
 
 
 async def _hosts_by_check(
-    client: Client, mesh: str, spec: FleetSpec, hosts: Sequence[Matched]
-) -> dict[str, list[Matched]]:
+    client: Client, mesh: str, spec: FleetSpec, hosts: Sequence[SelectableNode]
+) -> dict[str, list[SelectableNode]]:
     """Returns the hosts that each check belongs to. The host behind a new URL is unknown until its first probe."""
     try:
         rows = (await client.fetch(CHECKS, Query(mesh=mesh))).typed_rows() if spec.check else []

@@ -53,13 +53,13 @@ class Scope:
     def resolver(self) -> TargetResolver:
         from tui.ops.sender import TargetResolver
 
-        return TargetResolver(self.home, self.via, self.mesh, self.operator_key, say)
+        return TargetResolver(self.home, self.via, self.mesh, self.operator_key, print_notice)
 
     async def attach(self) -> Client:
         """Returns a client of the agent that answers this command."""
         from tui.client.attach import attach
 
-        return await attach(self.home, self.via, self.mesh, self.operator_key, print_line=say)
+        return await attach(self.home, self.via, self.mesh, self.operator_key, print_line=print_notice)
 
     async def attach_across(self, *, quiet: bool = False) -> MultiMeshClient:
         """Returns the same, but able to log in to other meshes even with `--via`. `quiet`: the caller reports the meshes
@@ -68,8 +68,10 @@ class Scope:
         from tui.client.attach_meshes import across_meshes
         from tui.client.mesh_dialer import MeshDialer
 
-        client = await attach(self.home, self.via, self.mesh, self.operator_key, print_line=say, quiet=quiet)
-        meshes = across_meshes(client, MeshDialer(self.home, self.operator_key, say))
+        client = await attach(
+            self.home, self.via, self.mesh, self.operator_key, print_line=print_notice, quiet=quiet
+        )
+        meshes = across_meshes(client, MeshDialer(self.home, self.operator_key, print_notice))
         # A session over ssh must not use the keys of the host that it runs on.
         meshes.connections.is_frozen = given_client is not None
         return meshes
@@ -101,6 +103,6 @@ def for_operator(line: str) -> str:
     return clean(line)
 
 
-def say(line: str) -> None:
+def print_notice(line: str) -> None:
     """Prints one line for people, always on stderr."""
     click.echo(for_operator(line), err=True)

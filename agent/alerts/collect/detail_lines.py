@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from agent.alerts.records.alert_record import Alert
 from agent.core import formatting
 from agent.core.api.node_page import LastSeen
-from agent.core.formatting import mappings, number
+from agent.core.formatting import finite_number, mappings
 from agent.core.lists.changes import KINDS, RelatedChange
 from agent.core.lists.checks import CHECKS, DISABLED, DOWN
 from agent.core.lists.decode_row import decode_row
@@ -106,18 +106,18 @@ def _load_lines(last_seen: LastSeen) -> list[str]:
     metrics = []
     shares = {"memory": last_seen.get("mem"), "CPU": last_seen.get("cpu"), "disk": last_seen.get("disk")}
     for label, share in shares.items():
-        value = number(share)
+        value = finite_number(share)
         if value is not None:
             metrics.append(f"{label} {formatting.load_share(label, value)}")
     if not metrics:
         return []
-    age = span_text(number(last_seen.get("age_ms")) or 0)
+    age = span_text(finite_number(last_seen.get("age_ms")) or 0)
     return [f"Last report, {age} ago: {', '.join(metrics)}"]
 
 
 def _largest_process_lines(last_seen: LastSeen) -> list[str]:
     processes = PROCESSES.typed_rows(mappings(last_seen.get("processes")))
-    is_memory_tight = (number(last_seen.get("mem")) or 0.0) >= MEMORY_TIGHT
+    is_memory_tight = (finite_number(last_seen.get("mem")) or 0.0) >= MEMORY_TIGHT
     if not processes or not is_memory_tight:
         return []
     largest = max(processes, key=lambda row: row.mem_bytes or 0)
@@ -127,13 +127,15 @@ def _largest_process_lines(last_seen: LastSeen) -> list[str]:
 
 def _log_lines(last_seen: LastSeen, now_ms: int) -> list[str]:
     log = mappings(last_seen.get("lines"))
-    if not log or now_ms - (number(log[-1].get("at_ms")) or 0) > LAST_LINE_MS:
+    if not log or now_ms - (finite_number(log[-1].get("at_ms")) or 0) > LAST_LINE_MS:
         return []
     return [f"Last log line of {log[-1].get('source')}: {log[-1].get('text')}"]
 
 
 def _rollback_lines(last_seen: LastSeen, now_ms: int) -> list[str]:
-    unconfirmed = [each for each in mappings(last_seen.get("commands")) if number(each.get("undo_at_ms"))]
+    unconfirmed = [
+        each for each in mappings(last_seen.get("commands")) if finite_number(each.get("undo_at_ms"))
+    ]
     if not unconfirmed:
         return []
     command = unconfirmed[-1]

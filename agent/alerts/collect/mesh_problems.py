@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.lists.problem import MESH_LOST, Problem, same_row, with_reason
+from agent.core.lists.problem import MESH_LOST, Problem, same_row_key, with_reason
 from agent.views.meshes import MeshRow
 from discovery.wording import counted, span_text
 
@@ -63,6 +63,6 @@ def _unreachable(row: MeshRow, now: float) -> Problem:
         details=tuple(details),
         more="qd meshes",
         cause=MESH_LOST,
-        causes=(same_row("meshes", row.id),),
+        causes=(same_row_key("meshes", row.id),),
         batch_key=MESH_LOST,
     )

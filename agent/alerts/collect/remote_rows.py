@@ -20,8 +20,8 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Query
 from agent.core.lists.problem import Problem
 from agent.mesh.federation.federation import Federation
-from agent.process.ticker import is_calm
-from agent.rpc.judged_rows import judged_rows, whole_list
+from agent.process.ticker import is_node_idle
+from agent.rpc.evaluated_rows import judged_rows, whole_list
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from agent.views.registry import SECOND_NAMES, VIEWS
@@ -72,7 +72,7 @@ class RemoteRows:
         """
         if view == "meshes":
             return self.is_brief(view) and self.meshes.is_idle
-        if view == JOBS.name and not is_calm():
+        if view == JOBS.name and not is_node_idle():
             return False  # Job steps aren't announced, but no job runs in an idle mesh.
         return bool(self._conditions(view)) and self.is_brief(view)
 

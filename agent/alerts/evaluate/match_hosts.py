@@ -9,11 +9,11 @@ from agent.alerts.evaluate.view_rows import ViewRows
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.problem import Problem
 from agent.spec.placement import Candidate
-from agent.spec.selector import Matched
+from agent.spec.selector import SelectableNode
 from agent.views.node_row import NodeRow
 
 
-def selectable(row: NodeRow) -> Matched:
+def selectable(row: NodeRow) -> SelectableNode:
     """Returns a node's row in the form that selectors read."""
     return Candidate(
         id=int(row.id, 16),

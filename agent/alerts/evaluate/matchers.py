@@ -17,12 +17,12 @@ from agent.alerts.records.alert_record import FUTURE_MS, Alert
 from agent.alerts.records.moment import Now
 from agent.core import formatting
 from agent.core.lists.disks import DISKS, FULL
-from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem, Rank, same_row
+from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem, Rank, same_row_key
 from agent.host.disks.space import FULL_FROM
 from agent.spec.alert_rules import AlertRule, with_view
-from agent.views.figure_columns import UNITS
 from agent.views.locator import Field, FindHost, Locator, Predicate, Schema, Term, split_values
 from agent.views.meshes import MeshRow
+from agent.views.metric_columns import UNITS
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from agent.views.row_filter import compile_filter, figure_of
@@ -252,10 +252,10 @@ class RuleMatcher:
         if "disk" in self._metrics and isinstance(row, NodeRow) and self._means_disk_full(row, now):
             # Share the cause of the built-in alert about a full disk.
             disk_id = f"{row.id}/{row.text('disk_mount')}"
-            return match._replace(causes=(same_row(DISKS.name, disk_id, FULL),))
+            return match._replace(causes=(same_row_key(DISKS.name, disk_id, FULL),))
         if match.causes:
             return match
-        return match._replace(causes=(same_row(self.view, row.id, self._symptom or match.state),))
+        return match._replace(causes=(same_row_key(self.view, row.id, self._symptom or match.state),))
 
     def _match_text(self, match: Problem, row: ViewRow, now: float) -> str:
         is_healthy_node = isinstance(row, NodeRow) and row.state == "alive"
@@ -307,7 +307,7 @@ def metric_text(key: str, column: Field, row: ViewRow, now: float) -> str:
     if value is None or isinstance(value, str):
         return value or formatting.UNKNOWN
     if key in UNITS:
-        return formatting.figure_text(value, UNITS[key])
+        return formatting.metric_text(value, UNITS[key])
     if key == "disk" and isinstance(row, NodeRow) and row.text("disk_mount"):
         return f"{formatting.fill(value)} ({row.text('disk_mount')})"
     return formatting.load_share(key, value) if column.kind == "share" else f"{value:g}"

@@ -10,7 +10,7 @@ from agent.alerts.collect.view_row import ViewRow
 from agent.alerts.records.alert_record import FUTURE_MS, Alert
 from agent.core.lists import LISTS
 from agent.core.lists.checks import CHECKS, DISABLED
-from agent.core.lists.problem import CUT_OFF, DAEMON, Problem, failing, place
+from agent.core.lists.problem import CUT_OFF, DAEMON, Problem, failing_daemon_text, subject_on_node
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments, plain_reason
 from agent.views.node_row import NodeRow
@@ -54,7 +54,7 @@ def _of_node(row: NodeRow) -> Problem:
     )
     causes = ailments(row.causes) if row.state == "degraded" else []
     if causes and all(cause.code in DAEMON_CODES for cause in causes):
-        daemons = (failing(name, code == CauseCode.DAEMON_UNHEALTHY) for code, name in causes)
+        daemons = (failing_daemon_text(name, code == CauseCode.DAEMON_UNHEALTHY) for code, name in causes)
         return found._replace(cause=DAEMON, daemons=tuple(daemons))
     return found
 
@@ -100,7 +100,7 @@ def return_text(alert: Alert, host: NodeRow | None) -> str:
 
 
 def removal_text(alert: Alert, why: str = "it was removed or is now ignored") -> str:
-    where = place(alert.subject, alert.node)
+    where = subject_on_node(alert.subject, alert.node)
     what = where if where in alert.title else alert.title or alert.subject
     return f"{what} is no longer watched after {lasted_text(alert)}: {why}"
 

@@ -13,7 +13,16 @@ from agent.alerts.evaluate.row_matches import make_match, problems_of
 from agent.alerts.group.partition import PartitionDetector, Peers
 from agent.alerts.records.alert_record import Alert, AlertKey, KnownAlerts
 from agent.alerts.records.moment import Now
-from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, death
+from agent.core.lists.problem import (
+    CAUSES_MAX,
+    CUT_OFF,
+    DAEMON,
+    DEAD,
+    MESH_LOST,
+    PAUSED,
+    Problem,
+    host_down_key,
+)
 from agent.core.safe_text import shorten
 from agent.views.node_row import NodeRow
 from discovery.identity import id_text
@@ -142,7 +151,9 @@ class Inhibitor:
         rule, row_id = key
         firing = self._known.firing_for(key)
         if row_id == host.id and not all(alert.reports_death for alert in firing):
-            group_id = death(host.id)  # The host's own key is taken by the alert about an earlier problem.
+            group_id = host_down_key(
+                host.id
+            )  # The host's own key is taken by the alert about an earlier problem.
         elif follows_host or not firing:
             group_id = host.id
         else:
@@ -152,7 +163,7 @@ class Inhibitor:
             return self._cut_off_key(rule), self._cut_off_match()
         if group != key:
             match = make_match(host, problems_of(host, now.s)[0], now.s)
-        is_about_host = group_id in (host.id, death(host.id))
+        is_about_host = group_id in (host.id, host_down_key(host.id))
         return group, match._replace(cause=DEAD if is_about_host else "")
 
     def _can_join_cut_off(self, key: AlertKey) -> bool:
@@ -172,7 +183,7 @@ class Inhibitor:
         dead = [row.id for row in self._fleet().values() if row.state == "dead" and row.is_host]
         if not dead or not self._reports_deaths():
             return paused_job
-        return paused_job._replace(causes=tuple(map(death, dead[:CAUSES_MAX])))
+        return paused_job._replace(causes=tuple(map(host_down_key, dead[:CAUSES_MAX])))
 
     def _cut_off_match(self) -> Problem:
         partition = self.partition
@@ -192,7 +203,7 @@ class Inhibitor:
             text=shorten(text, 1000),
             cause=CUT_OFF,
         )
-        return match._replace(title=title, causes=tuple(map(death, partition.missing))[:CAUSES_MAX])
+        return match._replace(title=title, causes=tuple(map(host_down_key, partition.missing))[:CAUSES_MAX])
 
     def is_sure(self, match: Problem, now: Now) -> bool:
         """Returns True once a failure of this node's own network is ruled out as a hidden cause of the match."""
@@ -223,7 +234,7 @@ class Inhibitor:
         """Returns the rows of the nodes that the alert reports as unreachable."""
         if alert.cause == CUT_OFF:
             missed = set(alert.causes)
-            return [row for row in self._fleet().values() if death(row.id) in missed]
+            return [row for row in self._fleet().values() if host_down_key(row.id) in missed]
         row = self._fleet().get(alert.node_id or "") if alert.cause == DEAD else None
         return [] if row is None else [row]
 

@@ -16,7 +16,15 @@ from msgspec import Meta
 
 from agent.chain.hlc import Position
 from agent.chain.record import RECORD_MAX_BYTES
-from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem, ailment, death
+from agent.core.lists.problem import (
+    CAUSES_MAX,
+    CUT_OFF,
+    DAEMON,
+    DEAD,
+    Problem,
+    failing_daemon_key,
+    host_down_key,
+)
 
 RECORD_KIND = "alerts"
 """Kind of chain records that hold alerts."""
@@ -363,9 +371,9 @@ class KnownAlerts:
 def causes_of(about: Alert | Problem) -> frozenset[str]:
     """Returns the deduplication keys of an alert or a match. An empty set means that no duplicate can exist."""
     if about.cause == DEAD and about.node_id is not None:
-        return frozenset({death(about.node_id)})
+        return frozenset({host_down_key(about.node_id)})
     if about.cause == CUT_OFF:
         return frozenset({f"{CUT_OFF} {about.node_id}"})
     if about.cause == DAEMON and not about.causes:
-        return frozenset(ailment(about.node_id, what) for what in about.daemons)
+        return frozenset(failing_daemon_key(about.node_id, what) for what in about.daemons)
     return frozenset(about.causes)

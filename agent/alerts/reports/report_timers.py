@@ -10,7 +10,7 @@ from typing import Protocol
 from agent.chain.admin.secrets import Contact
 from agent.core.ops.secret_args import ReportTimes
 from agent.process.tasks import Tasks
-from agent.process.ticker import relaxed, tick
+from agent.process.ticker import longer_when_idle, tick
 
 POLL_EVERY_S = 2.0
 
@@ -58,7 +58,7 @@ class Reports:
 
     async def _run(self, name: str, times: ReportTimes, added_ms: int) -> None:
         while True:
-            await tick(relaxed(POLL_EVERY_S))
+            await tick(longer_when_idle(POLL_EVERY_S))
             if self._is_sender():
                 if name not in self._senders:
                     self._senders[name] = self._make_sender(name, times, added_ms)

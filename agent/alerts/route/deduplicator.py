@@ -19,7 +19,7 @@ from agent.alerts.track.tracker import SOON_S, AlertTracker
 from agent.core.lists.alerts import CRITICAL, WARNING
 from agent.core.lists.checks import DOWN, EXPIRING
 from agent.core.lists.daemons import DAEMONS
-from agent.core.lists.problem import CUT_OFF, DEAD, PAUSED, Problem, death
+from agent.core.lists.problem import CUT_OFF, DEAD, PAUSED, Problem, host_down_key
 
 LOST_HOSTS = (DEAD, CUT_OFF, PAUSED)
 """The causes that stand for a dead or unreachable host."""
@@ -417,7 +417,11 @@ class Deduplicator:
         """Returns the sent alerts about the death of the alert's host; none if `alert` itself reports a lost host."""
         if alert.node_id is None or alert.cause in (DEAD, CUT_OFF):
             return []
-        return [other for other in self._sent_by_cause.get(death(alert.node_id), ()) if other.cause == DEAD]
+        return [
+            other
+            for other in self._sent_by_cause.get(host_down_key(alert.node_id), ())
+            if other.cause == DEAD
+        ]
 
     @functools.cached_property
     def _sent_by_cause(self) -> dict[str, list[Alert]]:

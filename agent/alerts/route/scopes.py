@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from agent.alerts.evaluate.match_hosts import host_ids_of, selectable
 from agent.alerts.records.alert_record import SCOPES_MAX, Alert, Scope
 from agent.alerts.track.tracker import AlertTracker
-from agent.spec.selector import Matched
+from agent.spec.selector import SelectableNode
 
 
 def scopes_of(tracker: AlertTracker, alert: Alert) -> list[Scope]:
@@ -24,7 +24,7 @@ def with_scopes(tracker: AlertTracker, alert: Alert) -> Alert:
     return alert if scopes == alert.scopes else replace(alert, scopes=scopes)
 
 
-def hosts_of(tracker: AlertTracker, scope: Scope) -> list[Matched]:
+def hosts_of(tracker: AlertTracker, scope: Scope) -> list[SelectableNode]:
     """Returns the scope's hosts with their current tags. Forgotten hosts are left out."""
     fleet = tracker.views["fleet"].rows
     return [selectable(fleet[node_id]) for node_id in scope.hosts if node_id in fleet]

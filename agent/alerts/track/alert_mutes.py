@@ -19,7 +19,7 @@ from agent.alerts.silence.muting import Muting, RowsBehind
 from agent.alerts.silence.silence_matcher import SilenceMatcher
 from agent.alerts.silence.windows import OpenWindow
 from agent.alerts.track.timers import AlertTimers
-from agent.core.lists.problem import CUT_OFF, DEAD, Problem, death
+from agent.core.lists.problem import CUT_OFF, DEAD, Problem, host_down_key
 from agent.views.node_row import NodeRow
 
 EVENT_HELD_MS = 167 * 3_600_000
@@ -100,7 +100,7 @@ class AlertMutes:
     def _host_ids_behind(self, key: AlertKey, about: Alert | Problem) -> set[str]:
         """Returns the ids of all hosts that an alert concerns. An empty id stands for a row without a host."""
         if key[1] == OUTAGE or about.cause == CUT_OFF:
-            return {node_id for node_id in self._fleet if death(node_id) in about.causes}
+            return {node_id for node_id in self._fleet if host_down_key(node_id) in about.causes}
         matches = self._groups.matches_of(key)
         if about.cause == DEAD or not matches:
             return {about.node_id or ""}

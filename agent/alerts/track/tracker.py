@@ -41,7 +41,7 @@ from agent.alerts.track.worsening import Worsening
 from agent.chain.admin.admin_state import AdminState
 from agent.core.api.nodes import NodeInfo
 from agent.core.lists import LISTS
-from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, death
+from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, host_down_key
 from agent.spec.alert_rules import AlertRule, for_ms
 from agent.spec.spec_file import FleetSpec
 from agent.views.node_row import NodeRow
@@ -528,7 +528,7 @@ class AlertTracker:
             match = self.timers.matches.get(alert.key)
             return match is not None and not match.is_paused
         # A host's earlier problem isn't reported once the host has died.
-        return (alert.name, death(alert.row)) not in self.timers.matches
+        return (alert.name, host_down_key(alert.row)) not in self.timers.matches
 
     def is_host_forgotten(self, alert: Alert) -> bool:
         return alert.node_id not in self._fleet and self._is_forgotten(alert.node_id or "")

@@ -40,7 +40,7 @@ from agent.core.lists.problem import DEAD, MESH_LOST
 from agent.core.suggested_commands import command_in_mesh
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.process.ticker import due, relaxed
+from agent.process.ticker import due, longer_when_idle
 from discovery.errors import QuarterdeckError
 
 logger = logging.getLogger(__name__)
@@ -127,7 +127,11 @@ class AlertLoop:
                 logger.debug("the alert loop was suspended; catching up before sending")
                 self._last_owned.clear()
                 self.tracker.note_absence(_now())
-            every_s = METRICS_EVERY_S if self.tracker.views["fleet"].rechecked else relaxed(METRICS_EVERY_S)
+            every_s = (
+                METRICS_EVERY_S
+                if self.tracker.views["fleet"].rechecked
+                else longer_when_idle(METRICS_EVERY_S)
+            )
             self._next_s = min(await self._run_once(), due(time.monotonic(), every_s, soonest=0.1))
             since = self.tracker.partition.take_probe_request()
             if since is not None:

@@ -44,7 +44,7 @@ from agent.core.restrictions import Effect, refusal_reason
 from agent.core.rights import ADMIN
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.process.ticker import relaxed, tick
+from agent.process.ticker import longer_when_idle, tick
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import LocalFailure
@@ -352,7 +352,7 @@ class AlertManager:
     async def _check_contacts(self) -> None:
         """Periodically rechecks contact files and programs, and retries failed writes of alert records."""
         while self._needs_sender or self._loop is not None:
-            await tick(relaxed(CONTACTS_CHECK_S))
+            await tick(longer_when_idle(CONTACTS_CHECK_S))
             await self._write_again()
             await self._check_programs()
 

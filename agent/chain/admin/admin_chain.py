@@ -32,7 +32,7 @@ from agent.chain.admin.admin_reader import (
 )
 from agent.chain.admin.admin_record import ADMIN, OP, OWN, RESULT, AdminEvent
 from agent.chain.admin.admin_rules import VoidReason
-from agent.chain.admin.admin_state import AdminState, Cut, Spec
+from agent.chain.admin.admin_state import AdminState, Revocation, Spec
 from agent.chain.admin.checkpoints import CheckpointStore, StoredCheckpoint
 from agent.chain.admin.size_limit import check_room, size_warning
 from agent.chain.admin.windows import WINDOW
@@ -188,7 +188,7 @@ class AdminChain:
         began = time.monotonic()
         ends = self.reader.heads()
         forks = self.reader.forks()
-        cuts: dict[str, Cut] = {}
+        cuts: dict[str, Revocation] = {}
         while True:
             kept, mark, places = await self._find_start(ends, cuts, forks)
             fold = self._fold_from(kept, cuts, forks)
@@ -224,14 +224,14 @@ class AdminChain:
                     seen, now = now, self.reader.heads()
 
     def _fold_from(
-        self, kept: StoredCheckpoint | None, cuts: Mapping[str, Cut], forks: Mapping[int, int]
+        self, kept: StoredCheckpoint | None, cuts: Mapping[str, Revocation], forks: Mapping[int, int]
     ) -> AdminFold:
         base = None if kept is None else kept.checkpoint
         every = max(1, self._held_min // 2)
         return AdminFold(self._genesis, base=base, cuts=cuts, forks=forks, checkpoint_every=every)
 
     async def _find_start(
-        self, ends: Mapping[bytes, Any], cuts: Mapping[str, Cut], forks: Mapping[int, int]
+        self, ends: Mapping[bytes, Any], cuts: Mapping[str, Revocation], forks: Mapping[int, int]
     ) -> tuple[StoredCheckpoint | None, ReadMark, list[SortKey]]:
         """Returns the checkpoint to continue from (None: the beginning), the read mark at that point, and the
         records to fold."""

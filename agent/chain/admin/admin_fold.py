@@ -27,7 +27,7 @@ import msgspec
 
 from agent.chain.admin.admin_record import AdminEvent
 from agent.chain.admin.admin_rules import Rules, VoidReason, VoidRecord
-from agent.chain.admin.admin_state import AdminState, Cut, Folded, genesis_roster
+from agent.chain.admin.admin_state import AdminState, Folded, Revocation, genesis_roster
 from agent.chain.admin.genesis import first_state, saved_rows
 from agent.chain.hlc import BEGINNING, Position, is_too_far_ahead, stamp_after
 from agent.core.ops.message import VERBS, ulid_bytes
@@ -54,7 +54,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     forks: dict[int, int] = {}
     """Forks that were known."""
 
-    def fits(self, cuts: Mapping[str, Cut], forks: Mapping[int, int]) -> bool:
+    def fits(self, cuts: Mapping[str, Revocation], forks: Mapping[int, int]) -> bool:
         """Returns True if a fold of all records with these cuts and forks goes through this checkpoint."""
         forked = any(
             self.forks.get(node) != number and self.tops.get(node, 0) >= number
@@ -88,7 +88,7 @@ class AdminFold:
         genesis: str | list[str],
         *,
         base: Checkpoint | None = None,
-        cuts: Mapping[str, Cut] | None = None,
+        cuts: Mapping[str, Revocation] | None = None,
         forks: Mapping[int, int] | None = None,
         checkpoint_every: int = CHECKPOINT_EVERY,
     ) -> None:
@@ -306,7 +306,7 @@ class AdminFold:
             if self._state.cuts is not before:
                 self._refold_for_cut(before, last)
 
-    def _refold_for_cut(self, before: Mapping[str, Cut], last: Mapping[str, Position]) -> None:
+    def _refold_for_cut(self, before: Mapping[str, Revocation], last: Mapping[str, Position]) -> None:
         """Folds again from before the records that the new cut voids, if any of them counted."""
         cuts = self._state.cuts
         new = next(cut for key, cut in cuts.items() if before.get(key) != cut)
@@ -325,7 +325,9 @@ class AuthorityCheck:
     """One pass over all records in order, with all `cuts` and `forks` known from the start, which gives the
     reason why each record is void."""
 
-    def __init__(self, genesis: str | list[str], cuts: Mapping[str, Cut], forks: Mapping[int, int]) -> None:
+    def __init__(
+        self, genesis: str | list[str], cuts: Mapping[str, Revocation], forks: Mapping[int, int]
+    ) -> None:
         self.cuts, self.forks = dict(cuts), dict(forks)
         self.end = BEGINNING
         self.state = first_state(genesis)
@@ -402,7 +404,7 @@ def _check_order_stamp(event: AdminEvent, before: Position) -> None:
         raise VoidRecord("out_of_place", "the command before it is missing")
 
 
-def _cuts_leave(end: Position, state: Folded, cuts: Mapping[str, Cut]) -> bool:
+def _cuts_leave(end: Position, state: Folded, cuts: Mapping[str, Revocation]) -> bool:
     """Returns True if no cut that is missing in this state reaches back to before its end."""
     return all(end <= cut.upto for key, cut in cuts.items() if state.cuts.get(key) != cut)
 

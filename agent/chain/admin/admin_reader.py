@@ -21,7 +21,7 @@ from agent.chain.admin.admin_record import OP, OWN, AdminEvent
 from agent.chain.hlc import Position, order_stamp
 from agent.chain.replication.feed_reader import StoredRecord
 from agent.chain.replication.feed_store import FeedStore
-from agent.chain.verify import Link, Span, merge_spans, subtract_span
+from agent.chain.verify import RecordRef, Span, merge_spans, subtract_span
 from discovery.errors import RemoteError
 from discovery.identity import node_id
 
@@ -65,9 +65,9 @@ class ReadMark:
     that were not (`gaps`)."""
 
     def __init__(
-        self, read: Iterable[tuple[bytes, Link]] = (), gaps: Iterable[tuple[bytes, int, int]] = ()
+        self, read: Iterable[tuple[bytes, RecordRef]] = (), gaps: Iterable[tuple[bytes, int, int]] = ()
     ) -> None:
-        self.read: dict[bytes, Link] = dict(read)
+        self.read: dict[bytes, RecordRef] = dict(read)
         self.gaps: dict[bytes, list[Span]] = {}
         for writer, first, last in gaps:
             self.mark_missing(writer, first, last)
@@ -78,7 +78,7 @@ class ReadMark:
         """Marks numbers to be read as soon as they are there."""
         self.gaps[writer] = list(merge_spans([*self.gaps.get(writer, ()), (first, last)]))
 
-    def mark_read(self, writer: bytes, first: int, last: Link, numbers: Iterable[int]) -> None:
+    def mark_read(self, writer: bytes, first: int, last: RecordRef, numbers: Iterable[int]) -> None:
         """Marks the records from `first` to `last` as read; `numbers` are those that were there."""
         at = first - 1
         left = subtract_span(self.gaps.get(writer, ()), (first, last.id))
@@ -151,7 +151,7 @@ class AdminReader:
         """Returns the forked feeds by node, with the number of the fork."""
         return {feed.node: feed.fork for feed in self._store.feeds(ADMIN) if feed.fork is not None}
 
-    def heads(self) -> dict[bytes, Link]:
+    def heads(self) -> dict[bytes, RecordRef]:
         """Returns the newest record of each feed."""
         return {feed.writer: feed.head for feed in self._store.feeds(ADMIN)}
 
@@ -170,7 +170,7 @@ class AdminReader:
         for writer, first, last in mark.gap_spans():
             for stored in self._store.records(ADMIN, writer, first - 1, last):
                 mark.mark_read(
-                    writer, stored.record.id, Link(stored.record.id, stored.digest), [stored.record.id]
+                    writer, stored.record.id, RecordRef(stored.record.id, stored.digest), [stored.record.id]
                 )
                 found.append(stored)
         return found
@@ -184,7 +184,7 @@ class AdminReader:
             found = list(islice(self._store.records(ADMIN, feed.writer, first - 1, feed.head.id), most))
             last = feed.head
             if len(found) == most:
-                last = Link(found[-1].record.id, found[-1].digest)
+                last = RecordRef(found[-1].record.id, found[-1].digest)
             mark.mark_read(feed.writer, first, last, [stored.record.id for stored in found])
             if found:
                 return found
@@ -211,7 +211,7 @@ class AdminReader:
     async def sort_keys(
         self,
         mark: ReadMark,
-        ends: Mapping[bytes, Link],
+        ends: Mapping[bytes, RecordRef],
         key_of: Callable[[StoredRecord], SortKey | None] = state_sort_key,
     ) -> list[SortKey]:
         """Returns the sort keys of all records between a mark and `ends`, in order, and moves the mark there.

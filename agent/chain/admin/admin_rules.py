@@ -16,7 +16,6 @@ from agent.chain.admin.admin_record import ONE_TIME_VERBS, OWN, RESULT, AdminEve
 from agent.chain.admin.admin_state import (
     SAME_TIME_MS,
     Acked,
-    Cut,
     Desired,
     Drain,
     Ended,
@@ -25,6 +24,7 @@ from agent.chain.admin.admin_state import (
     Job,
     LockOut,
     Planned,
+    Revocation,
     Silence,
     Spec,
     parse_grant,
@@ -246,7 +246,7 @@ class Rules:
         state.roster = roster
         known = state.cuts.get(key)
         if known is None:
-            state.cuts = {**state.cuts, key: Cut(key, upto, by, event.op_id, here, here, held)}
+            state.cuts = {**state.cuts, key: Revocation(key, upto, by, event.op_id, here, here, held)}
         elif upto < known.upto:
             state.cuts = {**state.cuts, key: msgspec.structs.replace(known, upto=upto, set_at=here)}
 
@@ -257,7 +257,7 @@ class Rules:
         return line
 
 
-def _is_revocation_of(cut: Cut, event: AdminEvent) -> bool:
+def _is_revocation_of(cut: Revocation, event: AdminEvent) -> bool:
     """Returns True if the event is the revocation that made this cut. A cut from the genesis has no position."""
     if event.position == cut.set_at:
         return True

@@ -34,7 +34,7 @@ class Grant(msgspec.Struct, frozen=True):
     hide its origin by granting itself again."""
 
 
-class Cut(msgspec.Struct, frozen=True):
+class Revocation(msgspec.Struct, frozen=True):
     """A revocation: what the key signed at a position later than `upto` is void."""
 
     fingerprint: str
@@ -199,7 +199,7 @@ class AdminState(msgspec.Struct, frozen=True):
 
     nodes: dict[str, Desired] = {}
     roster: dict[str, Grant] = {}
-    cuts: dict[str, Cut] = {}
+    cuts: dict[str, Revocation] = {}
     spec: Spec | None = None
     forks: dict[int, int] = {}
     """Forked feeds by node, with the record number at which each is frozen."""
@@ -243,7 +243,7 @@ class Folded(msgspec.Struct):
 
     nodes: dict[str, Desired] = {}
     roster: dict[str, Grant] = {}
-    cuts: dict[str, Cut] = {}
+    cuts: dict[str, Revocation] = {}
     spec: Spec | None = None
     last: dict[str, Position] = {}
     """Position of each key's newest valid record."""

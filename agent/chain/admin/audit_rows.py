@@ -19,7 +19,7 @@ import msgspec
 
 from agent.chain.admin.admin_record import ADMIN, OP, OWN, AdminEvent
 from agent.chain.admin.admin_rules import VoidReason
-from agent.chain.admin.admin_state import AdminState, Cut, parse_grant
+from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
 from agent.chain.hlc import Position
 from agent.chain.journal.effects import EFFECT_KIND, effect_key
 from agent.chain.record import Record
@@ -173,7 +173,7 @@ def operator_rows(state: AdminState, last_of: Mapping[str, Position | None]) -> 
     return listed
 
 
-def _revoked_ms(cut: Cut) -> int:
+def _revoked_ms(cut: Revocation) -> int:
     """Returns the time when a revocation was signed, from its op id. Its position may be later, because it
     stands behind everything that its node knew."""
     return signed_ms(str(cut.op_id)) if is_op_id(cut.op_id) else cut.at.wall_ms

@@ -17,7 +17,7 @@ from agent.chain.admin.admin_fold import Checkpoint
 from agent.chain.admin.admin_reader import ReadMark
 from agent.chain.admin.admin_record import ADMIN
 from agent.chain.replication.feed_store import FeedStore
-from agent.chain.verify import Link
+from agent.chain.verify import RecordRef
 from discovery.errors import Refused
 
 CHECKPOINT_SLOTS = 8
@@ -31,7 +31,7 @@ class StoredCheckpoint(msgspec.Struct, frozen=True):
     of: bytes
     serial: int
     checkpoint: Checkpoint
-    read: list[tuple[bytes, Link]]
+    read: list[tuple[bytes, RecordRef]]
     again: list[tuple[bytes, int, int]] = []
 
     def read_mark(self) -> ReadMark:

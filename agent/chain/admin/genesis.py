@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from agent.chain.admin.admin_state import Cut, Folded, Grant, genesis_roster, parse_grant
+from agent.chain.admin.admin_state import Folded, Grant, Revocation, genesis_roster, parse_grant
 from agent.chain.hlc import BEGINNING, NUMBER_MAX, Position
 from discovery.errors import LocalError
 
@@ -92,13 +92,13 @@ def without_redundant_admins(genesis: str, has_signed: Callable[[str], bool]) ->
     return "".join(rows)
 
 
-def _parse_cut(text: str) -> Cut:
+def _parse_cut(text: str) -> Revocation:
     try:
         saved = msgspec.json.decode(text, type=SavedRevocation)
     except msgspec.MsgspecError as error:
         raise LocalError(f"a line that begins with {REVOKED.strip()} is damaged: {error}") from error
     # The place of the revocation in the chain is unknown here. It must not void the key's earlier grant, on which the
     # key's valid records depend.
-    return Cut(
+    return Revocation(
         saved.fingerprint, saved.upto, saved.by, saved.op_id, _AFTER_ALL_RECORDS, BEGINNING, saved.held
     )

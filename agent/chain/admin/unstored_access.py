@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 import msgspec
 
 from agent.chain.admin.admin_record import ADMIN, OP, AdminEvent, read_event
-from agent.chain.admin.admin_state import AdminState, Cut, parse_grant
+from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
 from agent.chain.record import decode, record_hash
 from agent.chain.replication.feed_reader import FeedReader
 from agent.chain.verify import RecordRun
@@ -42,7 +42,7 @@ class UnstoredAccess:
         self._mesh = mesh
         self._stored_state = stored_state
         self._release_reserve = release_reserve
-        self._revocations: dict[str, tuple[bytes, Cut]] = {}
+        self._revocations: dict[str, tuple[bytes, Revocation]] = {}
         """The writer and the revocation, by the fingerprint of the revoked key."""
         self._new_admins: set[str] = set()
         """Keys that unstored records made admins. The replacement of a stolen key signs that key's revocation."""
@@ -100,7 +100,9 @@ class UnstoredAccess:
     def _note(self, writer: bytes, event: AdminEvent) -> None:
         args = None if event.op is None else event.op.args
         if isinstance(args, Revoke):
-            cut = Cut(args.fingerprint, event.position, event.by or "an admin", event.op_id, event.position)
+            cut = Revocation(
+                args.fingerprint, event.position, event.by or "an admin", event.op_id, event.position
+            )
             self._revocations[args.fingerprint] = (writer, cut)
         elif isinstance(args, Grant):
             try:

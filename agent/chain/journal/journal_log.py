@@ -39,7 +39,7 @@ from agent.chain.record import (
     Record,
     decode,
 )
-from agent.chain.verify import FORKED, Link
+from agent.chain.verify import FORKED, RecordRef
 from agent.process.event_log import wall_ms
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity
@@ -153,12 +153,12 @@ class JournalLog(JournalWriter):
         return [record for record in found if record.kind in kinds]
 
     @property
-    def head(self) -> Link:
+    def head(self) -> RecordRef:
         """Returns number and hash of the newest record, committed or not."""
         return self._head
 
     @property
-    def committed(self) -> Link:
+    def committed(self) -> RecordRef:
         """Returns number and hash of the newest committed record."""
         return self._committed
 
@@ -168,7 +168,7 @@ class JournalLog(JournalWriter):
         return self._failing
 
     @property
-    def base(self) -> Link:
+    def base(self) -> RecordRef:
         """Returns number and hash of the last deleted record at the old end."""
         return self._base
 
@@ -218,9 +218,9 @@ class JournalLog(JournalWriter):
         )
         body = {"first": None, "last": number, "reason": reason, FORKED: True}
 
-        def follows(head: Link) -> Link:
+        def follows(head: RecordRef) -> RecordRef:
             body["last"] = last = max(head.id, number)
-            return Link(last, head.hash)
+            return RecordRef(last, head.hash)
 
         await self._write(Change(records=[self._draft("chain.damage", body)], durable=True, follows=follows))
 
@@ -271,7 +271,7 @@ class JournalLog(JournalWriter):
                 records=[self._draft("chain.damage", body) for body in bodies],
                 statements=journal_tables.quarantine(damage, self._now_ms()),
                 durable=True,
-                follows=lambda head: Link(max(head.id, good.id), good.hash),
+                follows=lambda head: RecordRef(max(head.id, good.id), good.hash),
             )
             self._write_blocking(change)
         except (Refused, sqlite3.Error) as error:

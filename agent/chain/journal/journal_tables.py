@@ -19,7 +19,7 @@ from agent.chain.record import (
     verify_record,
 )
 from agent.chain.sqlite_file import QUARANTINE_MAX, WAL_PAGES_MAX, NewerFormat
-from agent.chain.verify import Link
+from agent.chain.verify import RecordRef
 from discovery.errors import RemoteError
 from discovery.identity import verify as verify_signature
 
@@ -85,8 +85,8 @@ class AnotherWriter(Exception):
 class OpenedFile(msgspec.Struct):
     """The contents of an opened file."""
 
-    head: Link
-    base: Link
+    head: RecordRef
+    base: RecordRef
     facts: dict[str, str]
     damage: list[Damage]
     notes: list[str]
@@ -95,7 +95,7 @@ class OpenedFile(msgspec.Struct):
 class SalvagedRows(msgspec.Struct):
     """The rows that could be read from a damaged file."""
 
-    head: Link | None = None
+    head: RecordRef | None = None
     facts: dict[str, str] = msgspec.field(default_factory=dict)
     ops: list[Sequence[Any]] = msgspec.field(default_factory=list)
 
@@ -109,7 +109,7 @@ def put_fact(key: str, text: str | None) -> Statement:
     )
 
 
-def put_link(name: str, link: Link) -> Statement:
+def put_link(name: str, link: RecordRef) -> Statement:
     value = msgspec.msgpack.encode(link)
     return "INSERT INTO meta VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value", (
         name,
@@ -167,7 +167,7 @@ def open_tables(db: sqlite3.Connection, pub: bytes, tail: int) -> OpenedFile:
         db.executescript(f"BEGIN; {TABLES} COMMIT;")
         db.execute("INSERT OR IGNORE INTO meta VALUES ('schema', ?), ('writer', ?)", (SCHEMA_VERSION, pub))
     notes: list[str] = []
-    base = _parse_link(meta.get("base")) or Link(0, genesis_hash(pub))
+    base = _parse_link(meta.get("base")) or RecordRef(0, genesis_hash(pub))
     facts = {}
     for key, value in db.execute("SELECT key, value FROM facts").fetchall():
         try:
@@ -186,16 +186,16 @@ def open_tables(db: sqlite3.Connection, pub: bytes, tail: int) -> OpenedFile:
             notes.append(note)
     bad = {d.seq for d in damage}
     good = [row for row in rows if row[0] not in bad]
-    newest = Link(good[-1][0], _row_hash(good[-1][1])) if good else base
+    newest = RecordRef(good[-1][0], _row_hash(good[-1][1])) if good else base
     head = _parse_link(meta.get("head")) or newest
     if (missing := _missing_at_end(db, base, head)) is not None:
         damage.append(missing)
     elif head.id == newest.id and head.hash != newest.hash:
         damage.append(Damage(newest.id, "not the record that was written", newest.id))
-    return OpenedFile(Link(max(head.id, newest.id), newest.hash), base, facts, damage, notes)
+    return OpenedFile(RecordRef(max(head.id, newest.id), newest.hash), base, facts, damage, notes)
 
 
-def check_records(rows: Iterable[tuple[int, Any, Any]], pub: bytes, before: Link | None) -> list[Damage]:
+def check_records(rows: Iterable[tuple[int, Any, Any]], pub: bytes, before: RecordRef | None) -> list[Damage]:
     """Returns the damage in these rows, which must be in ascending order. `before` is the link that the first
     row must follow, or None if that is unknown."""
     damage: list[Damage] = []
@@ -217,7 +217,7 @@ def check_records(rows: Iterable[tuple[int, Any, Any]], pub: bytes, before: Link
             explained.append(problem)
         if at is not None and not next_one:
             missing_spans.append((at + 1, number - 1))
-        at, link = number, Link(number, digest)
+        at, link = number, RecordRef(number, digest)
     for gap in missing_spans:
         while (missing := _first_unexplained(*gap, explained)) is not None:
             damage.append(Damage(missing[0], "missing", missing[1], present=False))
@@ -226,7 +226,7 @@ def check_records(rows: Iterable[tuple[int, Any, Any]], pub: bytes, before: Link
 
 
 def _check_row(
-    number: int, blob: Any, sig: Any, pub: bytes, follows: Link | None
+    number: int, blob: Any, sig: Any, pub: bytes, follows: RecordRef | None
 ) -> tuple[bytes, tuple[int, int] | None]:
     """Returns the hash of a valid row, and the numbers whose absence the record explains. Raises RemoteError
     with the reason if the row is damaged."""
@@ -260,7 +260,7 @@ def _first_unexplained(first: int, last: int, explained: Iterable[tuple[int, int
     return (first, last) if first <= last else None
 
 
-def _missing_at_end(db: sqlite3.Connection, base: Link, head: Link) -> Damage | None:
+def _missing_at_end(db: sqlite3.Connection, base: RecordRef, head: RecordRef) -> Damage | None:
     """Returns the records missing at the end, by the head that was stored with them."""
     row = db.execute("SELECT max(id) FROM records WHERE id BETWEEN ? AND ?", (base.id, head.id)).fetchone()
     newest = base.id if row[0] is None else row[0]
@@ -269,7 +269,7 @@ def _missing_at_end(db: sqlite3.Connection, base: Link, head: Link) -> Damage | 
     return Damage(newest + 1, "missing at the end", head.id, present=False)
 
 
-def missing_spans(db: sqlite3.Connection, base: Link, head: Link) -> list[tuple[int, int]]:
+def missing_spans(db: sqlite3.Connection, base: RecordRef, head: RecordRef) -> list[tuple[int, int]]:
     """Returns the numbers between base and head that no record has."""
     span = (base.id + 1, head.id)
     if (
@@ -304,11 +304,11 @@ def lost_record_number(db: sqlite3.Connection, pub: bytes, blob: bytes, sig: byt
     return record.id
 
 
-def newest_except(db: sqlite3.Connection, without: set[int]) -> Link | None:
+def newest_except(db: sqlite3.Connection, without: set[int]) -> RecordRef | None:
     """Returns the newest record whose number is not in `without`."""
     for number, blob in db.execute("SELECT id, blob FROM records ORDER BY id DESC"):
         if number not in without:
-            return Link(number, _row_hash(blob))
+            return RecordRef(number, _row_hash(blob))
     return None
 
 
@@ -327,7 +327,7 @@ def verify_file(path: Path, pub: bytes) -> Report:
             db.execute("BEGIN")
             meta = _meta(db)
             count, first, last = db.execute("SELECT count(*), min(id), max(id) FROM records").fetchone()
-            base = _parse_link(meta.get("base")) or Link(0, genesis_hash(pub))
+            base = _parse_link(meta.get("base")) or RecordRef(0, genesis_hash(pub))
             damage += check_records(db.execute("SELECT id, blob, sig FROM records ORDER BY id"), pub, base)
             head = _parse_link(meta.get("head"))
             if head is not None and (missing := _missing_at_end(db, base, head)) is not None:
@@ -371,9 +371,9 @@ def _row_hash(blob: Any) -> bytes:
     return record_hash(blob) if isinstance(blob, bytes) else b"\0" * 32
 
 
-def _parse_link(value: Any) -> Link | None:
+def _parse_link(value: Any) -> RecordRef | None:
     try:
         number, digest = msgspec.msgpack.decode(value, type=tuple[int, bytes])
     except (msgspec.MsgspecError, TypeError):
         return None
-    return Link(number, digest) if 0 <= number < NUMBER_MAX and len(digest) == 32 else None
+    return RecordRef(number, digest) if 0 <= number < NUMBER_MAX and len(digest) == 32 else None

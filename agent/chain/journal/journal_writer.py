@@ -31,7 +31,7 @@ from agent.chain.record import (
     sign,
 )
 from agent.chain.sqlite_file import is_damaged
-from agent.chain.verify import Link, unused_number
+from agent.chain.verify import RecordRef, unused_number
 from agent.process.system.disk_threads import block_until_writes_done, running_loop, write_in_order
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity
@@ -53,9 +53,9 @@ class Change(msgspec.Struct, kw_only=True):
     facts: dict[str, str | None] = {}
     statements: Sequence[Statement] = ()
     durable: bool = False
-    follows: Callable[[Link], Link] | None = None
+    follows: Callable[[RecordRef], RecordRef] | None = None
     """Given the head, returns the link that the records follow instead."""
-    base: Link | None = None
+    base: RecordRef | None = None
     """The new `base`, if the statements delete old records."""
     may_replace_file: bool = True
     error: Refused | None = None
@@ -111,7 +111,7 @@ class JournalWriter:
         self._failing = False
         self._file = JournalFile(path, identity.pub, now_ms, read_only=bool(read_only))
         self._closed = False
-        self._head = self._committed = self._base = Link(0, genesis_hash(identity.pub))
+        self._head = self._committed = self._base = RecordRef(0, genesis_hash(identity.pub))
 
     @property
     def _db(self) -> sqlite3.Connection:
@@ -185,7 +185,7 @@ class JournalWriter:
         blob = _encode(msgspec.structs.replace(draft, id=number, prev=self._head.hash))
         digest = record_hash(blob)
         self._pending.append((number, blob, sign(digest, self._identity.sign)))
-        self._head = Link(number, digest)
+        self._head = RecordRef(number, digest)
 
     def _add_again(self, rows: Sequence[tuple[int, bytes, bytes]]) -> None:
         """Appends records that were pending, with new numbers, because the record before them is gone."""
@@ -360,7 +360,7 @@ class JournalWriter:
             ).fetchone()
             if found is None:
                 return
-            base = Link(found[0], record_hash(found[1]))
+            base = RecordRef(found[0], record_hash(found[1]))
         except (sqlite3.Error, TypeError):
             self.counters["prune_failed"] += 1
             return
@@ -405,9 +405,9 @@ class JournalWriter:
         self._pending_statements[:0] = [(journal_tables.INSERT_WHOLE_OP, op) for op in new.rows.ops]
         self._restart_chain(new.rows.head, {"reason": new.reason, "moved_to": new.aside.name})
 
-    def _restart_chain(self, after: Link | None, cause: dict[str, str]) -> None:
+    def _restart_chain(self, after: RecordRef | None, cause: dict[str, str]) -> None:
         """Starts the chain of an empty file with a `chain.damage` record. Without `after`, the last number is unknown."""
-        after = after or Link(unused_number(self._now_ms()), genesis_hash(self._identity.pub))
+        after = after or RecordRef(unused_number(self._now_ms()), genesis_hash(self._identity.pub))
         waiting = self._pending
         self._pending = []
         self._base = self._committed = self._head = after
@@ -424,5 +424,5 @@ def _encode(record: Record) -> bytes:
         raise LocalError(f"record {record.kind!r} can't be stored: {error}") from error
 
 
-def _link_of(row: tuple[int, bytes, bytes]) -> Link:
-    return Link(row[0], record_hash(row[1]))
+def _link_of(row: tuple[int, bytes, bytes]) -> RecordRef:
+    return RecordRef(row[0], record_hash(row[1]))

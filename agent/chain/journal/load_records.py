@@ -7,8 +7,8 @@ from typing import Any, Protocol
 
 from agent.chain.journal.postmortem import VITALS_KIND
 from agent.chain.record import Record, decode
-from agent.chain.verify import Link, RecordRun, Span
-from agent.core.host_figures import FIGURES
+from agent.chain.verify import RecordRef, RecordRun, Span
+from agent.core.host_metrics import HOST_METRICS
 from discovery.errors import RemoteError
 
 PROBE_RECORDS = 16
@@ -21,7 +21,7 @@ READ_RECORDS_MAX = 100_000
 SAMPLES_MAX = 512
 COUNT_MAX = 100_000
 FIGURES_KEY = "figures"
-"""Key of a load record with the means of `FIGURES` since the record before, as nodes send them. New in 0.4.0."""
+"""Key of a load record with the means of `HOST_METRICS` since the record before, as nodes send them. New in 0.4.0."""
 
 Sample = tuple[int, *tuple[int | None, ...]]
 """`(at_ms, cpu, mem, disk, running, total, *figures)`: time in Unix milliseconds by the node's clock, load in permille of
@@ -41,8 +41,8 @@ def samples(
     source: Source,
     chain: str,
     writer: bytes,
-    base: Link,
-    head: Link,
+    base: RecordRef,
+    head: RecordRef,
     from_ms: int,
     to_ms: int,
     most: int = SAMPLES_MAX,
@@ -64,8 +64,8 @@ def records(
     source: Source,
     chain: str,
     writer: bytes,
-    base: Link,
-    head: Link,
+    base: RecordRef,
+    head: RecordRef,
     from_ms: int,
     to_ms: int,
     kinds: Sequence[str] = (),
@@ -109,13 +109,13 @@ def records(
         yield None
 
 
-def newest_ms(source: Source, chain: str, writer: bytes, head: Link) -> int | None:
+def newest_ms(source: Source, chain: str, writer: bytes, head: RecordRef) -> int | None:
     """Returns the time of the newest readable record, or None if none of the last records can be read."""
     found = _read_records(source, chain, writer, max(1, head.id - PROBE_RECORDS), head.id, READ_BYTES)
     return found[-1].emitted_at_ms if found else None
 
 
-def oldest_ms(source: Source, chain: str, writer: bytes, base: Link, head: Link) -> int:
+def oldest_ms(source: Source, chain: str, writer: bytes, base: RecordRef, head: RecordRef) -> int:
     """Returns the time of the oldest readable record, or 0 if none of the first records can be read."""
     found = _read_records(source, chain, writer, base.id + 1, min(base.id + PROBE_RECORDS, head.id), 1)
     return found[0].emitted_at_ms if found else 0
@@ -153,8 +153,8 @@ def sample_of(record: Record) -> Sample:
 
 
 def figures_in(given: object) -> list[int | None]:
-    """Returns the stored values of `FIGURES`, as many as there are."""
-    values = given[: len(FIGURES)] if isinstance(given, list | tuple) else ()
+    """Returns the stored values of `HOST_METRICS`, as many as there are."""
+    values = given[: len(HOST_METRICS)] if isinstance(given, list | tuple) else ()
     return [value if type(value) is int and abs(value) < 2**53 else None for value in values]
 
 

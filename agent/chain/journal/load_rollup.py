@@ -25,8 +25,8 @@ from agent.chain.journal.load_records import (
     sample_of,
 )
 from agent.chain.journal.postmortem import STATE_CHANGED_KIND, VITALS_KIND
-from agent.chain.verify import Link
-from agent.core.host_figures import FIGURES, UNKNOWN_BYTE
+from agent.chain.verify import RecordRef
+from agent.core.host_metrics import HOST_METRICS, UNKNOWN_BYTE
 
 ROLLUP_KIND = "node.loads"
 """Kind of the record with a `Rollup` as its body."""
@@ -42,11 +42,11 @@ STEPS_MOST = 2_000
 EIGHTHS = 8
 """Parts of an hour or a day for which a rollup says whether anything was measured."""
 _VALUES_PER_SLOT = 5
-_VALUES = _VALUES_PER_SLOT + len(FIGURES)
+_VALUES = _VALUES_PER_SLOT + len(HOST_METRICS)
 _ALL = slice(None)
 
 Values = Sequence[int | None]
-"""Average and maximum CPU, average and maximum memory, and disk, in permille; then the averages of `FIGURES`, if
+"""Average and maximum CPU, average and maximum memory, and disk, in permille; then the averages of `HOST_METRICS`, if
 any were recorded. None if a value is unknown."""
 
 
@@ -72,7 +72,7 @@ class Rollup(msgspec.Struct, frozen=True):
     in_days: bytes = b""
     """The same per day."""
     figures_by_hour: dict[str, bytes] = {}
-    """For each of `FIGURES`, a byte for each of the last hours, from the first in which it was measured. New in 0.4.0."""
+    """For each of `HOST_METRICS`, one byte per hour, from the first hour in which it was measured. New in 0.4.0."""
     figures_by_day: dict[str, bytes] = {}
 
     @property
@@ -93,7 +93,7 @@ class LoadCurve(msgspec.Struct, frozen=True):
     mem_most: list[int | None]
     disk: list[int | None]
     figures: dict[str, list[int | None]] = {}
-    """The averages of those `FIGURES` that were recorded, by their keys, as nodes send them."""
+    """The averages of those `HOST_METRICS` that were recorded, by their keys, as nodes send them."""
 
 
 class RollupBuilder:
@@ -198,7 +198,7 @@ def _measured_parts(begin_ms: int, length_ms: int, values: Values, mask: int) ->
 
 
 def read_loads(
-    source: Source, chain: str, writer: bytes, base: Link, head: Link, from_ms: int, to_ms: int
+    source: Source, chain: str, writer: bytes, base: RecordRef, head: RecordRef, from_ms: int, to_ms: int
 ) -> Iterator[Part | None]:
     """Yields the load of a node in a time span, from its chain, as finely as is useful for the span. It yields
     None in between, where a caller that must not block for long can pause."""
@@ -228,7 +228,7 @@ def read_loads(
 
 
 def _read_minutes(
-    source: Source, chain: str, writer: bytes, base: Link, head: Link, from_ms: int, to_ms: int
+    source: Source, chain: str, writer: bytes, base: RecordRef, head: RecordRef, from_ms: int, to_ms: int
 ) -> Iterator[Part | None]:
     """Yields each sample of a time span with the time for which it stands: since the one before, or since the start of
     the node. Yields None as `read_loads` does."""
@@ -275,7 +275,9 @@ class LoadSpread:
             [each[at] for each in pile_values] for at in range(_VALUES)
         )
         figures = {
-            figure.key: column for figure, column in zip(FIGURES, more, strict=True) if set(column) != {None}
+            figure.key: column
+            for figure, column in zip(HOST_METRICS, more, strict=True)
+            if set(column) != {None}
         }
         return LoadCurve(
             self._from_ms - shift_ms, self._to_ms - shift_ms, cpu, cpu_most, mem, mem_most, disk, figures
@@ -295,7 +297,7 @@ def _with_slots(
     loads = (value for values in new for value in values[:_VALUES_PER_SLOT])
     return slots + bytes(UNKNOWN_BYTE if value is None else min(200, round(value / 5)) for value in loads), {
         figure.key: figures.get(figure.key, b"") + bytes(figure.to_byte(values[at]) for values in new)
-        for at, figure in enumerate(FIGURES, _VALUES_PER_SLOT)
+        for at, figure in enumerate(HOST_METRICS, _VALUES_PER_SLOT)
     }
 
 
@@ -308,10 +310,12 @@ def _latest(figures: Mapping[str, bytes], count: int) -> dict[str, bytes]:
 def _slots(slots: bytes, figures: Mapping[str, bytes], some: slice = _ALL) -> Iterator[Values]:
     """Yields the values of each packed hour or day."""
     count = len(slots) // _VALUES_PER_SLOT
-    columns = [figures.get(each.key, b"").rjust(count, bytes([UNKNOWN_BYTE])) for each in FIGURES]
+    columns = [figures.get(each.key, b"").rjust(count, bytes([UNKNOWN_BYTE])) for each in HOST_METRICS]
     for at in range(count)[some]:
         loads = slots[at * _VALUES_PER_SLOT : (at + 1) * _VALUES_PER_SLOT]
-        more = (each.from_byte(column[at - count]) for each, column in zip(FIGURES, columns, strict=True))
+        more = (
+            each.from_byte(column[at - count]) for each, column in zip(HOST_METRICS, columns, strict=True)
+        )
         yield [*(None if value > 200 else 5 * value for value in loads), *(more if figures else ())]
 
 

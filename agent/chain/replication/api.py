@@ -6,7 +6,7 @@ from typing import NotRequired, TypedDict
 import msgspec
 
 from agent.chain.journal.postmortem import Postmortem
-from agent.chain.verify import Head, Link, RecordRun, Span
+from agent.chain.verify import Head, RecordRef, RecordRun, Span
 from discovery.rpc import Method
 
 
@@ -25,7 +25,7 @@ class VectorsResponse(msgspec.Struct, frozen=True):
 
 class PullRequest(TypedDict):
     chain: str
-    wants: NotRequired[list[tuple[bytes, Link]]]
+    wants: NotRequired[list[tuple[bytes, RecordRef]]]
     """Writers, each with the newest record that the caller has."""
     spans: NotRequired[list[tuple[bytes, Sequence[Span]]]]
     """Writers, each with ranges of record numbers."""
@@ -55,7 +55,7 @@ class TraceRequest(TypedDict):
 
 
 class TraceResponse(msgspec.Struct, frozen=True):
-    hashes: list[Link]
+    hashes: list[RecordRef]
 
 
 class LatestRequest(TypedDict):

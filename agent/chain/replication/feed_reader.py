@@ -18,7 +18,7 @@ from agent.chain.record import Record, decode, is_readable, record_hash
 from agent.chain.replication import feed_tables
 from agent.chain.replication.feed_tables import SELECT_CONTAINING, SELECT_RECORDS, record_number, row_key
 from agent.chain.sqlite_file import CACHE_PRAGMA, is_damaged, read_only_uri
-from agent.chain.verify import Feed, Head, Link, RecordRun, Row, Span, feed_genesis_hash
+from agent.chain.verify import Feed, Head, RecordRef, RecordRun, Row, Span, feed_genesis_hash
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import RemoteError
 from discovery.identity import id_text
@@ -49,7 +49,7 @@ class FetchRequest(NamedTuple):
     """A request for the records of one feed after a given record."""
 
     writer: bytes
-    after: Link
+    after: RecordRef
 
 
 class FetchResult(NamedTuple):
@@ -132,10 +132,10 @@ class FeedReader:
         gone = self._given_up.get((feed.chain, feed.writer), 0)
         return tuple((max(first, gone + 1), last) for first, last in feed.holes if last > gone)
 
-    def head_of(self, chain: str, writer: bytes) -> Link:
+    def head_of(self, chain: str, writer: bytes) -> RecordRef:
         """Returns the newest record of a feed, which the next one follows."""
         feed = self._feeds.get((chain, writer))
-        return feed.head if feed else Link(0, feed_genesis_hash(self._mesh, chain, writer))
+        return feed.head if feed else RecordRef(0, feed_genesis_hash(self._mesh, chain, writer))
 
     def fetch(self, chain: str, wants: Sequence[FetchRequest], limit_bytes: int) -> FetchResult:
         """Returns the records after each requested one, up to about `limit_bytes`."""
@@ -177,16 +177,18 @@ class FeedReader:
             first = max(1, first)
             rows, holes, _ = take_rows(self._rows(feed, first, min(last, feed.head.id)), first, limit_bytes)
             if rows:
-                parcels.append(RecordRun(writer, Link(0, bytes(32)), rows, holes))
+                parcels.append(RecordRun(writer, RecordRef(0, bytes(32)), rows, holes))
                 limit_bytes -= sum(len(blob) + len(sig) + 16 for blob, sig in rows)
             if limit_bytes <= 0:
                 break
         return parcels
 
-    def hashes(self, chain: str, writer: bytes, first: int, last: int) -> list[Link]:
+    def hashes(self, chain: str, writer: bytes, first: int, last: int) -> list[RecordRef]:
         """Returns the numbers and hashes of these records."""
         feed = self._feeds.get((chain, writer))
-        return [Link(n, record_hash(blob)) for n, blob, _ in self._rows(feed, first, last)] if feed else []
+        return (
+            [RecordRef(n, record_hash(blob)) for n, blob, _ in self._rows(feed, first, last)] if feed else []
+        )
 
     def records(
         self,
@@ -236,7 +238,7 @@ class FeedReader:
             return feed_tables.read_note(self._reader, key)
         return None
 
-    def _has_record(self, feed: Feed, link: Link) -> bool:
+    def _has_record(self, feed: Feed, link: RecordRef) -> bool:
         if link.id == feed.head.id:
             return link.hash == feed.head.hash
         if link.id == feed.base.id:

@@ -34,7 +34,7 @@ from agent.chain.replication.api import (
 from agent.chain.replication.feed_reader import FetchRequest, FetchResult
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.journal_feed import JournalFeed
-from agent.chain.verify import NODE_CHAIN, Feed, Head, Link, RecordRun, Span
+from agent.chain.verify import NODE_CHAIN, Feed, Head, RecordRef, RecordRun, Span
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text, node_id
@@ -113,8 +113,8 @@ class _Source(Protocol):
     def fetch_spans(
         self, chain: str, writer: bytes, spans: Sequence[Span], limit_bytes: int
     ) -> list[RecordRun]: ...
-    def hashes(self, chain: str, writer: bytes, first: int, last: int) -> list[Link]: ...
-    def head_of(self, chain: str, writer: bytes) -> Link: ...
+    def hashes(self, chain: str, writer: bytes, first: int, last: int) -> list[RecordRef]: ...
+    def head_of(self, chain: str, writer: bytes) -> RecordRef: ...
 
 
 class FeedServer:
@@ -143,7 +143,7 @@ class FeedServer:
         self._present_peers = there or self._present_members
         """Returns the other members that are present."""
         self._journal = journal
-        self._postmortems = BoundedDict[int, tuple[Link, Postmortem]](CACHED_POSTMORTEMS_MAX)
+        self._postmortems = BoundedDict[int, tuple[RecordRef, Postmortem]](CACHED_POSTMORTEMS_MAX)
         self._placement = rendezvous.ReplicaPlacement()
 
     # -- calls of members

@@ -39,7 +39,7 @@ from agent.chain.verify import (
     NUMBER_MAX,
     Feed,
     Head,
-    Link,
+    RecordRef,
     RecordRun,
     Verdict,
     feed_genesis_hash,
@@ -160,7 +160,7 @@ class FeedStore(FeedReader):
         *,
         at_ms: int | None = None,
         durable: bool = True,
-    ) -> Link:
+    ) -> RecordRef:
         """Appends a record to this node's own feed of a chain. If `durable`, the record is on disk when this
         returns.
 
@@ -170,7 +170,9 @@ class FeedStore(FeedReader):
         links = await self.append_all(chain, [Draft(kind, body, disposition, at_ms)], durable=durable)
         return links[-1]
 
-    async def append_all(self, chain: str, drafts: Sequence[Draft], *, durable: bool = True) -> list[Link]:
+    async def append_all(
+        self, chain: str, drafts: Sequence[Draft], *, durable: bool = True
+    ) -> list[RecordRef]:
         """Appends records in one transaction: all of them or none."""
         with self._noting_refusal(chain):
             links = await self._jobs.run(lambda: self._append(chain, drafts), durable)
@@ -237,7 +239,7 @@ class FeedStore(FeedReader):
         `own` is set. The caller then ensures that this node writes nothing until its records are back."""
         await self._jobs.run(lambda: self._drop(chain, own), False)
 
-    async def resume(self, chain: str, after: Link) -> None:
+    async def resume(self, chain: str, after: RecordRef) -> None:
         """Lets this node's own feed continue after a given record, if none of its records are here. The earlier
         ones are held by other nodes, or by none."""
         await self._jobs.run(lambda: self._resume(chain, after), True)
@@ -351,7 +353,7 @@ class FeedStore(FeedReader):
             chain not in known and len(known) >= CHAINS_MAX
         ):
             raise Refused("too_many", f"chain {chain}: it has too many writers")
-        beginning = Link(0, feed_genesis_hash(self._mesh, chain, writer))
+        beginning = RecordRef(0, feed_genesis_hash(self._mesh, chain, writer))
         top = max((f.id for f in [*self._feeds.values(), *self._transaction.feeds.values()]), default=0)
         return Feed(top + 1, chain, writer, beginning, beginning)
 
@@ -359,7 +361,7 @@ class FeedStore(FeedReader):
         feed_tables.put_feed(self._file.db, feed)
         self._transaction.feeds[(feed.chain, feed.writer)] = feed
 
-    def _append(self, chain: str, drafts: Sequence[Draft]) -> list[Link]:
+    def _append(self, chain: str, drafts: Sequence[Draft]) -> list[RecordRef]:
         feed = self._feed(chain, self.pub)
         if feed.fork is not None:
             raise Refused(
@@ -373,13 +375,13 @@ class FeedStore(FeedReader):
                 f"chain {chain}: this node lost its last records and fetches them from other "
                 f"nodes; try again",
             )
-        links: list[Link] = []
+        links: list[RecordRef] = []
         rows = []
         head, count = feed.head, len(drafts)
         if head.id < self._numbers_from:
             gap = {"first": head.id + 1, "last": self._numbers_from, "reason": LOST_FILE_TEXT}
             drafts = [Draft("chain.damage", gap), *drafts]
-            head = Link(self._numbers_from, head.hash)
+            head = RecordRef(self._numbers_from, head.hash)
         for draft in drafts:
             record = Record(
                 id=head.id + 1,
@@ -395,7 +397,7 @@ class FeedStore(FeedReader):
                 raise LocalError(f"record {draft.kind!r} can't be stored: {error}") from error
             digest = record_hash(blob)
             rows.append((record.id, blob, sign(digest, self._identity.sign), record.emitted_at_ms))
-            head = Link(record.id, digest)
+            head = RecordRef(record.id, digest)
             links.append(head)
         feed_tables.put_rows(self._file.db, feed.id, rows)
         size = sum(len(blob) + len(sig) for _, blob, sig, _ in rows)
@@ -503,7 +505,7 @@ class FeedStore(FeedReader):
             self._transaction.feeds.pop((chain, writer), None)
         self._transaction.dropped.add(chain)
 
-    def _resume(self, chain: str, after: Link) -> None:
+    def _resume(self, chain: str, after: RecordRef) -> None:
         feed = self._feed(chain, self.pub)
         if feed.head.id == 0:
             self._put_feed(msgspec.structs.replace(feed, base=after, head=after))

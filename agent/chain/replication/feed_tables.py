@@ -18,7 +18,7 @@ from agent.chain.verify import (
     NUMBER_MAX,
     Feed,
     Fork,
-    Link,
+    RecordRef,
     Row,
     Span,
     feed_genesis_hash,
@@ -50,8 +50,8 @@ SELECT_CONTAINING = SELECT_RECORDS.replace("ORDER BY", "AND instr(blob, ?) ORDER
 
 
 class _Ends(msgspec.Struct, array_like=True):
-    base: Link
-    head: Link
+    base: RecordRef
+    head: RecordRef
     fork: int | None
 
 
@@ -225,12 +225,12 @@ def _ends_from_records(
             return None
         ends.append(row)
     first = decode(ends[0][1])
-    base = Link(first.id - 1, first.prev)
+    base = RecordRef(first.id - 1, first.prev)
     if first.id == 1 and first.prev != feed_genesis_hash(mesh, chain, writer):
         return None
     proof = fork_rows(db, feed)
     fork = decode(proof[0][0]).id if proof else None
-    return _Ends(base, Link(record_number(ends[1][0]), record_hash(ends[1][1])), fork)
+    return _Ends(base, RecordRef(record_number(ends[1][0]), record_hash(ends[1][1])), fork)
 
 
 def _with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
@@ -261,7 +261,7 @@ def check_records(
     link. Returns the errors by number, and the last number looked at. An UnsupportedVersion error means that
     the record is intact as far as this build can tell."""
     wrong: list[tuple[int, RemoteError]] = []
-    before: Link | None = feed.base if first == feed.base.id + 1 else None
+    before: RecordRef | None = feed.base if first == feed.base.id + 1 else None
     seen = first - 1
     for row in db.execute(SELECT_RECORDS, (row_key(feed.id, first), row_key(feed.id, last), most)):
         number = seen = record_number(row[0])
@@ -277,10 +277,10 @@ def check_records(
             follows = before is not None and before.id == number - 1 and before.hash != record.prev
             if follows and record.kind != "chain.damage":
                 raise RemoteError(f"doesn't follow record {number - 1}")
-            before = Link(number, digest)
+            before = RecordRef(number, digest)
         except RemoteError as error:
             wrong.append((number, error))
-            before = Link(number, digest) if isinstance(error, UnsupportedVersion) else None
+            before = RecordRef(number, digest) if isinstance(error, UnsupportedVersion) else None
     if seen < first or seen >= last:
         seen = last
     if (

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from agent.chain.journal.journal_log import JournalLog
 from agent.chain.record import record_hash, verify_record
 from agent.chain.replication.feed_reader import FetchRequest, FetchResult, take_rows, vector_checksum
-from agent.chain.verify import Feed, Head, Link, RecordRun, Span, resumes, subtract_span
+from agent.chain.verify import Feed, Head, RecordRef, RecordRun, Span, resumes, subtract_span
 from discovery.errors import RemoteError
 from discovery.identity import verify
 
@@ -54,7 +54,7 @@ class JournalFeed:
             self._resumed_at = max((record.id for record in records if resumes(record)), default=0)
         return self._resumed_at if self._resumed_at > self._journal.base.id else 0
 
-    def is_foreign(self, link: Link) -> bool:
+    def is_foreign(self, link: RecordRef) -> bool:
         """Returns True for a record that the journal never had: it has another one of that number, or ends before it."""
         own = self.hashes(self.chain, self._pub, link.id, link.id)
         return link.id > self._journal.committed.id or own not in ([], [link])
@@ -66,7 +66,7 @@ class JournalFeed:
         for blob, sig in (row for parcel in parcels for row in (*parcel.rows, *parcel.forks)):
             with contextlib.suppress(RemoteError):
                 record, digest = verify_record(blob, sig, pub=self._pub, verify=verify)
-                top = max(top, record.id) if self.is_foreign(Link(record.id, digest)) else top
+                top = max(top, record.id) if self.is_foreign(RecordRef(record.id, digest)) else top
         async with self._resuming:
             if top and top >= self.resumed_at():
                 await self._journal.resume_above(top)
@@ -84,27 +84,27 @@ class JournalFeed:
             0,
             self.chain,
             self._pub,
-            Link(*journal.base),
-            Link(*journal.committed),
+            RecordRef(*journal.base),
+            RecordRef(*journal.committed),
             None,
             tuple(self.missing()),
         )
 
     def heads(self, chain: str) -> dict[bytes, Head]:
-        return {self._pub: Head(self._pub, Link(*self._journal.committed))}
+        return {self._pub: Head(self._pub, RecordRef(*self._journal.committed))}
 
     def checksum(self, chain: str) -> bytes:
         return vector_checksum(self.heads(chain).values())
 
-    def head_of(self, chain: str, writer: bytes) -> Link:
-        return Link(*self._journal.committed)
+    def head_of(self, chain: str, writer: bytes) -> RecordRef:
+        return RecordRef(*self._journal.committed)
 
     def fetch(self, chain: str, wants: Sequence[FetchRequest], limit_bytes: int) -> FetchResult:
         """Returns the records after the requested one, up to about `limit_bytes`."""
         for want in wants:
             if want.writer != self._pub:
                 continue
-            head, base = self._journal.committed, Link(*self._journal.base)
+            head, base = self._journal.committed, RecordRef(*self._journal.base)
             after = want.after if want.after.id >= base.id else base
             diverged = []
             if base.id < after.id <= head.id:
@@ -126,15 +126,15 @@ class JournalFeed:
                 self._rows(first, min(last, self._journal.committed.id)), first, limit_bytes
             )
             if rows:
-                parcels.append(RecordRun(self._pub, Link(0, bytes(32)), rows, holes))
+                parcels.append(RecordRun(self._pub, RecordRef(0, bytes(32)), rows, holes))
                 limit_bytes -= sum(len(blob) + len(sig) + 16 for blob, sig in rows)
             if limit_bytes <= 0:
                 break
         return parcels
 
-    def hashes(self, chain: str, writer: bytes, first: int, last: int) -> list[Link]:
+    def hashes(self, chain: str, writer: bytes, first: int, last: int) -> list[RecordRef]:
         rows = self._journal.rows(first, last, last - first + 1) if writer == self._pub else []
-        return [Link(number, record_hash(blob)) for number, blob, _ in rows]
+        return [RecordRef(number, record_hash(blob)) for number, blob, _ in rows]
 
     def _rows(self, first: int, last: int) -> Iterator[tuple[int, bytes, bytes]]:
         """Yields the committed rows and reads READ_ROWS of them at a time."""

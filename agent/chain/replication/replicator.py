@@ -41,10 +41,10 @@ from agent.chain.replication.feed_server import ADMIN, REQUESTS_PER_FRAME, FeedS
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.journal_feed import JournalFeed
 from agent.chain.replication.store_upkeep import StoreUpkeep
-from agent.chain.verify import NODE_CHAIN, Head, Link, RecordRun
+from agent.chain.verify import NODE_CHAIN, Head, RecordRef, RecordRun
 from agent.process.event_log import wall_ms
 from agent.process.tasks import PEER_ERRORS, report_failure
-from agent.process.ticker import relaxed, tick, tick_or_event
+from agent.process.ticker import longer_when_idle, tick, tick_or_event
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
 from discovery.rpc import Call
@@ -75,7 +75,7 @@ link to it anyway. Push/pull reaches the others."""
 class Committed(msgspec.Struct, frozen=True):
     """A committed record: its place, its stamp, and the nodes that had it when the commit returned."""
 
-    link: Link
+    link: RecordRef
     stamp: Stamp
     recorded: str
     """`local` or `replicated`."""
@@ -104,7 +104,7 @@ class Replicator(FeedServer):
         self.clock = HybridClock()
         self._call = call
         self._now_ms = now_ms
-        self._acked: dict[tuple[int, str], Link] = {}
+        self._acked: dict[tuple[int, str], RecordRef] = {}
         """Newest record of this node's feed that each member has confirmed, by member and chain."""
         self._failed_pushes: set[tuple[int, str]] = set()
         """Pushes that failed; the next tick repeats them."""
@@ -117,7 +117,7 @@ class Replicator(FeedServer):
         self._pushing: dict[tuple[int, str], asyncio.Task[None]] = {}
         self._syncing: dict[tuple[int, str], asyncio.Task[Any]] = {}
         self._present: set[int] = set()
-        self._last_announced: tuple[Link, list[int]] | None = None
+        self._last_announced: tuple[RecordRef, list[int]] | None = None
         self._journal_holders: list[Peer] | None = None
         """Holders of the journal. None: members came or left, so they must be computed again."""
         self._was_away = False
@@ -196,7 +196,7 @@ class Replicator(FeedServer):
                     return
                 # most likely only the new record is missing there; the member checks the link
                 if known is None:
-                    known = Link(head.link.id - 1, bytes(32))
+                    known = RecordRef(head.link.id - 1, bytes(32))
                 given = source.fetch(chain, [FetchRequest(pub, known)], feed_server.PULL_BYTES)
                 if not given.runs:
                     return
@@ -220,7 +220,7 @@ class Replicator(FeedServer):
                 self._failed_pushes.add(key)
                 self._has_work.set()
 
-    async def _journal_start(self, member: Peer, journal: JournalFeed, theirs: Head) -> Link:
+    async def _journal_start(self, member: Peer, journal: JournalFeed, theirs: Head) -> RecordRef:
         """Returns the link after which a holder needs the journal. If it has records of another branch, that is where
         the journal was resumed, now or before."""
         if theirs.fork is None and not journal.is_foreign(theirs.link):
@@ -232,7 +232,9 @@ class Replicator(FeedServer):
             )
             response = await self._call(member, CHAIN_PULL, request, CALL_TIMEOUT_S)
             await journal.end_fork(response.parcels)
-        return Link(journal.resumed_at() - 1, bytes(32)) if journal.resumed_at() > number else theirs.link
+        return (
+            RecordRef(journal.resumed_at() - 1, bytes(32)) if journal.resumed_at() > number else theirs.link
+        )
 
     def _confirm(self, chain: str, node: int, number: int) -> None:
         for name, wanted, future in self._waiting:
@@ -426,7 +428,7 @@ class Replicator(FeedServer):
                 self._has_work.clear()
                 with contextlib.suppress(Refused):
                     await self.tick()
-                if await tick_or_event(relaxed(IDLE_TICK_S), self._has_work):
+                if await tick_or_event(longer_when_idle(IDLE_TICK_S), self._has_work):
                     await tick(TICK_S)
         finally:
             await self.stop()

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from agent.chain.record import record_hash
 from agent.chain.replication.feed_tables import record_number, row_key
-from agent.chain.verify import Feed, Link
+from agent.chain.verify import Feed, RecordRef
 
 ADMIN = "admin"
 
@@ -17,7 +17,7 @@ ADMIN = "admin"
 class RetentionCut(NamedTuple):
     """The last record to delete of a feed, with the number of deleted records and their bytes."""
 
-    last: Link
+    last: RecordRef
     records: int
     bytes: int
 
@@ -48,7 +48,7 @@ def records_to_drop(
 
 def _droppable_records(
     db: sqlite3.Connection, feed: Feed, floor: Mapping[bytes, int] | None
-) -> Iterator[tuple[bytes, int, Link, int]]:
+) -> Iterator[tuple[bytes, int, RecordRef, int]]:
     """Yields each record that may be deleted, oldest first: its writer, its time, its link and its size. The
     time is never earlier than that of the records before."""
     most = feed.head.id - 1
@@ -59,4 +59,4 @@ def _droppable_records(
     span = (row_key(feed.id, feed.base.id + 1), row_key(feed.id, most))
     for key, at_ms, blob, sig_size in db.execute(sql, span):
         latest = max(latest, at_ms)
-        yield feed.writer, latest, Link(record_number(key), record_hash(blob)), len(blob) + sig_size
+        yield feed.writer, latest, RecordRef(record_number(key), record_hash(blob)), len(blob) + sig_size

@@ -88,7 +88,7 @@ class Pressure(TypedDict):
 
 
 class HostMetrics(TypedDict, total=False):
-    """The metrics that `agent.core.host_figures` describes."""
+    """The metrics that `agent.core.host_metrics` describes."""
 
     load: float | None
     swap: float | None

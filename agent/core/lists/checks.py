@@ -17,10 +17,10 @@ from agent.core.lists.problem import (
     Problem,
     Rank,
     Watch,
-    failing_on,
+    failing_host_marker,
     last_lines,
-    port_of,
-    same_row,
+    port_key,
+    same_row_key,
     with_reason,
 )
 from agent.core.ops.endpoint import parse_check_url
@@ -355,7 +355,9 @@ def _state_problem(check: ListedCheck, base: Problem) -> Problem:
         missing=tuple(host.node_id for host in check.hosts) if are_hosts_absent else (),
         answers_ms=_reachable_ms(check),
         is_failed_run=check.kind == "heartbeat" and not all(result.ok for result in check.results),
-        worse=tuple(failing_on(host.node_id) for host in check.hosts) if check.kind == "heartbeat" else (),
+        worse=tuple(failing_host_marker(host.node_id) for host in check.hosts)
+        if check.kind == "heartbeat"
+        else (),
         last_healthy_ms=check.up_ms,
         needs=ports_of(check),
         batch_key=check.group or "",
@@ -471,7 +473,7 @@ def _has_expired(check: ListedCheck) -> bool:
 
 def _certificate_causes(check: ListedCheck) -> tuple[str, ...]:
     """Returns the deduplication key shared by all checks whose certificate expires at the same moment."""
-    return (same_row("checks", EXPIRING, str(check.cert_expires_at_ms)),)
+    return (same_row_key("checks", EXPIRING, str(check.cert_expires_at_ms)),)
 
 
 def _recovery_text(check: ListedCheck) -> tuple[str, str]:
@@ -508,7 +510,7 @@ def ports_of(check: ListedCheck) -> tuple[str, ...]:
         ]
     origin = "/".join(check.target.partition("?")[0].split("/")[:3])  # the rest may be masked
     try:
-        return tuple(port_of(host, parse_check_url(origin).port) for host in hosts)
+        return tuple(port_key(host, parse_check_url(origin).port) for host in hosts)
     except (QuarterdeckError, ValueError):
         return ()
 
@@ -536,7 +538,7 @@ def _same_port(check: ListedCheck) -> tuple[tuple[str, ...], tuple[str, ...]]:
     if more > 0:
         names += f" and {more} more"
     line = shorten(f"Also at {fault.address}, not notified separately: {names}", 1000)
-    return (same_row("checks", fault.address, fault.on),), (line,) if others else ()
+    return (same_row_key("checks", fault.address, fault.on),), (line,) if others else ()
 
 
 def _uplink_rows(more: ListExtras) -> list[Row]:

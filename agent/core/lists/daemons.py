@@ -16,11 +16,11 @@ from agent.core.lists.problem import (
     Problem,
     Rank,
     Watch,
-    ailment,
-    failing,
-    place,
-    port_of,
-    same_row,
+    failing_daemon_key,
+    failing_daemon_text,
+    port_key,
+    same_row_key,
+    subject_on_node,
     with_reason,
 )
 from agent.core.noisy_units import NOISY_UNITS, matches_any
@@ -178,7 +178,7 @@ def is_healthy_service(data: Mapping[str, object]) -> bool:
 
 def service_problems(row: AnyService) -> Iterator[Problem]:
     """Yields the problem of a daemon, unit or container. One that its host ignores is a note."""
-    title, is_lost = place(row.name, row.node), not row.state and bool(row.last_state)
+    title, is_lost = subject_on_node(row.name, row.node), not row.state and bool(row.last_state)
     is_unhealthy = row.state == "running" and row.health in UNHEALTHY
     last_error = row.last_error if row.state == "running" else None
     words, verb = _words(row, is_unhealthy)
@@ -199,17 +199,19 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
         plural="do not run" if row.wanted is not None else "",
         retry_ms=row.until_ms if row.state in WAITING_STATES else None,
         end=_recovery_text(row, title),
-        causes=(same_row("daemons", f"{row.mesh}/{row.name}"),),
+        causes=(same_row_key("daemons", f"{row.mesh}/{row.name}"),),
         missing=(row.node_id or "",) if is_lost else tuple(row.absent_nodes or ()),
         is_current=not is_lost and row.state not in ("starting", "restarting"),  # it may fail again
         wait_s=_wait_s(row),
         is_ignored=not is_lost and _is_ignored(row),
         moves=row.kind == "daemon",
         serves=tuple(
-            port_of(row.node_id, port) for port in (*(row.ports or ()), *(row.indirect_ports or ()))
+            port_key(row.node_id, port) for port in (*(row.ports or ()), *(row.indirect_ports or ()))
         ),
         depends_on=tuple(
-            ailment(row.node_id, failing(name)) for name in row.depends_on or () if row.is_failing
+            failing_daemon_key(row.node_id, failing_daemon_text(name))
+            for name in row.depends_on or ()
+            if row.is_failing
         ),
         is_recovering=row.recovering,
         is_failed_run=row.is_failing and row.last_run is not None,
@@ -237,7 +239,7 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
         causes=found.causes if row.runs_nowhere else (),
         cause=DAEMON,
         serving_ms=row.age_ms if runs_well else None,
-        daemons=() if runs_well else (failing(row.name, is_unhealthy and row.kind == "daemon"),),
+        daemons=() if runs_well else (failing_daemon_text(row.name, is_unhealthy and row.kind == "daemon"),),
     )
 
 

@@ -8,7 +8,7 @@ from typing import Annotated
 
 from agent.core import formatting
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
-from agent.core.lists.problem import BuiltinAlert, Problem, Rank, Watch, ignore_advice, same_row
+from agent.core.lists.problem import BuiltinAlert, Problem, Rank, Watch, ignore_advice, same_row_key
 
 STATES = MISSING, HANGING, READ_ONLY, FULL, FILLING, OK = (
     "missing",
@@ -117,7 +117,7 @@ def disk_problems(disk: ListedDisk) -> Iterator[Problem]:
         details=tuple(advice),
         group=group,
         is_current=state != HANGING,
-        causes=(same_row("disks", cause, state),) if state else (),
+        causes=(same_row_key("disks", cause, state),) if state else (),
         worse=(state, "nothing left") if has_nothing_left else (state,) * (state in _FAILING),
     )
 

@@ -19,11 +19,11 @@ from agent.core.lists.problem import (
     Problem,
     Rank,
     Watch,
-    ailment,
-    death,
-    failing,
-    place,
-    same_row,
+    failing_daemon_key,
+    failing_daemon_text,
+    host_down_key,
+    same_row_key,
+    subject_on_node,
     with_reason,
 )
 from discovery.wording import some_names, span_text
@@ -93,32 +93,40 @@ LISTED_MS = 7_000
 
 def failure_problems(row: AnyFailure) -> Iterator[Problem]:
     """Yields the problem of a failure. Without `text` a message has all fields of its row."""
-    subject, down = row.target or row.node or "", failing(row.target)
-    title, row_id = place(subject, row.node), f"{row.node_id or row.node}/{float(row.at_ms)}"
+    subject, down = row.target or row.node or "", failing_daemon_text(row.target)
+    title, row_id = subject_on_node(subject, row.node), f"{row.node_id or row.node}/{float(row.at_ms)}"
     found = Problem(subject, row.node, row.node_id, Rank.NOTE, since_ms=row.age_ms, more="qd failures")
     if row.source in EVENT_SOURCES:  # it has no end, and the hosts of an outage share an id
         found = found._replace(rank=Rank.FAILING, is_event=True, is_current=False)
     if row.source == "boot":
         yield _of_boot(row, found)
     elif row.source == "oom":
-        cause = ailment(row.node_id, down) if row.target else same_row("failures", f"{row.node_id}/oom/")
+        cause = (
+            failing_daemon_key(row.node_id, down)
+            if row.target
+            else same_row_key("failures", f"{row.node_id}/oom/")
+        )
         text = f"{title}: {row.reason or KILLED}"  # a host at `observe` gives no reason
         yield found._replace(text=text, more=f"qd top {row.node} --by mem", causes=(cause,))
     elif row.source == "unconfirmed":
         title = f"a change on {row.node}"  # not its command line
         text = with_reason(f"{title} was not confirmed, and could not be undone", row.reason)
         details = (f"The change: {row.target}",) if row.target else ()
-        yield found._replace(title=title, text=text, details=details, causes=(same_row("failures", row_id),))
+        yield found._replace(
+            title=title, text=text, details=details, causes=(same_row_key("failures", row_id),)
+        )
     elif row.source in ("unit", "container"):
         text, more = with_reason(f"{title} failed", row.reason), logs_command(row.node, row.target)
-        yield found._replace(text=text, more=more, state=FAILED, causes=(ailment(row.node_id, down),))
+        yield found._replace(
+            text=text, more=more, state=FAILED, causes=(failing_daemon_key(row.node_id, down),)
+        )
     elif row.source == "daemon":
         more, wait_s = logs_command(row.node, row.target), inf if (row.age_ms or 0) < LISTED_MS else 0.0
         yield found._replace(more=more, cause=DAEMON, daemons=(down,), wait_s=wait_s)
     else:
         yield found._replace(
             title=title,
-            causes=(same_row("failures", f"{row_id}/{row.action or ''}/{row.target or ''}"),),
+            causes=(same_row_key("failures", f"{row_id}/{row.action or ''}/{row.target or ''}"),),
             may_fire=row.source != "alert",  # an alert about failed messages could never end
         )
 
@@ -128,7 +136,7 @@ def _of_boot(row: AnyFailure, found: Problem) -> Problem:
     hosts = row.outage or [{"node": row.node or "", "node_id": row.node_id or ""}]
     names, reason = sorted(host["node"] for host in hosts), row.reason or ""
     lasted = "" if row.down_ms is None else f" for about {span_text(row.down_ms)}"
-    found = found._replace(causes=tuple(death(host["node_id"]) for host in hosts[:CAUSES_MAX]))
+    found = found._replace(causes=tuple(host_down_key(host["node_id"]) for host in hosts[:CAUSES_MAX]))
     found = found._replace(hosts=tuple(host["node_id"] for host in hosts))
     if len(hosts) == 1:
         text = f"{row.node} {reason}" + (lasted and f"; it was down{lasted}")

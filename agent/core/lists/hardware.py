@@ -7,7 +7,7 @@ from typing import Annotated
 
 from agent.core.lists.disks import READ_ONLY
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
-from agent.core.lists.problem import BuiltinAlert, Problem, Rank, Watch, same_row, with_reason
+from agent.core.lists.problem import BuiltinAlert, Problem, Rank, Watch, same_row_key, with_reason
 
 KINDS = ("drive", "raid", "pool", "sensor")
 FAILING = "failing"
@@ -48,9 +48,9 @@ def device_problems(device: ListedHardware) -> Iterator[Problem]:
     identity = f"{serial} {device.model or ''}" if serial else name
     identity = f"RAID array {device.first_name}" if device.first_name else identity
     group = f"{device.machine or device.node_id}/{identity}"
-    cause = same_row("hardware", group, state)
+    cause = same_row_key("hardware", group, state)
     if device.read_only_at:  # `qd disks` has that too
-        cause = same_row("disks", f"{device.machine or device.node_id}/{device.read_only_at}", READ_ONLY)
+        cause = same_row_key("disks", f"{device.machine or device.node_id}/{device.read_only_at}", READ_ONLY)
     yield Problem(
         device.name,
         device.node,

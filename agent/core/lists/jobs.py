@@ -16,7 +16,7 @@ from agent.core.lists.problem import (
     Rank,
     Watch,
     last_lines,
-    same_row,
+    same_row_key,
     with_reason,
 )
 from agent.core.safe_text import clean, elide, shorten
@@ -164,7 +164,7 @@ def job_problems(job: ListedJob) -> Iterator[Problem]:
         job.reason,
         job.age_ms,
         more=f"qd jobs show {job.id}",
-        causes=(same_row("jobs", job.id, job.state),),
+        causes=(same_row_key("jobs", job.id, job.state),),
     )
     changed = [
         host for host in job.hosts if host.get("upgraded") or host.get("rebooted") or host.get("restarted")

@@ -45,7 +45,7 @@ class Note(msgspec.Struct, frozen=True):
     code: str | None = None
 
 
-class Unread(msgspec.Struct, frozen=True):
+class UnreadSource(msgspec.Struct, frozen=True):
     """A source that gave no answer when it was last asked. Its rows are the last known ones."""
 
     source: str
@@ -59,10 +59,10 @@ class Unread(msgspec.Struct, frozen=True):
     node: str = ""
 
     @classmethod
-    def parse(cls, given: object) -> list[Unread]:
+    def parse(cls, given: object) -> list[UnreadSource]:
         """Returns the entries in an answer; none if they are invalid."""
         try:
-            return msgspec.convert(given, list[Unread])
+            return msgspec.convert(given, list[UnreadSource])
         except msgspec.ValidationError:
             return []
 
@@ -80,7 +80,7 @@ class Report(NamedTuple, Generic[T]):
     """Sentences about what else is missing in the rows."""
     more: OwnExtras = OwnExtras()
     """Further keys of the answer, which only this list has."""
-    unread: Sequence[Unread] = ()
+    unread: Sequence[UnreadSource] = ()
 
     def lines(self, *, brief: bool = False) -> list[str]:
         """Returns all notes for people. `brief` leaves out the sources that are absent."""
@@ -99,7 +99,7 @@ class Listing(Generic[R]):
     """Name of the node that gathered it; empty if several did."""
     more: ListExtras = field(default_factory=ListExtras)
     """Further keys of the answer, which only this list has."""
-    unread: list[Unread] = field(default_factory=list)
+    unread: list[UnreadSource] = field(default_factory=list)
     more_by_mesh: dict[str, ListExtras] = field(default_factory=dict)
     """`more` of each mesh, in a listing that a client has joined from several."""
     row_type: type[R] | None = field(default=None, compare=False, kw_only=True)
@@ -161,12 +161,12 @@ class Listing(Generic[R]):
             [Note(str(note.get("node")), str(note.get("text")), _text(note.get("code"))) for note in notes],
             _text(given.get("answered_by")) or "",
             more,
-            Unread.parse(_maps(given.get(UNREAD))),
+            UnreadSource.parse(_maps(given.get(UNREAD))),
         )
 
     def parts(self, most: int) -> Iterator[ListResponse]:
         """Yields the response in at least one part, with at most `most` rows in each."""
-        rows = fitting(self.rows[:most])
+        rows = rows_that_fit(self.rows[:most])
         first = ListResponse(rows=rows, answered_by=self.answered_by, notes=msgspec.to_builtins(self.notes))
         first = {**first, **self.missing.fields(), **self.more}
         if self.unread:
@@ -174,7 +174,7 @@ class Listing(Generic[R]):
         yield first
         sent = len(rows)
         while sent < len(self.rows):
-            rows = fitting(self.rows[sent : sent + most])
+            rows = rows_that_fit(self.rows[sent : sent + most])
             yield {"rows": rows, "silent": [], "answered_by": self.answered_by}
             sent += len(rows)
 
@@ -189,7 +189,7 @@ class Listing(Generic[R]):
         ]
 
 
-def fitting(rows: list[Row]) -> list[Row]:
+def rows_that_fit(rows: list[Row]) -> list[Row]:
     """Returns as many of the first rows as fit into one answer."""
     while len(rows) > 1 and (size := len(msgspec.msgpack.encode(rows))) > PART_BYTES:
         rows = rows[: max(1, len(rows) * PART_BYTES // size)]

@@ -176,7 +176,7 @@ class Problem(NamedTuple):
         subject = clean(self.subject)
         node = clean(self.node)
         reason = clean(self.reason)
-        title = clean(self.title) or place(subject, node)
+        title = clean(self.title) or subject_on_node(subject, node)
         text = clean(self.text)
         if not text and self.status:
             text = with_reason(f"{title} is {clean(self.status)}", reason)
@@ -233,7 +233,7 @@ def worst(problems: Iterable[Problem]) -> Problem:
     return max(problems, key=lambda problem: problem.rank)
 
 
-def place(subject: str, node: str | None) -> str:
+def subject_on_node(subject: str, node: str | None) -> str:
     return f"{subject} on {node}" if node and node != subject else subject
 
 
@@ -253,32 +253,32 @@ def last_lines(head: str, lines: list[str]) -> tuple[str, ...]:
     return (head, *(shorten(clean(line), OUTPUT_CHARS) for line in lines[-OUTPUT_LINES:])) if lines else ()
 
 
-def failing(name: str | None, is_unhealthy: bool = False) -> str:
+def failing_daemon_text(name: str | None, is_unhealthy: bool = False) -> str:
     """Returns `NAME down` or `NAME unhealthy`, the form in which all lists identify a failing daemon."""
     return f"{clean(name)} {'unhealthy' if is_unhealthy else 'down'}"[:KEY_CHARS]
 
 
-def ailment(node_id: str | None, what: str) -> str:
+def failing_daemon_key(node_id: str | None, what: str) -> str:
     """Returns the deduplication key for a failing daemon on a node. `what` is a text such as `api down`."""
-    return same_row(DAEMON, str(node_id), what)
+    return same_row_key(DAEMON, str(node_id), what)
 
 
-def death(node_id: str) -> str:
+def host_down_key(node_id: str) -> str:
     """Returns the deduplication key for a host being down, shared by its next boot and by jobs that wait for the
     host.
     """
     return f"{DEAD} {node_id}"
 
 
-def failing_on(node_id: str) -> str:
+def failing_host_marker(node_id: str) -> str:
     """Returns the severity marker for one of the hosts on which a job is failing."""
     return f"{HOST_STEP}{node_id}"
 
 
-def port_of(node_id: str | None, port: int) -> str:
+def port_key(node_id: str | None, port: int) -> str:
     return f"{node_id}:{port}"
 
 
-def same_row(view: str, row_id: str, condition: str = "") -> str:
+def same_row_key(view: str, row_id: str, condition: str = "") -> str:
     """Returns the deduplication key for rules that match the same row, optionally only with the same condition."""
     return clean(f"{view} {row_id} {condition}")[:KEY_CHARS]

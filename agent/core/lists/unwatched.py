@@ -15,8 +15,8 @@ from agent.core.lists.problem import (
     Rank,
     Watch,
     ignore_advice,
-    place,
-    same_row,
+    same_row_key,
+    subject_on_node,
     with_reason,
 )
 from discovery.wording import some_names
@@ -67,7 +67,7 @@ class ListedUnwatched(Listed, frozen=True, kw_only=True):
 def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
     """Yields the problem of something that can't be seen. A message never has the error of a contact: it may quote a URL."""
     label = row.subject if row.kind == SOURCE else f"{row.kind} {row.subject}"
-    title, reason = place(label, row.node), row.reason.removeprefix(f"{row.subject}: ")
+    title, reason = subject_on_node(label, row.node), row.reason.removeprefix(f"{row.subject}: ")
     is_long = row.lost and (row.kind == TWINS or (row.since_ms or 0) >= LONG_GAP_MS)
     words = {CONTACT: "failing", TWINS: "on two hosts"}.get(row.kind, "not watched")
     found = Problem(
@@ -96,7 +96,7 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         others = [f"Also not watched there: {some_names(row.others)}"] * bool(row.others)
         found = found._replace(
             details=(*others, ignore_advice("ignore_unwatched", row.subject, row.node)),
-            causes=(same_row("unwatched", str(row.node_id)),) if row.lost else (),
+            causes=(same_row_key("unwatched", str(row.node_id)),) if row.lost else (),
             lag_ms=TOGETHER_MS,
         )
     yield found

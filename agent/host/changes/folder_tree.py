@@ -23,7 +23,7 @@ from agent.process.host_text import host_text, restored_path, stored_path
 from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
 from agent.process.system.mounts import read_mounts
-from agent.process.system.path_calls import visit
+from agent.process.system.path_calls import announce_path
 
 FOLDERS_MAX = 5_000
 DEPTH_MAX = 20
@@ -144,7 +144,7 @@ class FolderTree:
             if real is None or (depth is not None and links.target(folder) is None):
                 known.pop(key, None)
                 continue
-            visit(folder)
+            announce_path(folder)
             watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
             listing = _list_folder(folder, real, shares, links, depth)
             watched = self._watcher.watch(listing.linked_files, folder) and watched
@@ -191,7 +191,7 @@ class FolderTree:
 
 
 def _visited(folder: str) -> str:
-    visit(folder)
+    announce_path(folder)
     return folder
 
 

@@ -12,15 +12,15 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from agent.context.node_context import NodeContext
-from agent.core.lists.listing import Unread
-from agent.core.reading import stuck
+from agent.core.lists.listing import UnreadSource
+from agent.core.reading import unread_if_stuck
 from agent.host.changes.change import CHANGES_KIND, record_bodies
 from agent.host.changes.damper import Damper
 from agent.process.event_log import wall_ms
 from agent.process.machine import machine
 from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.path_calls import PathHangs, call_on_path
-from agent.process.ticker import due, is_calm
+from agent.process.ticker import due, is_node_idle
 
 if TYPE_CHECKING:
     from agent.host.changes.host_watch import HostWatch
@@ -63,8 +63,8 @@ class ChangeTracker:
         await asyncio.sleep(FIRST_CHECK_S)
         clock = asyncio.get_running_loop().time
         while True:
-            next_at = due(clock(), CALM_EVERY_S if is_calm() else CHECK_EVERY_S, SOONEST)
-            if not is_calm() or self._may_have_news():
+            next_at = due(clock(), CALM_EVERY_S if is_node_idle() else CHECK_EVERY_S, SOONEST)
+            if not is_node_idle() or self._may_have_news():
                 await self.check()
             self._checked_at = time.monotonic()
             await asyncio.sleep(next_at - clock())
@@ -108,9 +108,9 @@ class ChangeTracker:
             if looks:
                 await run_on_disk(self._watch.save)
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns an entry while no change is noted."""
-        return stuck("changes", self._checked_at, STUCK_S)
+        return unread_if_stuck("changes", self._checked_at, STUCK_S)
 
     def left_out(self) -> list[str]:
         """Returns a sentence for each limit beyond which changes of files aren't noted."""

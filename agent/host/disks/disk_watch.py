@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from agent.chain.journal.journal import Journal
 from agent.core.lists.disks import OK, ListedDisk
-from agent.core.lists.listing import Query, Report, Unread
-from agent.core.reading import Reading, stuck
+from agent.core.lists.listing import Query, Report, UnreadSource
+from agent.core.reading import Reading, unread_if_stuck
 from agent.host.disk_lines import DiskLines
 from agent.host.disks.block_devices import block_state, has_lost_its_disk, zfs_states
 from agent.host.disks.disk_states import Disk, DiskMemory, Look, judge, problem_text, shortened
@@ -132,14 +132,14 @@ class DiskWatch:
             rows.append(replace(each.row, since_ms=since_ms, machine=machine, ago_ms=ago_ms))
         return Report(rows, unread=self.unread())
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         found = [each for reading in self._readings.values() for each in reading.unread()]
         return (
             self._mounts.unread()
             + self._fstab.unread()
             + found
             + self._missing.unread()
-            + stuck("file systems", self._looked_at, 4 * LOOK_EVERY_S)
+            + unread_if_stuck("file systems", self._looked_at, 4 * LOOK_EVERY_S)
         )
 
     def _look_soon(self) -> asyncio.Task[None]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from agent.chain.journal.journal import Journal
 from agent.core.lists.disks import MISSING, ListedDisk
-from agent.core.lists.listing import Unread
+from agent.core.lists.listing import UnreadSource
 from agent.host.disks.absences import Host, Seen, cached_pools, judge_absence, pool_key, seen_now, why_missing
 from agent.host.disks.disk_states import Disk
 from agent.host.disks.file_systems import ZFS, FileSystem
@@ -100,11 +100,12 @@ class MissingWatch:
             if each.missing_ms
         ]
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns what isn't missing yet. The alert about one that had a problem has to outlast that time."""
         waiting = (each for each in self._absent if not each.missing_ms)
         return [
-            Unread(e.mount, f"{e.mount} is not mounted yet", is_absent=not e.had_problem) for e in waiting
+            UnreadSource(e.mount, f"{e.mount} is not mounted yet", is_absent=not e.had_problem)
+            for e in waiting
         ]
 
     def _read_cache(self) -> tuple[set[str], float]:

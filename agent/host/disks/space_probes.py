@@ -22,7 +22,7 @@ from agent.host.disks.thin_pools import DM_STATUS, parse_thin_pools
 from agent.process.machine import machine
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end
-from agent.process.system.path_calls import ANSWER_LIMIT_S, PathHangs, call_on_path, visit
+from agent.process.system.path_calls import ANSWER_LIMIT_S, PathHangs, announce_path, call_on_path
 from agent.process.tasks import Tasks
 
 STAT = ("stat", "-f", "-c", "%S %b %f %a %c %d", "--")
@@ -92,7 +92,7 @@ class SpaceProbes:
 
         def ask_each() -> None:
             for place in places:
-                visit(place)
+                announce_path(place)
                 found[place] = _space_at(place)
 
         try:

@@ -17,8 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.lists.hardware import READ_LIMIT_S, STATES, ListedHardware
-from agent.core.lists.listing import Query, Report, Unread
-from agent.core.reading import NEVER, Reading, stuck
+from agent.core.lists.listing import Query, Report, UnreadSource
+from agent.core.reading import NEVER, Reading, unread_if_stuck
 from agent.host.disk_lines import DiskError, DiskLines
 from agent.host.hardware.readings import Device, Hardware, HardwareRequest, is_left_alone
 from agent.host.hardware.signs import (
@@ -206,7 +206,7 @@ class HardwareMonitor:
                 reading = self._asked = self._tasks.spawn(self._read("used" if is_due else "none"))
             await asyncio.wait([reading], timeout=READ_LIMIT_S if query.refresh else ANSWER_S)
             if not reading.done() and (query.refresh or self._hardware.tried_at == NEVER):
-                unread.append(Unread("hardware", "its hardware is still being read; try again"))
+                unread.append(UnreadSource("hardware", "its hardware is still being read; try again"))
         now_ms, machine = wall_ms(), self._machine()
         rows = [
             ListedHardware(
@@ -221,7 +221,7 @@ class HardwareMonitor:
         ]
         return Report(rows, unread=[*unread, *self._hardware.unread(), *self._signs.unread()])
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns what can't be judged. A drive that only sleeps is left out."""
         now_ms, found = wall_ms(), [*self._hardware.unread(), *self._signs.unread()]
         lost = {
@@ -233,8 +233,8 @@ class HardwareMonitor:
             if each.state == "unknown" and each.reason and not is_left_alone(each.reason):
                 is_lost = each.kind != "drive" or each.name in lost
                 since_ms = max(0, now_ms - each.since_ms)
-                found.append(Unread(each.name, each.reason, since_ms, is_absent=not is_lost))
-        return found + stuck("arrays and pools", self._signs.tried_at, STUCK_S)
+                found.append(UnreadSource(each.name, each.reason, since_ms, is_absent=not is_lost))
+        return found + unread_if_stuck("arrays and pools", self._signs.tried_at, STUCK_S)
 
     def names(self) -> list[str]:
         return [each.name for each in self._found.devices]

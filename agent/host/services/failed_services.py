@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypedDict
 
-from agent.core.lists.listing import Report, Unread
-from agent.core.reading import stuck
+from agent.core.lists.listing import Report, UnreadSource
+from agent.core.reading import unread_if_stuck
 from agent.host.services.containers.engine_sockets import FOLDERS, find_engines
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService, Service, is_only_noted
@@ -102,10 +102,10 @@ class FailedServices:
             await self.check_soon(FIRST_TIMEOUT_S)
         return Report(self._services or (), unread=self.unread())
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns the systemd instances and container engines that didn't respond to the last poll."""
         if self._services is None:
-            return [Unread("services", "its services are still being read; try again")]
+            return [UnreadSource("services", "its services are still being read; try again")]
         return self._host_services.unread() if self.is_reporter() else []
 
     async def rows(self, *, brief: bool = False) -> list[ServiceFailure]:
@@ -137,12 +137,12 @@ class FailedServices:
         self._units_at = float("-inf")
         self._containers_changed_ns = -1
 
-    def unwatched(self) -> list[Unread]:
+    def unwatched(self) -> list[UnreadSource]:
         """Returns the monitoring gaps: unreadable service managers that exist on this host, and a stuck poll."""
         unread = self._host_services.unread(None)
         not_there = (NO_SYSTEMD, "DOCKER_HOST is")
         found = [each for each in unread if not (each.is_absent and each.reason.startswith(not_there))]
-        return [*found, *stuck("services", self._checked_at, STUCK_S)] if self.is_reporter() else []
+        return [*found, *unread_if_stuck("services", self._checked_at, STUCK_S)] if self.is_reporter() else []
 
     async def check(self, *, asked: bool) -> None:
         """Polls for failed services, unless the last result is fresh. `asked` overrides the regular polling intervals."""

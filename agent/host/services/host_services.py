@@ -16,7 +16,7 @@ from agent.core.api.lists import OwnExtras
 from agent.core.api.logs import SentLine
 from agent.core.lists.daemons import OwnDaemon
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import CUT, Query, Report, Unread
+from agent.core.lists.listing import CUT, Query, Report, UnreadSource
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
 from agent.host.log_query import LogQuery, select_lines
@@ -265,7 +265,7 @@ class HostServices:
         """Returns the containers that crashed, or whose health check fails."""
         return self._failing.evaluate(await self._containers.failed(), time.monotonic(), ("container",))
 
-    def unread(self, request: str | None = "failed") -> list[Unread]:
+    def unread(self, request: str | None = "failed") -> list[UnreadSource]:
         """Returns the systemd instances and engines that failed their latest request of this kind (None: any kind)."""
         return [*self._units.unread(request), *self._users.unread(request), *self._containers.unread()]
 
@@ -290,7 +290,7 @@ class HostServices:
                 self.ports.learn, {pid: owners.service_of(each) for pid, each in scan.processes.items()}
             )
 
-    async def published_containers(self) -> tuple[list[Container], Sequence[Unread]]:
+    async def published_containers(self) -> tuple[list[Container], Sequence[UnreadSource]]:
         """Returns the running containers that publish ports on the host, and the engines that didn't respond."""
         listed = await self._containers.rows()
         names = (row.name for row in listed.rows if row.ports and row.state == "running" and not row.ago_ms)

@@ -36,7 +36,7 @@ from agent.process.event_log import wall_ms
 from agent.process.system.boottime import boottime_s
 from agent.process.system.disk_threads import is_stalled, refuse_if_stalled, write_in_order
 from agent.process.tasks import PEER_ERRORS, Tasks
-from agent.process.ticker import relaxed, tick_or_event
+from agent.process.ticker import longer_when_idle, tick_or_event
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
 from discovery.identity import Identity, id_text, verify
 from discovery.lifecycle import State
@@ -221,7 +221,7 @@ class KeyRotation:
                 retires_in_s = min(self._retires_at.values()) - boottime_s()
                 await _wait(self._timer_event, min(FILE_CHECK_S, retires_in_s))
             else:
-                await tick_or_event(relaxed(FILE_CHECK_S), self._timer_event)
+                await tick_or_event(longer_when_idle(FILE_CHECK_S), self._timer_event)
 
     async def _keep_driving(self) -> None:
         while True:

@@ -18,7 +18,7 @@ import msgspec
 from agent.context.node_context import NodeContext
 from agent.core.api.federation import DIRECTORY, DirectoryRequest, Frame, PackedSummary
 from agent.core.api.meshes import MeshInfo
-from agent.core.host_figures import shown_disk
+from agent.core.host_metrics import shown_disk
 from agent.mesh.federation.departures import Departures
 from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.missing_nodes import MISSING_MAX, MissingNodes, encode_missing, from_inventory

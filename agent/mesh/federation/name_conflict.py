@@ -21,7 +21,7 @@ from agent.core.api.doctor import DoctorCheck
 from agent.mesh.admission.invitations import key_checksum
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.mesh.network.seeds import Seeds
-from agent.process.ticker import relaxed, tick
+from agent.process.ticker import longer_when_idle, tick
 from discovery.errors import LocalError
 from discovery.identity import NODE_NAME
 from discovery.member import Addr, addr_text
@@ -81,7 +81,7 @@ class NameConflicts:
             return
         self._port.attach(self)
         while True:
-            await tick(relaxed(CHECK_S))
+            await tick(longer_when_idle(CHECK_S))
             now = time.monotonic()
             self._asked_at = {addr: at for addr, at in self._asked_at.items() if now - at < ASK_EVERY_S}
             unanswered = [addr for addr in self._seeds.unanswered_addrs() if addr not in self._asked_at]

@@ -28,7 +28,7 @@ from agent.mesh.network.peer_cache import PeerCache
 from agent.process.home import RunEntry, read_private, read_secret
 from agent.process.system import addresses
 from agent.process.tasks import PEER_ERRORS, Tasks
-from agent.process.ticker import relaxed, tick
+from agent.process.ticker import longer_when_idle, tick
 from discovery.directory import Directory
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
@@ -317,7 +317,7 @@ class NodeBackbone:
             self.greet([a for a in addrs if a not in member_addrs])
             greeted_at = time.monotonic()
             while self._pool is not None and time.monotonic() - greeted_at < GREET_EVERY_S:
-                await tick(POLL_S if addrs else relaxed(LONE_POLL_S))
+                await tick(POLL_S if addrs else longer_when_idle(LONE_POLL_S))
                 if not any(m.present for m in self._pool.members.values()) or self._has_new_candidate():
                     break
 

@@ -34,7 +34,7 @@ class Hanging(Unreachable):
         self.entry = entry
 
 
-def hangs(entry: RunEntry, limit_s: float = ANSWER_LIMIT_S) -> bool:
+def is_hanging(entry: RunEntry, limit_s: float = ANSWER_LIMIT_S) -> bool:
     """Returns True if the node's process runs, but doesn't greet a new connection. Waits up to `limit_s`."""
     if is_stopped(entry) or not entry.alive():
         return entry.alive()

@@ -107,7 +107,7 @@ async def call_on_path(
     return answer.result()()
 
 
-def visit(path: str | Path) -> None:
+def announce_path(path: str | Path) -> None:
     """Names the path that the work of `call_on_path` touches next. PathHangs if that path is known to hang, or if nobody
     waits for this work any more. Does nothing in other threads."""
     if (call := _calls.get(threading.current_thread())) is None:
@@ -121,7 +121,7 @@ def visit(path: str | Path) -> None:
 def which(program: str, folders: list[str] | None = None, cwd: str = "") -> str | None:
     """Returns the path of a program as `shutil.which` does, and visits each folder of PATH. Blocks."""
     for folder in [""] if "/" in program else os.get_exec_path() if folders is None else folders:
-        visit(os.path.join(cwd, folder or program))  # noqa: PTH118 - Path drops `./`
+        announce_path(os.path.join(cwd, folder or program))  # noqa: PTH118 - Path drops `./`
         if found := shutil.which(os.path.join(cwd or ".", folder, program)):  # noqa: PTH118
             return found
     return None

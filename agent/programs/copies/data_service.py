@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from agent.process.tasks import Tasks
-from agent.process.ticker import relaxed, tick
+from agent.process.ticker import longer_when_idle, tick
 from agent.programs.copies.artifact_copies import ArtifactCopies
 from agent.programs.copies.artifact_requests import ArtifactRequests
 from agent.programs.copies.blob_server import BlobServer
@@ -334,7 +334,7 @@ class DataService:
 
     async def _update_periodically(self) -> None:
         while True:
-            await tick(UPDATE_INTERVAL_S if self.holdings.in_use else relaxed(IDLE_INTERVAL_S))
+            await tick(UPDATE_INTERVAL_S if self.holdings.in_use else longer_when_idle(IDLE_INTERVAL_S))
             try:
                 changed, self._changed_names = self._changed_names, set()
                 self._single_copies.update(changed)

@@ -29,7 +29,7 @@ from agent.chain.record import Record, decode
 from agent.chain.replication import rendezvous
 from agent.chain.replication.feed_server import ADMIN, Peer
 from agent.chain.replication.replicator import Committed, Replicator
-from agent.chain.verify import Link
+from agent.chain.verify import RecordRef
 from agent.core.api.user_chains import ChainRecord
 from agent.core.ops.message import APPEND_MAX_BYTES, NAMESPACE, Append, Op, decode_op
 from agent.process.ticker import tick
@@ -73,7 +73,7 @@ class _StoredState(msgspec.Struct):
     """
 
     held: dict[str, int] = {}
-    ends: dict[str, Link] = {}
+    ends: dict[str, RecordRef] = {}
     keep: dict[str, tuple[int, int | None]] = {}
     """Retention of each held chain: bytes, and milliseconds or None for any age."""
 

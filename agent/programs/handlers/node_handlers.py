@@ -19,7 +19,7 @@ from agent.mesh.access.processor import ApplyResult
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.process import build_id
-from agent.process.event_log import plain, wall_ms
+from agent.process.event_log import wall_ms, without_controls
 from agent.process.masking import Source, mask_last_line
 from agent.process.run_program import run_program
 from agent.process.shutdown import Shutdown
@@ -281,5 +281,8 @@ async def _run(command: Sequence[str], timeout_s: float, what: str) -> None:
     except OSError as error:
         raise Refused("update_failed", f"{what} can't be started: {error.strerror}") from error
     if status != 0:
-        last = plain(mask_last_line(Source.HOST_COMMAND, output, max_chars=REASON_CHARS)) or "no output"
+        last = (
+            without_controls(mask_last_line(Source.HOST_COMMAND, output, max_chars=REASON_CHARS))
+            or "no output"
+        )
         raise Refused("update_failed", f"{what} failed with exit {status}: {last}")

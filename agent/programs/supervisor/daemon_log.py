@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
-from agent.host.log_query import escaped
+from agent.host.log_query import escape_controls
 from agent.process.host_text import host_text
 from agent.process.system.cause_line import LINES_READ, cause_line
 from agent.process.system.disk_threads import (
@@ -439,4 +439,4 @@ def _file_id(info: os.stat_result) -> FileId:
 def decode_line(at_ms: int | None, line: bytes) -> LogLine:
     """Returns a line of the file as text: escaped, masked and cut to 16 KiB."""
     text = host_text(line[:LINE_MAX_BYTES].removesuffix(b"\r"))
-    return log_line(at_ms, escaped(text), is_truncated=len(line) > LINE_MAX_BYTES)
+    return log_line(at_ms, escape_controls(text), is_truncated=len(line) > LINE_MAX_BYTES)

@@ -14,10 +14,10 @@ import struct
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from agent.host.log_query import escaped
+from agent.host.log_query import escape_controls
 from agent.process.host_text import host_text
 from agent.process.program import Program
-from agent.process.system.path_calls import PathHangs, call_on_path, visit
+from agent.process.system.path_calls import PathHangs, announce_path, call_on_path
 
 HEAD_BYTES = 4096
 SHEBANG = b"#!"
@@ -54,16 +54,16 @@ def resource_error(error: OSError) -> str:
 
 async def start_error(program: Program, error: Exception) -> str:
     """Explains why a program was not started, and names the program or its directory."""
-    name, cwd = escaped(program.words[0]), program.cwd
+    name, cwd = escape_controls(program.words[0]), program.cwd
     env = os.environ if program.env is None else program.env
     if not isinstance(error, OSError) or isinstance(error, PathHangs):
-        return escaped(str(error)) if isinstance(error, PathHangs) else f"{name}: {error}"
+        return escape_controls(str(error)) if isinstance(error, PathHangs) else f"{name}: {error}"
 
     def explain() -> str:
         if cwd is not None and not os.path.isdir(cwd):  # noqa: PTH112 - never raises
-            return f"cwd {escaped(cwd)}: {directory_error(cwd, env)}"
+            return f"cwd {escape_controls(cwd)}: {directory_error(cwd, env)}"
         if cwd is not None and error.filename == cwd:
-            return f"cwd {escaped(cwd)}: {error.strerror}"
+            return f"cwd {escape_controls(cwd)}: {error.strerror}"
         return f"{name}: {exec_error(program.words, env, cwd, error)}"
 
     try:
@@ -98,11 +98,11 @@ def failure_hint(command: Sequence[str], env: Mapping[str, str], cwd: str | None
     The causes are `~/` in an argument, which only a shell expands, and a script with the line ends of Windows. Blocks."""
     for word in command[1:]:
         if word.startswith("~/"):
-            return f"`~` is not expanded in `{escaped(word)}`; {_whole_path_hint(word, env)}"
+            return f"`~` is not expanded in `{escape_controls(word)}`; {_whole_path_hint(word, env)}"
     for word in command:
-        visit(Path(cwd or ".") / word)
+        announce_path(Path(cwd or ".") / word)
         if _first_line(_head(Path(cwd or ".") / word)).endswith(b"\r"):
-            return f"{escaped(word)} has Windows line endings; save it with Unix line endings"
+            return f"{escape_controls(word)} has Windows line endings; save it with Unix line endings"
     return ""
 
 
@@ -130,11 +130,11 @@ def _explain_missing(program: str, env: Mapping[str, str], system_error: str) ->
     except ValueError:
         words = program.split()
     if len(words) > 1:
-        listed = ", ".join(f'"{escaped(word)}"' for word in words)
+        listed = ", ".join(f'"{escape_controls(word)}"' for word in words)
         return f"no program has this name; `command` is a list of arguments: [{listed}]"
     if "/" in program:
         return system_error
-    folders = escaped(":".join(os.get_exec_path(env)))
+    folders = escape_controls(":".join(os.get_exec_path(env)))
     return f"{system_error}: not in PATH ({folders}); install it or use its full path"
 
 
@@ -142,17 +142,17 @@ def _whole_path_hint(word: str, env: Mapping[str, str]) -> str:
     home = env.get("HOME")
     if home is None or not word.startswith("~/"):
         return "use the full path"
-    return f"write {escaped(home.rstrip('/') + word[1:])}"
+    return f"write {escape_controls(home.rstrip('/') + word[1:])}"
 
 
 def _explain_permission(path: Path) -> str:
     if not path.stat().st_mode & 0o111:
-        return f"it is not executable: chmod +x {escaped(str(path))}"
+        return f"it is not executable: chmod +x {escape_controls(str(path))}"
     if os.statvfs(path).f_flag & os.ST_NOEXEC:
         return "its file system is mounted `noexec`"
     interpreter = _interpreter(_head(path))
     if interpreter and not os.access(interpreter, os.X_OK):
-        return f"its interpreter {escaped(interpreter)} is not executable"
+        return f"its interpreter {escape_controls(interpreter)} is not executable"
     return "the daemon's user may not execute it"
 
 
@@ -167,7 +167,9 @@ def _explain_format(path: Path) -> str:
         interpreter = _interpreter(head)
         if not interpreter:
             return "its first line names no interpreter"
-        return f"its interpreter {escaped(interpreter)} is missing; install it or correct the first line"
+        return (
+            f"its interpreter {escape_controls(interpreter)} is missing; install it or correct the first line"
+        )
     if head.startswith(BOM + SHEBANG):
         return "begins with a byte-order mark; save it without"
     if not head:
@@ -185,7 +187,7 @@ def _explain_elf(head: bytes) -> str:
     except struct.error:
         return "is incomplete"
     if loader and not Path(loader).exists():
-        return f"is built for {built_for} and needs a loader that is missing: {escaped(loader)}"
+        return f"is built for {built_for} and needs a loader that is missing: {escape_controls(loader)}"
     return f"is built for {built_for}; this host is {platform.machine()}"
 
 

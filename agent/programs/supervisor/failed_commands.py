@@ -13,7 +13,7 @@ import msgspec
 
 from agent.core.ops.message import is_op_id
 from agent.core.rights import COMMAND_LOG_PREFIX
-from agent.host.log_query import escaped
+from agent.host.log_query import escape_controls
 from agent.process.host_text import host_text
 from agent.process.masking import Source, mask
 from agent.process.system.disk_threads import write_later
@@ -32,7 +32,7 @@ def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
     """Keeps the end of what a command has printed. An OSError is ignored: the command is on record all the same."""
     masked = mask(Source.FAILED_COMMAND, host_text(output))
     tail = masked.encode()[-BYTES_MAX:]
-    lines = [escaped(host_text(line)) for line in tail.splitlines()[-LINES_MAX:]]
+    lines = [escape_controls(host_text(line)) for line in tail.splitlines()[-LINES_MAX:]]
     if not lines:
         return
     with contextlib.suppress(OSError):

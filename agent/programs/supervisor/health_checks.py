@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 
 from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
 from agent.core.ops.endpoint import parse_endpoint
-from agent.host.log_query import escaped
+from agent.host.log_query import escape_controls
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.supervisor.launch import run_command
 from agent.spec.spec_file import DaemonSpec, HealthCheck
@@ -76,7 +76,7 @@ async def _check_address(check: HealthCheck) -> str:
     try:
         endpoint = parse_endpoint(check.tcp or check.http or "")
     except LocalError as error:
-        return f"{kind} check: {escaped(str(error))}"
+        return f"{kind} check: {escape_controls(str(error))}"
     found = await probe(endpoint, check.timeout_s)
     if found.ok:
         return ""

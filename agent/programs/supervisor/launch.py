@@ -10,7 +10,7 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 
-from agent.host.log_query import escaped
+from agent.host.log_query import escape_controls
 from agent.process.masking import Source, mask_last_line
 from agent.process.process_id import ProcessEnd
 from agent.process.program import Account, Program
@@ -94,7 +94,9 @@ def _find_user(spec: DaemonSpec) -> pwd.struct_passwd | None:
     try:
         return pwd.getpwnam(spec.user)
     except KeyError:
-        raise DispatchError(f"user {escaped(spec.user)}: not known on this host; create it there") from None
+        raise DispatchError(
+            f"user {escape_controls(spec.user)}: not known on this host; create it there"
+        ) from None
 
 
 def stop_signal(spec: DaemonSpec) -> signal.Signals:
@@ -107,7 +109,7 @@ def signal_by_name(name: str) -> signal.Signals:
     try:
         return signal.Signals[name]
     except KeyError:
-        raise DispatchError(f"signal {escaped(name)}: not known on this host") from None
+        raise DispatchError(f"signal {escape_controls(name)}: not known on this host") from None
 
 
 async def launch(spec: DaemonSpec, env: Mapping[str, str], output: int) -> Child:
@@ -140,4 +142,4 @@ async def run_command(
         return None, ""
     except START_ERRORS as error:
         raise DispatchError(await start_error(program, error)) from error
-    return end, escaped(mask_last_line(Source.DAEMON_COMMAND, output, max_chars=LINE_MAX_CHARS))
+    return end, escape_controls(mask_last_line(Source.DAEMON_COMMAND, output, max_chars=LINE_MAX_CHARS))

@@ -18,7 +18,7 @@ from collections.abc import Callable
 import msgspec
 
 from agent.core.daemon_health import DaemonHealth
-from agent.process.event_log import plain
+from agent.process.event_log import without_controls
 from agent.process.host_text import host_text
 from agent.process.masking import Masked, Source, mask
 from agent.process.sd_notify import abstract_address
@@ -116,7 +116,7 @@ def parse(data: bytes) -> tuple[Notification, int]:
 
 def _safe_text(text: str) -> Masked:
     """Returns a daemon's text without secrets and control characters. The text reaches every role, and notifications."""
-    return mask(Source.DAEMON_STATUS, plain(text))
+    return mask(Source.DAEMON_STATUS, without_controls(text))
 
 
 def _number(text: str, maximum: int) -> int:

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from agent.core.lists.listing import Unread
+from agent.core.lists.listing import UnreadSource
 from agent.rpc.unwatched import source_rows
 from tests.agent.alerts.one_sender import Mesh, about
 
@@ -31,9 +31,9 @@ def test_engine_that_only_waits_for_a_frozen_bus_has_no_alert_of_its_own(since_m
     def lose(*gaps):
         mesh.unwatched = [msgspec.to_builtins(row) | about(2) for row in source_rows(gaps, ())]
 
-    lose(Unread("systemd", "no answer", 900_000))
+    lose(UnreadSource("systemd", "no answer", 900_000))
     assert mesh.titles() == ["a: not watched: systemd on n2"]
-    lose(Unread("systemd", "no answer", 920_000), Unread("podman", "no answer in time", since_ms))
+    lose(UnreadSource("systemd", "no answer", 920_000), UnreadSource("podman", "no answer in time", since_ms))
     assert mesh.titles(930) == titles
 
 

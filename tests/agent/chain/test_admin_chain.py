@@ -25,7 +25,7 @@ from agent.chain.admin.audit_reader import AuditReader
 from agent.chain.hlc import HybridClock, Stamp
 from agent.chain.replication.feed_reader import FetchRequest
 from agent.chain.replication.feed_store import Draft, FeedStore
-from agent.chain.verify import Link, RecordRun, feed_genesis_hash
+from agent.chain.verify import RecordRef, RecordRun, feed_genesis_hash
 from agent.core.ops import message as opmessage
 from discovery.identity import Identity, id_text
 from tests.agent.chain.chain_records import (
@@ -72,7 +72,7 @@ async def parcels_of(made: list[Made], place: Path) -> dict[bytes, list[RecordRu
             if by is writer
         ]
         await store.append_all(ADMIN, drafts)
-        after, found[writer.pub] = Link(0, feed_genesis_hash(MESH, ADMIN, writer.pub)), []
+        after, found[writer.pub] = RecordRef(0, feed_genesis_hash(MESH, ADMIN, writer.pub)), []
         while after != store.head_of(ADMIN, writer.pub):
             [parcel] = store.fetch(ADMIN, [FetchRequest(writer.pub, after)], 1).runs
             found[writer.pub].append(parcel)

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from agent.chain.admin.admin_fold import FOLD_VERSION, AdminFold, AuthorityCheck, Checkpoint
 from agent.chain.admin.admin_record import OP, OWN, RESULT, AdminEvent, own_body, result_body
 from agent.chain.admin.admin_rules import check_verbs
-from agent.chain.admin.admin_state import AdminState, Cut, Planned, genesis_roster, parse_grant
+from agent.chain.admin.admin_state import AdminState, Planned, Revocation, genesis_roster, parse_grant
 from agent.chain.hlc import Position, Stamp, stamp_after
 from agent.core.ops.message import VERBS, Verb, build_op, new_ulid
 from discovery.errors import LocalError
@@ -522,7 +522,7 @@ def scratch(seed: int, fork: tuple[int, int] | None) -> tuple[AdminState, list[t
     """By the rule itself: all records in order, and from the beginning again with each cut that is made."""
     events = sorted(history(seed), key=lambda e: (e.position, e.digest))
     forks = dict([fork]) if fork else {}
-    cuts: dict[str, Cut] = {}
+    cuts: dict[str, Revocation] = {}
     while True:
         judge = AuthorityCheck(GENESIS, cuts, forks)
         verdicts = []
@@ -605,7 +605,7 @@ def test_fold_that_holds_few_events_gives_the_same_state_or_says_that_it_is_behi
 
 def resumed(checkpoint: Checkpoint, events: list[AdminEvent], forks: dict[int, int]) -> AdminState | None:
     """The state of all events, folded on from a checkpoint; None where the checkpoint can't serve for that."""
-    cuts: dict[str, Cut] = {}
+    cuts: dict[str, Revocation] = {}
     while checkpoint.fits(cuts, forks):
         fold = AdminFold(GENESIS, base=checkpoint, cuts=cuts, forks=forks, checkpoint_every=3)
         for each in sorted(events, key=lambda e: e.position):

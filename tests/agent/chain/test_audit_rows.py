@@ -14,7 +14,7 @@ import pytest
 from agent.chain import Gated
 from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.admin.admin_record import OWN, RESULT, own_body, result_body
-from agent.chain.admin.admin_state import AdminState, Cut, parse_grant
+from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
 from agent.chain.admin.audit_rows import (
     ACCEPTED_KIND,
     ADMIN,
@@ -529,7 +529,7 @@ def test_row_of_an_op_on_the_mesh_has_its_subject_and_reason(verb, args, result,
 def test_revoked_key_of_the_genesis_is_listed_once_and_keeps_its_granters() -> None:
     grant, _ = parse_grant(line(OPS2, "ops2"), granted_by=("SHA256:x",))
     key = grant.fingerprint
-    cut = Cut(key, BEGINNING, "ops1", None, BEGINNING, held=grant)
+    cut = Revocation(key, BEGINNING, "ops1", None, BEGINNING, held=grant)
     for cuts, role in (({}, "admin"), ({key: cut}, None)):
         (row,) = operator_rows(AdminState(roster={key: grant}, cuts=cuts), {})
         assert (row["role"], row["granted_by"]) == (role, ["SHA256:x"])

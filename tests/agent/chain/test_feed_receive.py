@@ -16,7 +16,7 @@ from agent.chain import record
 from agent.chain.record import DISPATCHED, Record, encode, record_hash, sign
 from agent.chain.replication.feed_reader import FetchRequest
 from agent.chain.replication.feed_store import Draft
-from agent.chain.verify import Feed, Head, Link, RecordRun, feed_genesis_hash, verify_run
+from agent.chain.verify import Feed, Head, RecordRef, RecordRun, feed_genesis_hash, verify_run
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text, verify
 from tests.agent.chain.feed_stores import ME, MESH, OTHER, copied, filled, numbers, opened
@@ -51,7 +51,7 @@ def test_records_that_are_not_their_writers_are_refused_and_counted(path: Path, 
     async def scenario() -> None:
         await filled(path, 5)
         async with opened(path) as mine, opened(tmp_path / "r.db", OTHER) as replica:
-            start = Link(0, feed_genesis_hash(MESH, "admin", ME.pub))
+            start = RecordRef(0, feed_genesis_hash(MESH, "admin", ME.pub))
             rows = mine.fetch("admin", [FetchRequest(ME.pub, start)], 10**6).runs[0].rows
             broken = [*rows[:4], (rows[4][0][:-1] + b"\x01", rows[4][1])]
             taken = await replica.take("admin", [RecordRun(ME.pub, start, broken)], durable=False)
@@ -75,7 +75,7 @@ def test_records_that_are_not_their_writers_are_refused_and_counted(path: Path, 
 def test_record_of_another_version_is_kept_out_and_named(path: Path) -> None:
     async def scenario() -> None:
         async with opened(path) as store:
-            start = Link(0, feed_genesis_hash(MESH, "admin", OTHER.pub))
+            start = RecordRef(0, feed_genesis_hash(MESH, "admin", OTHER.pub))
             good = forged(OTHER, 1, start.hash, {})
             newer = bytes((9,)) + good[0][1:]
             row = (newer, sign(record_hash(newer), OTHER.sign))
@@ -204,13 +204,13 @@ for _n in range(1, 31):
 def test_parcels_cut_lost_repeated_and_altered_in_any_way_give_only_true_records_and_in_the_end_all(
     order: random.Random,
 ) -> None:
-    beginning = Link(0, feed_genesis_hash(MESH, "admin", OTHER.pub))
+    beginning = RecordRef(0, feed_genesis_hash(MESH, "admin", OTHER.pub))
     feed = Feed(1, "admin", OTHER.pub, beginning, beginning)
     kept: dict[int, tuple[bytes, bytes]] = {}
 
     def take(first: int, rows: list[tuple[bytes, bytes]], holes: list[tuple[int, int]]) -> None:
         nonlocal feed
-        parcel = RecordRun(OTHER.pub, Link(first - 1, bytes(32)), rows, holes)
+        parcel = RecordRun(OTHER.pub, RecordRef(first - 1, bytes(32)), rows, holes)
         weighed = verify_run(feed, parcel, kept.get, verify)
         feed = weighed.feed
         kept.update((number, (blob, sig)) for number, blob, sig, _ in weighed.rows)
@@ -219,7 +219,7 @@ def test_parcels_cut_lost_repeated_and_altered_in_any_way_give_only_true_records
         missing = {n for a, b in feed.holes for n in range(a, b + 1)}
         assert set(kept) | missing == set(range(1, feed.head.id + 1)) and not set(kept) & missing
         assert feed.head == (
-            Link(feed.head.id, record_hash(ROWS[feed.head.id - 1][0])) if feed.head.id else beginning
+            RecordRef(feed.head.id, record_hash(ROWS[feed.head.id - 1][0])) if feed.head.id else beginning
         )
 
     for _ in range(order.randrange(1, 8)):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from agent.chain.journal.postmortem import COMMAND_KIND, VITALS_KIND
 from agent.chain.record import Dispatched, Record, encode
 from agent.chain.replication.feed_server import is_only_load
-from agent.chain.verify import Link, RecordRun
+from agent.chain.verify import RecordRef, RecordRun
 
 
 def run_of(*blobs: bytes) -> RecordRun:
-    return RecordRun(bytes(32), Link(0, bytes(32)), [(blob, bytes(64)) for blob in blobs])
+    return RecordRun(bytes(32), RecordRef(0, bytes(32)), [(blob, bytes(64)) for blob in blobs])
 
 
 def test_only_records_of_the_load_go_without_an_fsync() -> None:

@@ -12,7 +12,7 @@ from agent.chain import Journal
 from agent.chain.journal import journal_tables, journal_writer
 from agent.chain.replication.feed_reader import FetchRequest
 from agent.chain.replication.journal_feed import JournalFeed
-from agent.chain.verify import Link
+from agent.chain.verify import RecordRef
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity
 from tests.agent.chain.journals import ME, OP, OTHER, Failing, accept, kinds, raw, reserve
@@ -151,7 +151,7 @@ def test_record_of_a_newer_format_is_kept_named_and_a_hole_to_others(path: Path)
         blob = b"\x02" + db.execute("SELECT blob FROM records WHERE id = 3").fetchone()[0]
         sig = record.sign(record.record_hash(blob), ME.sign)
         db.execute("UPDATE records SET blob = ?, sig = ? WHERE id = 3", (blob, sig))
-        db.execute(*journal_tables.put_link("head", journal_tables.Link(3, record.record_hash(blob))))
+        db.execute(*journal_tables.put_link("head", journal_tables.RecordRef(3, record.record_hash(blob))))
     with Journal(path, ME) as journal:
         assert journal.problems == [
             "journal: chain record of version 2, this build reads 1; update this node"
@@ -161,7 +161,7 @@ def test_record_of_a_newer_format_is_kept_named_and_a_hole_to_others(path: Path)
         assert [r.id for r in journal.tail(10)] == [1, 2, 4]
         feed = JournalFeed(journal, ME.pub, "node/me")
         (parcel,) = feed.fetch(
-            "node/me", [FetchRequest(ME.pub, Link(0, record.genesis_hash(ME.pub)))], 10**6
+            "node/me", [FetchRequest(ME.pub, RecordRef(0, record.genesis_hash(ME.pub)))], 10**6
         ).runs
         assert [record.decode(blob).id for blob, _ in parcel.rows] == [1, 2, 4]
         assert parcel.holes == [(3, 3)] and feed.missing() == []

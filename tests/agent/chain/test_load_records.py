@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from agent.chain.journal.load_records import SAMPLES_MAX, Sample, samples
 from agent.chain.journal.postmortem import VITALS_KIND
 from agent.chain.record import DISPATCHED, Record, encode
-from agent.chain.verify import Link, RecordRun, Span
+from agent.chain.verify import RecordRef, RecordRun, Span
 
-NONE = Link(0, bytes(32))
+NONE = RecordRef(0, bytes(32))
 
 
 class Chain:
@@ -20,8 +20,8 @@ class Chain:
         self.read = 0
 
     @property
-    def head(self) -> Link:
-        return Link(max(self.rows), bytes(32))
+    def head(self) -> RecordRef:
+        return RecordRef(max(self.rows), bytes(32))
 
     def fetch_spans(
         self, chain: str, writer: bytes, spans: Sequence[Span], limit_bytes: int
@@ -36,7 +36,7 @@ class Chain:
         self.read += len(rows)
         return [RecordRun(writer, NONE, rows, [])] if rows else []
 
-    def reported(self, from_ms: int, to_ms: int, base: Link = NONE) -> list[Sample]:
+    def reported(self, from_ms: int, to_ms: int, base: RecordRef = NONE) -> list[Sample]:
         found = samples(self, "node/1", b"w", base, self.head, from_ms, to_ms)
         return [sample for sample in found if sample is not None]
 
@@ -65,7 +65,7 @@ def test_stretch_before_and_after_a_chain_tells_nothing() -> None:
     chain = Chain(*(record(n, n * 1_000) for n in range(10, 20)))
     assert chain.reported(0, 9_999) == [] and chain.reported(19_001, 30_000) == []
     assert len(chain.reported(0, 30_000)) == 10
-    assert [sample[0] for sample in chain.reported(0, 30_000, Link(14, bytes(32)))] == [
+    assert [sample[0] for sample in chain.reported(0, 30_000, RecordRef(14, bytes(32)))] == [
         n * 1_000 for n in range(15, 20)
     ]
 

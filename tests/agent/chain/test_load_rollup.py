@@ -24,7 +24,7 @@ from agent.chain.journal.load_rollup import (
 )
 from agent.chain.journal.postmortem import STATE_CHANGED_KIND, VITALS_KIND
 from agent.chain.record import DISPATCHED, Record
-from agent.core.host_figures import FIGURES
+from agent.core.host_metrics import HOST_METRICS
 from tests.agent.chain.test_load_records import NONE, Chain, record
 
 MINUTE_MS = 60_000
@@ -111,7 +111,7 @@ def test_figures_begin_with_the_upgrade_and_are_kept_by_hour_and_day() -> None:
     spread = LoadSpread(BEGIN_MS, ended, 10)
     for part in parts(rolled):
         spread.add(part)
-    for figure, value in zip(FIGURES, measured, strict=True):
+    for figure, value in zip(HOST_METRICS, measured, strict=True):
         wanted = None if value is None else [None, *[pytest.approx(value, rel=0.05)] * 9]
         assert spread.course().figures.get(figure.key) == wanted
 

@@ -15,7 +15,7 @@ from agent.chain.record import DISPATCHED, Record, encode, record_hash, sign
 from agent.chain.replication import rendezvous, replicator
 from agent.chain.replication.feed_reader import FetchRequest
 from agent.chain.replication.journal_feed import JournalFeed
-from agent.chain.verify import Link, RecordRun
+from agent.chain.verify import RecordRef, RecordRun
 from agent.core.ops.message import build_op, new_ulid
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text
@@ -311,7 +311,7 @@ def test_journal_that_was_restored_from_a_snapshot_goes_on_for_its_holders(
                 await holder.store.take(one.chain, runs, durable=False)
                 assert holder.store.forked_feeds()
             proof = two.store.fetch(
-                one.chain, [FetchRequest(one.identity.pub, Link(30, bytes(32)))], 999
+                one.chain, [FetchRequest(one.identity.pub, RecordRef(30, bytes(32)))], 999
             ).runs
             await written(net, one, "early", 1, [two, three])
             await written(net, one, "new", 2, [two, three])
@@ -340,7 +340,7 @@ def test_fork_is_ended_only_for_and_by_a_record_with_the_writers_signature(tmp_p
     async def scenario() -> None:
         async with mesh(tmp_path, 2) as (net, [one, two]):
             await written(net, one, "common", 5, [two])
-            pub, start = one.identity.pub, Link(0, bytes(32))
+            pub, start = one.identity.pub, RecordRef(0, bytes(32))
             await JournalFeed(one.journal, pub, one.chain).end_fork(
                 [RecordRun(pub, start, [forged(two.identity, 99)])]
             )

@@ -13,7 +13,7 @@ from agent.chain.replication.feed_reader import FetchRequest
 from agent.chain.replication.feed_store import CHECKPOINT_COMMITS, Draft, FeedStore
 from agent.chain.replication.group_commit import Job
 from agent.chain.sqlite_file import CHECKPOINT_BYTES
-from agent.chain.verify import Link, RecordRun
+from agent.chain.verify import RecordRef, RecordRun
 from discovery.errors import Refused
 from tests.agent.chain.feed_stores import ME, OTHER, copied, filled, numbers, opened
 from tests.agent.chain.feed_stores import path as path
@@ -52,9 +52,9 @@ def test_feed_whose_old_end_nobody_has_begins_later_and_costs_nobody_what_they_h
             await copied(mine, replica, "notes")
             assert numbers(replica, "notes") == [*range(1, 11), *range(50, 101)]
             assert replica.missing("notes")[0].spans == ((11, 49),)
-            lie = RecordRun(ME.pub, Link(10**6, bytes(32)), [], [], [], True)
+            lie = RecordRun(ME.pub, RecordRef(10**6, bytes(32)), [], [], [], True)
             row = mine.fetch_spans("notes", ME.pub, [(100, 100)], 10**6)[0].rows
-            for parcel in (lie, RecordRun(ME.pub, Link(10**6, bytes(32)), row, [], [], True)):
+            for parcel in (lie, RecordRun(ME.pub, RecordRef(10**6, bytes(32)), row, [], [], True)):
                 await replica.take("notes", [parcel], durable=False)
                 await mine.take("other", [parcel], durable=False)
             assert numbers(replica, "notes") == [*range(1, 11), *range(50, 101)]

@@ -73,7 +73,7 @@ def test_disk_full_is_tolerated_unless_the_host_has_its_own_budget(flags, permil
 def test_ignore_unwatched_follows_the_spec_without_a_restart(monkeypatch):
     monkeypatch.setattr(unwatched, "is_planned", lambda record, state: False)
     settings = HostSettings(load({"mesh": "lab"}, None, {}))
-    sources = Mock(unread=lambda: [unwatched.Unread("docker", "no answer")], twins=dict, waiting=dict)
+    sources = Mock(unread=lambda: [unwatched.UnreadSource("docker", "no answer")], twins=dict, waiting=dict)
     gaps = unwatched.Unwatched(Mock(host_settings=settings), Mock(), Mock(), Mock(), sources)
 
     def lost_with(patterns):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.core.lists.listing import Unread
+from agent.core.lists.listing import UnreadSource
 from agent.core.reading import Reading
 from discovery.errors import Refused, Unreachable
 
@@ -18,7 +18,7 @@ def test_failure_keeps_the_value_and_its_start_until_the_next_good_answer() -> N
         with reading.attempt():
             raise TimeoutError
     assert reading.value == "rows"
-    assert reading.unread() == [Unread("systemd", "systemd: no answer in time", 20_000, 30_000)]
+    assert reading.unread() == [UnreadSource("systemd", "systemd: no answer in time", 20_000, 30_000)]
     reading.succeed("new")
     assert reading.unread() == []
 

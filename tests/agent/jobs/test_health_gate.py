@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from agent.core.api.jobs import JOB_LACKS
-from agent.core.lists.listing import Report, Unread
+from agent.core.lists.listing import Report, UnreadSource
 from agent.core.reading import READ_TIMEOUT_S
 from agent.core.unanswered import Unanswered
 from agent.host.services.host_services import HostServices
@@ -432,10 +432,10 @@ def test_silent_node_does_not_delay_the_baseline_of_a_host_without_daemons(syste
 @pytest.mark.parametrize(
     ("gap", "services", "blocks_after"),
     [
-        (Unread("docker", "timeout"), None, True),
-        (Unread("docker", "not installed", is_absent=True), ["unit:ann+app"], False),
-        (Unread("systemd of ann", "timeout"), [], True),
-        (Unread("systemd of an", "timeout"), ["unit:ann+app"], False),
+        (UnreadSource("docker", "timeout"), None, True),
+        (UnreadSource("docker", "not installed", is_absent=True), ["unit:ann+app"], False),
+        (UnreadSource("systemd of ann", "timeout"), [], True),
+        (UnreadSource("systemd of an", "timeout"), ["unit:ann+app"], False),
     ],
 )
 def test_unread_source_blocks_unless_it_is_absent_or_a_user_outside_the_baseline(

@@ -10,7 +10,7 @@ import pytest
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.unwatched import UNWATCHED
 from agent.node.agent_log import AgentLog
-from agent.node.part_failures import REPEAT_S, SERIES_MIN, PartFailures
+from agent.node.component_failures import REPEAT_S, SERIES_MIN, ComponentFailures
 from agent.process.event_log import EventLog
 from discovery.error_log import log_error
 from discovery.errors import Refused
@@ -23,7 +23,7 @@ def log_at(times_s: list[float], error: Exception, *, is_stopping: bool = False)
 
     async def run() -> None:
         clock = [0.0]
-        failures = PartFailures(events, lambda: is_stopping)
+        failures = ComponentFailures(events, lambda: is_stopping)
         logger = logging.Logger("agent.example")
         logger.addHandler(AgentLog(events, failures.report_logged, lambda: clock[-1]))
         for now_s in times_s:

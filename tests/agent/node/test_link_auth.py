@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from agent.chain.admin.admin_state import AdminState, Cut, parse_grant
+from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
 from agent.chain.hlc import BEGINNING
 from agent.core.ops.operators_file import Operators
 from agent.core.rights import ANYBODY, CARRIERS, JOIN, KNOCK, READERS
@@ -83,7 +83,7 @@ class World:
         self.state = AdminState(roster={PRINT: parse_grant(f"{options} {KEY.pub_openssh('ops2')}")[0]})
 
     def revoke(self) -> None:
-        self.state = AdminState(cuts={PRINT: Cut(PRINT, BEGINNING, "ops1", None, BEGINNING)})
+        self.state = AdminState(cuts={PRINT: Revocation(PRINT, BEGINNING, "ops1", None, BEGINNING)})
 
 
 @pytest.fixture

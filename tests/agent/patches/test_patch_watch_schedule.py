@@ -128,7 +128,7 @@ def host(tmp_path, monkeypatch):
     replacements = {
         "time": fake,
         "tick": fake.tick,
-        "relaxed": lambda seconds: seconds,
+        "longer_when_idle": lambda seconds: seconds,
         "wall_ms": lambda: NOW_MS,
         "stamp_files": lambda folder: fake.stamp,
         "call_on_path": call_directly,

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.process.event_log import KEYS, EventLog, LineWriter, plain, text_line
+from agent.process.event_log import KEYS, EventLog, LineWriter, text_line, without_controls
 
 
 def log(**options: object) -> EventLog:
@@ -164,9 +164,9 @@ def test_text_line_of_a_hostile_name_holds_no_control_or_turning_character() -> 
 
 @given(st.text())
 def test_plain_removes_control_characters_from_any_text(text: str) -> None:
-    cleaned = plain(text)
+    cleaned = without_controls(text)
     assert not any(ord(c) < 32 or 0x7F <= ord(c) < 0xA0 for c in cleaned)
-    assert plain(cleaned) == cleaned
+    assert without_controls(cleaned) == cleaned
 
 
 def test_writer_lines_come_out_in_order_before_close_returns() -> None:

@@ -7,15 +7,17 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from agent.core.safe_text import clean
-from agent.host.log_query import escaped
-from agent.process.event_log import plain
+from agent.host.log_query import escape_controls
+from agent.process.event_log import without_controls
 from agent.process.host_text import host_json, host_text, is_text, restored_path, stored_path
 from tests.agent.odd_values import assert_sendable, odd_bytes, odd_names
 
 
 def test_byte_that_is_not_utf8_is_shown_in_one_way() -> None:
     assert host_text(b"caf\xe9 caf\xc3\xa9") == "caf\\xe9 café"
-    assert {show("caf\udce9") for show in (host_text, clean, plain, escaped)} == {"caf\\xe9"}
+    assert {show("caf\udce9") for show in (host_text, clean, without_controls, escape_controls)} == {
+        "caf\\xe9"
+    }
 
 
 @given(odd_bytes)

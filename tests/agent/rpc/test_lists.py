@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from agent.core.lists import LISTS
-from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, UNREAD, Listing, Query, Report, Unread
+from agent.core.lists.listing import CUT, INVALID, ROWS_PER_NODE, UNREAD, Listing, Query, Report, UnreadSource
 from agent.core.lists.processes import PROCESSES
 from agent.core.lists.services import SERVICES
 from agent.rpc.lists import Lists
@@ -98,8 +98,8 @@ def test_refresh_is_refused_by_a_host_that_only_observes_and_passed_on_to_others
 
 
 def test_unread_sources_arrive_typed_and_as_notes_also_from_0_4_0() -> None:
-    silent = Unread("systemd", "systemd: no answer", 5000, 120_000)
-    own = Report([UNIT], unread=[silent, Unread("containers", "docker is stopped", is_absent=True)])
+    silent = UnreadSource("systemd", "systemd: no answer", 5000, 120_000)
+    own = Report([UNIT], unread=[silent, UnreadSource("containers", "docker is stopped", is_absent=True)])
     (answer,) = call("own_services", own, {}, {"brief": True})
     assert answer["notes"] == ["systemd: no answer; last read 2 min ago"]
     others = {

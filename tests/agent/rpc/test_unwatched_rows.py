@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.core.lists.contacts import ListedContact
-from agent.core.lists.listing import Listing, Unread
+from agent.core.lists.listing import Listing, UnreadSource
 from agent.core.lists.problem import Rank
 from agent.core.lists.unwatched import UNWATCHED, ListedUnwatched
 from agent.rpc.unwatched import check_rows, contact_rows, source_rows
@@ -14,11 +14,11 @@ from tests.agent.alerts.test_check_matches import check, on
 
 def test_sources_of_a_host():
     unread = [
-        Unread("docker", "stopped", is_absent=True),
-        Unread("systemd", "no answer", 300_000),
-        Unread("changes", "stuck", 200_000),
-        Unread("/dev/sda", "errors", 9_000_000),
-        Unread("/dev/sdb", "errors"),
+        UnreadSource("docker", "stopped", is_absent=True),
+        UnreadSource("systemd", "no answer", 300_000),
+        UnreadSource("changes", "stuck", 200_000),
+        UnreadSource("/dev/sda", "errors", 9_000_000),
+        UnreadSource("/dev/sdb", "errors"),
     ]
     assert {row.subject: (row.lost, row.state, row.others) for row in source_rows(unread, ["/dev/sdb"])} == {
         "systemd": (True, "unwatched", ("changes",)),

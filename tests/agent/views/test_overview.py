@@ -18,9 +18,9 @@ from agent.views.daemons import Daemons
 from agent.views.fleet import Fleet
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
-from agent.views.overview import NOTED, TroubleLine, notice, recovered
+from agent.views.overview import NOTED, ProblemLine, notice, recovered
+from agent.views.problem_text import trouble_sentence, trouble_words
 from agent.views.spans import line_text
-from agent.views.trouble_text import trouble_sentence, trouble_words
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
 from tui.console.last_used import AWAY_MS, LastUsed
@@ -33,7 +33,7 @@ def rows(*given: dict[str, Any]) -> list[NodeRow]:
     return [NodeRow(data, 0.0) for data in given]
 
 
-def overview(nodes: Any, now: float, daemons: Any = (), chains: Any = (), **more: Any) -> list[TroubleLine]:
+def overview(nodes: Any, now: float, daemons: Any = (), chains: Any = (), **more: Any) -> list[ProblemLine]:
     return model.overview(nodes, now, lists={"daemons": daemons, "chains": chains}, **more)
 
 
@@ -41,7 +41,7 @@ def overview_lines(*given: dict[str, Any], cells: int = 100, **more: Any) -> lis
     return [line_text(trouble_sentence(each, cells)) for each in overview(rows(*given), 0.0, **more)]
 
 
-def panel_lines(troubles: list[TroubleLine], cells: int, height: int) -> list[str]:
+def panel_lines(troubles: list[ProblemLine], cells: int, height: int) -> list[str]:
     return [line_text(line) for line, _ in problem_lines(problem_items(troubles), cells, height)]
 
 
@@ -116,7 +116,7 @@ def test_one_cause_under_two_alerts_is_one_line_and_a_longer_name_hides_none() -
 
 
 def test_mesh_that_only_other_meshes_miss_is_a_note_and_a_problem_once_the_alert_fires() -> None:
-    def problems(state: str, cut_from: list[str]) -> list[TroubleLine]:
+    def problems(state: str, cut_from: list[str]) -> list[ProblemLine]:
         alert = {"name": "mesh down", "builtin": True, "subject": "shop", "state": state}
         alerts = Alerts.read([{**alert, "id": mesh, "mesh": mesh} for mesh in ("lab", "home")])
         shop = MeshRow({"mesh": "shop", "expired": False, "cut_from": cut_from}, 0.0)
@@ -295,7 +295,7 @@ def test_short_words_of_a_note_keep_its_countdown() -> None:
 
 
 def test_nodes_that_have_left_are_not_worded_as_remaining() -> None:
-    trouble = TroubleLine(0, "leaving", ("web-1", "web-2"), "left", "nodes")
+    trouble = ProblemLine(0, "leaving", ("web-1", "web-2"), "left", "nodes")
     assert trouble_words(trouble) == "2 nodes have left"
 
 

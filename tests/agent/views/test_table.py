@@ -27,7 +27,7 @@ from tests.tui.model.map_text import map_text
 from tui.cli.text_table import nodes_table
 from tui.model.header import alarms
 from tui.model.host_page.node_page import node_head, node_page
-from tui.model.ops.blast import forecast
+from tui.model.ops.blast_radius import forecast
 from tui.model.ops.op_list import OpEntry, SentOps
 
 # A shared machine may stop for longer than any example takes.

@@ -11,12 +11,12 @@ from agent.context.node_topics import NodeTopics
 from agent.core.settings import config
 from agent.mesh.admission.keyring import KeyFile
 from agent.node import launch
-from agent.node.base import Base, RunFiles, StartTimes
+from agent.node.component_failures import ComponentFailures
+from agent.node.component_stack import ComponentStack
+from agent.node.components import make_parts
 from agent.node.member_events import MemberEvents
 from agent.node.node import say_goodbye
-from agent.node.part_failures import PartFailures
-from agent.node.part_stack import PartStack
-from agent.node.parts import make_parts
+from agent.node.resources import NodeResources, RunFiles, StartTimes
 from agent.node.subscriptions import subscribe
 from agent.process.event_log import EventLog, LineWriter, wall_ms
 from agent.process.home import Home
@@ -54,7 +54,7 @@ class RunningNode:
         self._settings = config.load(flags, home.config, {})
         self._home = home
         self._network = network
-        self._stack = PartStack()
+        self._stack = ComponentStack()
 
     async def start(self) -> None:
         base = self._open_base()
@@ -107,7 +107,7 @@ class RunningNode:
         await say_goodbye(self.parts, ShutdownRequest("signal", "SIGTERM", None))
         await self._stack.aclose()
 
-    def _open_base(self) -> Base:
+    def _open_base(self) -> NodeResources:
         settings = self._settings
         home = self._home
         key_file = KeyFile(home.mesh_key_file(settings.mesh), settings.mesh)
@@ -132,11 +132,11 @@ class RunningNode:
             awaited_name=None,
             bind_scope=None,
         )
-        return Base(
+        return NodeResources(
             context,
             life,
             Tasks("agent"),
-            PartFailures(events, lambda: life.stopping),
+            ComponentFailures(events, lambda: life.stopping),
             StartTimes(),
             key_file,
             key_file.read(wall_ms()),

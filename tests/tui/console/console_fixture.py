@@ -18,7 +18,7 @@ from tests.waiting import async_wait_until
 from tui.console.activity_poll import ActivityPoll
 from tui.console.app import QuarterdeckApp
 from tui.console.options import ConsoleOptions
-from tui.console.trouble_poll import TroublePoll
+from tui.console.problem_poll import ProblemPoll
 
 WIDE, NORMAL, TINY = (160, 45), (80, 24), (20, 5)
 LIMIT_S = 60.0
@@ -137,7 +137,7 @@ async def console(
         return answer
 
     app = QuarterdeckApp(connect, send, ConsoleOptions(**options))
-    quiet = nullcontext() if lookout else patch.object(TroublePoll, "beat", lambda self: None)
+    quiet = nullcontext() if lookout else patch.object(ProblemPoll, "beat", lambda self: None)
     no_activity = nullcontext() if lookout else patch.object(ActivityPoll, "beat", lambda self: None)
     with quiet, no_activity, fast_textual(drawn):
         async with app.run_test(size=size) as pilot:

@@ -18,7 +18,7 @@ from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, audit, chain, chains, first_frame, op, row
 from tui.client.attach_meshes import across_meshes
 from tui.console import fleet_poll
-from tui.model.ops.blast import forecast
+from tui.model.ops.blast_radius import forecast
 
 
 def names(rows: list[dict[str, Any]], line: str = "") -> list[str]:

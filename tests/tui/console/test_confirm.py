@@ -9,7 +9,7 @@ from tests.tui.console.bare_app import in_bare_app, opened, plain, press
 from tests.tui.console.fake_context import tick
 from tui.console.dialogs.base import Command
 from tui.console.dialogs.confirm import Confirm
-from tui.model.ops.blast import Forecast
+from tui.model.ops.blast_radius import Forecast
 
 FORECAST = Forecast("Drain", (("web-1", "drains"),), (), False, 0, 1)
 

@@ -35,7 +35,7 @@ from tui.console.ops.dispatcher import OpDispatcher
 from tui.console.ops.flow import OpFlow
 from tui.console.ops.job_ops import confirm_new_job
 from tui.console.ops.preview import LivePreview
-from tui.model.ops.blast import forecast
+from tui.model.ops.blast_radius import forecast
 from tui.ops.permissions import Permissions
 from tui.ops.prepare import HostChoice, NodeOperation
 

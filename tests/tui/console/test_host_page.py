@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from agent.core.lists.listing import Listing, Unread
+from agent.core.lists.listing import Listing, UnreadSource
 from agent.core.unanswered import Unanswered
 from discovery.errors import Unreachable
 from tests.tui.console.bare_app import in_bare_app, rendered
@@ -306,7 +306,7 @@ def test_stopped_container_engine_is_named():
     class StoppedDocker(SampleClient):
         async def fetch(self, spec, query=None):
             if spec.name == "services":
-                return Listing(unread=[Unread("docker", "docker is stopped", is_absent=True)])
+                return Listing(unread=[UnreadSource("docker", "docker is stopped", is_absent=True)])
             return await super().fetch(spec, query)
 
     async def main():

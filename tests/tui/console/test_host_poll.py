@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from agent.core.lists.listing import Listing, Unread
+from agent.core.lists.listing import Listing, UnreadSource
 from agent.core.unanswered import Unanswered
 from agent.views.node_row import NodeRow
 from discovery.errors import Refused
@@ -55,7 +55,7 @@ async def test_unanswered_list_keeps_its_rows_and_has_an_error_until_it_loads(mi
 @in_event_loop
 async def test_unread_source_is_a_warning_unless_it_is_absent():
     ctx, poll = await loaded_poll()
-    unread = [Unread("systemd", "timed out"), Unread("podman", "stopped", is_absent=True)]
+    unread = [UnreadSource("systemd", "timed out"), UnreadSource("podman", "stopped", is_absent=True)]
     ctx.client.fetch = AsyncMock(return_value=Listing(unread=unread))
     await refresh(poll)
     services = poll.report.sources["services"]

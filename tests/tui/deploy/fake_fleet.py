@@ -251,8 +251,8 @@ class FakeFleet:
         patch.setattr("tui.keys.signers.agent_keys", no_keys)
         patch.setattr("tui.ops.sender.OpSender", lambda client, signer: client)
         patch.setattr("tui.cli.commands.alerting.contacts.say_alert_gap", do_nothing)
-        patch.setattr("tui.cli.commands.setup.deploy.run", self.run)
-        patch.setattr("tui.cli.commands.setup.undeploy.run", self.run)
+        patch.setattr("tui.cli.commands.setup.deploy.run_async", self.run)
+        patch.setattr("tui.cli.commands.setup.undeploy.run_async", self.run)
         patch.setattr("os.fsync", lambda descriptor: None)
         patch.setattr("subprocess.Popen.__init__", lambda *argv, **_: pytest.fail("a program was started"))
 

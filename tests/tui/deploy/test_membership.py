@@ -237,7 +237,7 @@ def test_hanging_local_agent_of_the_mesh_is_reported(lab: Lab) -> None:
         SimpleNamespace(mesh=mesh, id="own", hangs=hangs)
         for mesh, hangs in [("other", True), ("lab", False), ("lab", True)]
     ]
-    lab.patch.setattr(hanging, "hangs", lambda entry: entry.hangs)
+    lab.patch.setattr(hanging, "is_hanging", lambda entry: entry.hangs)
     lab.patch.setattr(hanging, "hanging_text", str)
     with pytest.raises(hanging.Hanging) as raised:
         lab.run(lab.mesh.prepare(False))

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from agent.process.system.log_levels import level_of
 from agent.views.daemons import Daemons, resources_text
 from agent.views.failures import Failures
-from agent.views.fleet_answers import SILENT_KEPT_S, STALE_S
 from agent.views.fleet_columns import node_detail
 from agent.views.glyphs import ASCII, UNICODE
 from agent.views.locator import Locator
@@ -27,13 +26,14 @@ from agent.views.logs import (
     with_min_level,
 )
 from agent.views.node_row import NodeRow
+from agent.views.polled_rows import SILENT_KEPT_S, STALE_S
 from agent.views.registry import VIEWS, parse_locator
 from agent.views.spans import line_text
 from tests.tui.console.fake_client import daemon, daemons, failure, failures, log_of, row
 from tui.cli.text_table import list_table
 from tui.model.host_page import node_sections
 from tui.model.host_page.replica_sections import held_chains
-from tui.model.ops.blast import forecast
+from tui.model.ops.blast_radius import forecast
 
 WEB = LogSource("a1", "alpha.broker.a1", "alpha", "web")
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.core.lists.listing import Listing, Unread
+from agent.core.lists.listing import Listing, UnreadSource
 from agent.core.ops.job_args import SETTLE_MS
 from agent.core.unanswered import Unanswered
 from agent.views.alerts import AlertRow
@@ -131,7 +131,10 @@ def test_failed_query_is_a_warning_unless_the_agent_lacks_the_feature(operation,
 
 
 def test_reboot_warns_about_each_host_whose_services_are_unknown():
-    unread = [Unread("systemd", "timed out", node="c"), Unread("docker", "none", is_absent=True, node="a")]
+    unread = [
+        UnreadSource("systemd", "timed out", node="c"),
+        UnreadSource("docker", "none", is_absent=True, node="a"),
+    ]
     response = Listing(missing=Unanswered(silent={"b"}), unread=unread)
     warnings = forecast_with(job(fields={}, reboot="always"), response).warnings
     assert [text.partition(": can't determine")[0] for text in warnings] == ["b", "c"]

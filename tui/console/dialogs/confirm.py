@@ -15,7 +15,7 @@ from agent.views.spans import Line
 from tui.console.dialogs.base import Command
 from tui.console.dialogs.controls import paragraph
 from tui.console.dialogs.form import SHORT_FIELD, Field, FieldRow, Form
-from tui.model.ops.blast import Forecast, age_text
+from tui.model.ops.blast_radius import Forecast, age_text
 
 logger = logging.getLogger(__name__)
 

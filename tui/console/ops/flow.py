@@ -21,7 +21,7 @@ from tui.ops.permissions import Permissions
 
 if TYPE_CHECKING:
     from tui.console.dialogs.base import Command
-    from tui.model.ops.blast import Forecast
+    from tui.model.ops.blast_radius import Forecast
     from tui.ops.prepare import Operation, Prepared
 
 logger = logging.getLogger(__name__)

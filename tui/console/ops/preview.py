@@ -10,7 +10,7 @@ from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError
 from tui.console.context import ConsoleContext
 from tui.console.ops.dispatcher import node_of_mesh
-from tui.model.ops.blast import Forecast
+from tui.model.ops.blast_radius import Forecast
 from tui.ops.prepare import Details, FleetView, HostChoice, Operation, prepare, read_details
 
 logger = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ from typing import TypeVar
 
 from textual.app import ComposeResult
 
-from agent.core.formatting import number
-from agent.views.fleet_answers import PolledRow
+from agent.core.formatting import finite_number
 from agent.views.node_row import NodeRow
+from agent.views.polled_rows import PolledRow
 from agent.views.view_spec import PolledView
 from tui.console.context import ConsoleContext
 from tui.console.history_poll import HistoryPoll
@@ -70,7 +70,7 @@ class ChartedListView(ListView[T]):
 
     def current_metrics(self, host: NodeRow) -> dict[str, float]:
         """Returns a live host's latest measurements, by the key of their metric."""
-        values = {metric.key: number(host.data.get(metric.key)) for metric in self._metrics}
+        values = {metric.key: finite_number(host.data.get(metric.key)) for metric in self._metrics}
         return {key: value for key, value in values.items() if value is not None}
 
     def _room_for_charts(self) -> int:

@@ -23,10 +23,10 @@ from tui.console.host_poll import LogTail
 from tui.console.keymap import Action
 from tui.console.messages import OpenNode, OpenView
 from tui.console.panels.rows_panel import RowsPanel
+from tui.console.problem_poll import A_NODE_S, FEW, ServicePoll
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.charted_list import ChartedListView
 from tui.console.screens.tables import WIDE, export_of
-from tui.console.trouble_poll import A_NODE_S, FEW, ServicePoll
 from tui.model.host_page.content import PanelContent
 from tui.model.line_layout import join
 from tui.model.ops.service_ref import as_last_known

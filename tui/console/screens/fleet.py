@@ -15,7 +15,7 @@ from agent.core.safe_text import wrap
 from agent.views.fleet import FleetChange
 from agent.views.locator import Locator
 from agent.views.node_row import NodeRow, node_marks
-from agent.views.overview import TroubleLine, all_is_well
+from agent.views.overview import ProblemLine, all_healthy_text
 from agent.views.registry import VIEWS
 from agent.views.spans import Line
 from agent.views.status_lines import build_text, lease_text
@@ -28,9 +28,9 @@ from tui.console.panels.charts_row import ChartsRow
 from tui.console.panels.events import EventsPanel
 from tui.console.panels.failures import FailuresPanel
 from tui.console.panels.problems import ProblemsPanel
+from tui.console.problem_poll import ProblemPoll
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.tables import WIDE, TableBased
-from tui.console.trouble_poll import TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.table_view import TableView
 from tui.console.widgets.titled_panel import TitledPanel
@@ -55,11 +55,11 @@ class FleetView(TableBased[NodeRow]):
 
     def __init__(self, ctx: ConsoleContext) -> None:
         super().__init__(ctx)
-        self.problem_poll = TroublePoll(ctx, self, self._update_problems)
+        self.problem_poll = ProblemPoll(ctx, self, self._update_problems)
         self.activity = ActivityPoll(ctx, self, self._on_activity_loaded)
         self._history = HistoryPoll(ctx, self._update_selection)
         self._last_report = LastReportPoll(ctx, self._update_selection)
-        self._problems: list[TroubleLine] = []
+        self._problems: list[ProblemLine] = []
         self._problems_updated_at = float("-inf")
         self._problem_lines = RecentPeak()
         self._wrapped_lines = RecentPeak()
@@ -227,7 +227,9 @@ class FleetView(TableBased[NodeRow]):
         is_complete = self.problem_poll.is_complete and not is_stale
         if is_complete and all(problem.is_note for problem in self._problems):
             role = "degraded" if any(problem.is_blind_spot for problem in self._problems) else "alive"
-            items.insert(0, ProblemItem(role, "", detail=all_is_well(self._problems, "All healthy"), count=0))
+            items.insert(
+                0, ProblemItem(role, "", detail=all_healthy_text(self._problems, "All healthy"), count=0)
+            )
         panel.show(items, is_stale=is_stale, is_loading=not is_complete, gaps=gaps)
 
     def _with_key(self, item: ProblemItem) -> ProblemItem:

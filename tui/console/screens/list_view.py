@@ -12,10 +12,10 @@ from textual.containers import Horizontal
 from textual.widget import Widget
 
 from agent.views.fleet import FleetChange
-from agent.views.fleet_answers import FleetAnswers, PolledRow, PollResponse, ReportedRow
 from agent.views.list_view import ListRow
 from agent.views.locator import Locator
 from agent.views.node_row import NodeRow
+from agent.views.polled_rows import PolledRow, PolledRows, PollResponse, ReportedRow
 from agent.views.spans import Line, line_width
 from agent.views.table import Table
 from agent.views.view_spec import PolledView
@@ -74,7 +74,7 @@ class ListView(TableBased[T]):
         )
         self.lower_row = Horizontal()
 
-    def new_model(self) -> FleetAnswers[T]:
+    def new_model(self) -> PolledRows[T]:
         """Returns the store for the answers."""
         return self.spec.model()
 

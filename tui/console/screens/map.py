@@ -26,9 +26,9 @@ from tui.console.panels.events import EventsPanel
 from tui.console.panels.failures import FailuresPanel
 from tui.console.panels.mesh_cards import CardClicked, ControlClicked, MeshCanvas
 from tui.console.panels.node_details import NodeDetails, NodeDetailsPanel
+from tui.console.problem_poll import ProblemPoll
 from tui.console.screens.base_view import ConsoleView
 from tui.console.screens.tables import export_of
-from tui.console.trouble_poll import TroublePoll
 from tui.console.widgets.lines import Lines
 from tui.console.widgets.titled_panel import LinesPanel
 from tui.model.fleet.host_columns import host_order, host_search_text
@@ -85,7 +85,7 @@ class MapView(ConsoleView):
         self._lower_row = Horizontal(self._node_panels, self._events)
 
         self._map_poll = MapPoll(ctx, self._redraw)
-        self._trouble_poll = TroublePoll(ctx, self, self._on_problems_loaded)
+        self._trouble_poll = ProblemPoll(ctx, self, self._on_problems_loaded)
         self._activity_poll = ActivityPoll(ctx, self, self._redraw)
         self._history_poll = HistoryPoll(ctx, on_update=self._show_charts)
         self._debouncer = Debouncer(self._poll)

@@ -11,9 +11,9 @@ from agent.core.lists.listing import NO_OUTAGES, Note
 from agent.core.safe_text import clean, elide, pad, shorten_reason, width
 from agent.core.unanswered import is_mesh_source, mesh_source
 from agent.views.failures import FailureRow, Failures
-from agent.views.fleet_answers import PollResponse
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.node_row import NodeRow
+from agent.views.polled_rows import PollResponse
 from agent.views.spans import Line, line_width, merge_spans
 
 TIMELINE_MS = 3_600_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from agent.core import formatting
-from agent.core.host_figures import FIGURES
+from agent.core.host_metrics import HOST_METRICS
 from agent.views.graph import figure_top, read_figure, read_shares
 from tui.model.charts.area_chart import Chart
 from tui.model.charts.host_charts import MetricChart
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class HistoryMetric(NamedTuple):
-    """`key` is `disk` or the key of one of `FIGURES`."""
+    """`key` is `disk` or the key of one of `HOST_METRICS`."""
 
     key: str
     title: str
@@ -26,13 +26,13 @@ FULLEST_DISK = HistoryMetric("disk", "Fullest disk", "disk")
 DISK_READS = HistoryMetric("read_bytes_s", "Reads", "disk")
 DISK_WRITES = HistoryMetric("write_bytes_s", "Writes", "disk")
 TEMPERATURE = HistoryMetric("temperature", "CPU temperature", "cpu")
-FIGURE_BY_KEY = {figure.key: figure for figure in FIGURES}
+FIGURE_BY_KEY = {figure.key: figure for figure in HOST_METRICS}
 
 
 def value_text(metric: HistoryMetric, value: float) -> str:
     if metric == FULLEST_DISK:
         return formatting.fill(value)
-    return formatting.figure_text(value, FIGURE_BY_KEY[metric.key].unit)
+    return formatting.metric_text(value, FIGURE_BY_KEY[metric.key].unit)
 
 
 def _values(history: LoadSeries, key: str) -> list[float | None]:
@@ -56,8 +56,8 @@ def history_chart(
     if current is not None and values:
         values = [*values, current]
     first = next((index for index, value in enumerate(values) if value is not None), None)
-    from_ms = formatting.number(history.get("from_ms"))
-    to_ms = formatting.number(history.get("to_ms"))
+    from_ms = formatting.finite_number(history.get("from_ms"))
+    to_ms = formatting.finite_number(history.get("to_ms"))
     if first is None or from_ms is None or to_ms is None:
         return MetricChart(subject)
 

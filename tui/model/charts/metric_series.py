@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from agent.core.formatting import list_of, number
+from agent.core.formatting import finite_number, list_of
 from agent.views.node_row import STALE_PERIODS, NodeRow
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class LiveSamples:
         """Adds the row's metrics, unless they are the same measurement as last time."""
         if not row.present or row.is_stale(now):
             return
-        age_ms = (now - row.received) * 1000 + (number(row.data.get("vitals_age_ms")) or 0.0)
+        age_ms = (now - row.received) * 1000 + (finite_number(row.data.get("vitals_age_ms")) or 0.0)
         at_ms = round(wall_ms - age_ms)
         max_gap_ms = STALE_PERIODS * max(row.period_ms, LIVE_INTERVAL_MS)
         series = self._hosts.pop(row.id, None)
@@ -71,7 +71,7 @@ class LiveSamples:
         if len(self._hosts) > LIVE_HOSTS_MAX:
             del self._hosts[next(iter(self._hosts))]
         for metric, samples in series.items():
-            value = number(row.data.get(metric))
+            value = finite_number(row.data.get(metric))
             if value is not None:
                 _append(samples, Sample(at_ms, value, max_gap_ms))
 
@@ -95,22 +95,24 @@ def _earlier_cpu(row: NodeRow, at_ms: float, max_gap_ms: float) -> Iterable[Samp
     """Yields the CPU history that an agent sends with a node's first row, without the current value."""
     earlier = list_of(row.data.get("history"))[:-1]
     for index, given in enumerate(earlier):
-        permille = number(given)
+        permille = finite_number(given)
         if permille is not None:
             yield Sample(at_ms - (len(earlier) - index) * LIVE_INTERVAL_MS, permille / 1000, max_gap_ms)
 
 
 def stored_series(history: LoadSeries) -> Series:
     """Decodes an agent's stored history. Invalid values become gaps."""
-    from_ms = number(history.get("from_ms")) or 0.0
-    to_ms = number(history.get("to_ms")) or 0.0
+    from_ms = finite_number(history.get("from_ms")) or 0.0
+    to_ms = finite_number(history.get("to_ms")) or 0.0
     figures = history.get("figures")
     if not isinstance(figures, Mapping):
         figures = {}
 
     def decode(given: object, scale: int, given_peaks: object = None) -> list[Sample]:
-        values = [number(value) for value in list_of(given)]
-        peaks = {index: (number(peak) or 0.0) / scale for index, peak in enumerate(list_of(given_peaks))}
+        values = [finite_number(value) for value in list_of(given)]
+        peaks = {
+            index: (finite_number(peak) or 0.0) / scale for index, peak in enumerate(list_of(given_peaks))
+        }
         step_ms = (to_ms - from_ms) / max(1, len(values))
         max_gap_ms = 1.5 * max(step_ms, STORED_INTERVAL_MS)
         return [

@@ -8,7 +8,7 @@ from functools import lru_cache, partial
 
 from agent.core import formatting
 from agent.core.safe_text import elide, pad
-from agent.views import figure_columns
+from agent.views import metric_columns
 from agent.views.fleet_columns import FLEET, FLEET_HIDDEN, fleet_facts
 from agent.views.glyphs import GLYPH_SETS, PROBLEM, RANK, UNSEEN
 from agent.views.node_row import NodeRow, NumberKey, node_marks
@@ -37,7 +37,7 @@ ESSENTIAL_PRIORITY = 2
 def host_columns(failures_of: FailureLookup, failing_services: FailingServices) -> list[Column[NodeRow]]:
     """Returns all columns, in their order on screen."""
     base = {column.key: column for column in FLEET}
-    base |= {column.key: _only_while_online(column) for column in figure_columns.SHOWN}
+    base |= {column.key: _only_while_online(column) for column in metric_columns.SHOWN}
     state_widths = (STATE_CELLS, STATE_WITH_AGE_CELLS)
     first = [
         replace(base["name"], title="HOST", widths=(4, 20, 40)),

@@ -9,7 +9,7 @@ import msgspec
 
 from agent.core import formatting
 from agent.core.api.nodes import NodeInfo
-from agent.core.formatting import mappings, number
+from agent.core.formatting import finite_number, mappings
 from agent.core.lists.changes import CHANGES, ListedChange
 from agent.core.lists.list_spec import Row
 from agent.core.safe_text import clean
@@ -187,7 +187,7 @@ def load_text(sample: list[Any]) -> str:
     parts = [
         f"{label} {formatting.load_share(label, value / 1000)}"
         for label, value in zip(("cpu", "memory", "disk"), sample[1:4], strict=False)
-        if number(value) is not None
+        if finite_number(value) is not None
     ]
     return ", ".join(parts)
 

@@ -14,7 +14,7 @@ from agent.core.api.meshes import MeshInfo
 from agent.core.api.nodes import (
     NodeInfo,
 )
-from agent.core.host_figures import figure_keys
+from agent.core.host_metrics import metric_keys
 from discovery.lifecycle import State
 
 
@@ -42,7 +42,7 @@ class MeshFailure:
             "failures": None,
             "evidence": None,
             "deadline_ms": None,
-            **figure_keys(),
+            **metric_keys(),
             "expired": True,
             "away": False,
             "suspect": False,

@@ -15,7 +15,7 @@ from agent.core.api.past import PastFrame, PastRow
 from agent.core.formatting import list_of, mappings
 from agent.core.safe_text import clean
 from agent.core.unanswered import Unanswered
-from agent.views.fleet_answers import ROWS_MAX, SILENT_MAX
+from agent.views.polled_rows import ROWS_MAX, SILENT_MAX
 from discovery.bounded_dict import BoundedDict
 from discovery.wording import counted
 
@@ -153,7 +153,7 @@ def _valid_samples(row: PastRow) -> list[_Sample]:
     samples: list[_Sample] = []
     for sample in list_of(row.get("samples"))[:SAMPLES_MOST]:
         is_complete = isinstance(sample, list | tuple) and len(sample) >= 6
-        at_ms = formatting.number(sample[0]) if is_complete else None
+        at_ms = formatting.finite_number(sample[0]) if is_complete else None
         if at_ms is not None:
             samples.append((at_ms, sample[1:6]))
     return sorted(samples, key=lambda sample: sample[0])
@@ -164,7 +164,7 @@ def _key(moment_ms: float, mesh: str | None) -> tuple[int, str | None]:
 
 
 def _share(permille: object) -> float | None:
-    value = formatting.number(permille)
+    value = formatting.finite_number(permille)
     return value / 1000 if value is not None and 0 <= value <= 1000 else None
 
 

@@ -9,9 +9,9 @@ from agent.core import formatting
 from agent.core.safe_text import elide, pad, shorten, shorten_reason, width, wrap
 from agent.views.glyphs import RANK, UNICODE, Glyphs
 from agent.views.node_causes import plain_reason
-from agent.views.overview import BUSY, NAMES_MAX, TroubleLine, name_list
+from agent.views.overview import BUSY, NAMES_MAX, ProblemLine, name_list
+from agent.views.problem_text import trouble_words
 from agent.views.spans import Line, fit, line_width
-from agent.views.trouble_text import trouble_words
 from discovery.wording import counted
 from tui.model.charts.failure_ring import shorten_cause, without_exit_status
 
@@ -51,7 +51,7 @@ class ProblemItem:
     key_label: str = ""
 
 
-def problem_items(troubles: Iterable[TroubleLine], looked_ms: float | None = None) -> list[ProblemItem]:
+def problem_items(troubles: Iterable[ProblemLine], looked_ms: float | None = None) -> list[ProblemItem]:
     """Returns the entries for the problems of a fleet. `looked_ms`: time since the user last used the console.
 
     Busy hosts are left out: they are no problem, and their rows say so."""
@@ -65,7 +65,7 @@ def state_title(word: str) -> str:
     return "No response" if word == "dead" else word.capitalize()
 
 
-def _split(trouble: TroubleLine) -> list[TroubleLine]:
+def _split(trouble: ProblemLine) -> list[ProblemLine]:
     is_about_few_hosts = trouble.view == "fleet" and 1 < len(trouble.cases) <= SEPARATE_HOSTS_MAX
     if not is_about_few_hosts or trouble.reason or trouble.is_note:
         return [trouble]
@@ -75,7 +75,7 @@ def _split(trouble: TroubleLine) -> list[TroubleLine]:
     ]
 
 
-def _item(trouble: TroubleLine, looked_ms: float | None) -> ProblemItem:
+def _item(trouble: ProblemLine, looked_ms: float | None) -> ProblemItem:
     item = ProblemItem(
         role=trouble.role,
         title="",
@@ -107,7 +107,7 @@ def _item(trouble: TroubleLine, looked_ms: float | None) -> ProblemItem:
     return replace(item, host=host, title=title)
 
 
-def _badge(trouble: TroubleLine, looked_ms: float | None) -> str:
+def _badge(trouble: ProblemLine, looked_ms: float | None) -> str:
     count = trouble.count_new(looked_ms)
     if not count:
         return ""

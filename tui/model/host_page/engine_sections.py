@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from agent.core import formatting
 from agent.core.api.node_page import NodePage
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.safe_text import clean, pad, shorten, width
 from agent.views.fleet import Fleet
 from agent.views.glyphs import Glyphs
@@ -135,7 +135,7 @@ def _items(value: object, cells: int) -> list[Line]:
 
 def _scalar(key: object, value: object) -> str:
     """Returns a value as text: milliseconds as ages, the rest as it is."""
-    figure = number(value)
+    figure = finite_number(value)
     if figure is not None and str(key) in ("at_ms", "emitted_at_ms"):
         return formatting.date(figure, year=False)
     if figure is not None and str(key).endswith("rtt_ms"):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from agent.core import formatting
 from agent.core.api.node_page import NodePage
-from agent.core.formatting import figure_text, mappings, number
-from agent.core.host_figures import FIGURES
+from agent.core.formatting import finite_number, mappings, metric_text
+from agent.core.host_metrics import HOST_METRICS
 from agent.core.lists.changes import RelatedChange
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.disks import DISKS, OK
@@ -72,9 +72,9 @@ def disks(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
 def figure_facts(row: NodeRow) -> list[tuple[str, str]]:
     """Returns a label and a text for load, pressure and traffic, as far as they are known."""
     known = {
-        each.key: figure_text(value, each.unit)
-        for each in FIGURES
-        if (value := number(each.of(row.data))) is not None
+        each.key: metric_text(value, each.unit)
+        for each in HOST_METRICS
+        if (value := finite_number(each.of(row.data))) is not None
     }
     facts = (
         (label, ", ".join(form.format(known[key]) for key, form in forms.items() if key in known))

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from agent.core import formatting
 from agent.core.api.node_page import LastCommand, LastSeen, LastVitals, NodePage, ReportedLine
-from agent.core.formatting import mappings, number
+from agent.core.formatting import finite_number, mappings
 from agent.core.lists.processes import PROCESSES
 from agent.core.quantities import size_text
 from agent.core.safe_text import clean, shorten, width, wrap
@@ -25,7 +25,7 @@ NOT_ALLOWED = "Its processes, commands and log lines require the operate role or
 def section_title(doc: NodePage, passed_ms: float) -> str:
     """Returns the title of the section, with the age of the last report."""
     last = doc.get("last_seen")
-    age_ms = number(last.get("age_ms")) if isinstance(last, Mapping) else None
+    age_ms = finite_number(last.get("age_ms")) if isinstance(last, Mapping) else None
     ago = "" if age_ms is None else f", {formatting.age(age_ms + passed_ms)} ago"
     return f"last report to its neighbours{ago}"
 
@@ -77,9 +77,9 @@ def _loads(last: LastSeen, cells: int) -> list[Line]:
 def load_phrases(last: LastSeen | LastVitals) -> list[str]:
     """Returns a phrase such as `cpu 97%` for each known load."""
     loads = (
-        ("cpu", "cpu", number(last.get("cpu"))),
-        ("mem", "memory", number(last.get("mem"))),
-        ("disk", "disk", number(last.get("disk"))),
+        ("cpu", "cpu", finite_number(last.get("cpu"))),
+        ("mem", "memory", finite_number(last.get("mem"))),
+        ("disk", "disk", finite_number(last.get("disk"))),
     )
     return [
         f"{label} {formatting.load_share(key, value)}" for key, label, value in loads if value is not None
@@ -87,13 +87,13 @@ def load_phrases(last: LastSeen | LastVitals) -> list[str]:
 
 
 def _loads_text(last: LastSeen) -> str:
-    load = number(last.get("load"))
+    load = finite_number(last.get("load"))
     phrases = load_phrases(last)
     phrases += [] if load is None else [f"load {load:.1f}"]
     phrases += [
         f"{clean(disk.get('path'))} {formatting.fill(used)} full"
         for disk in mappings(last.get("disks"))
-        if (used := number(disk.get("used"))) is not None and used >= FULL
+        if (used := finite_number(disk.get("used"))) is not None and used >= FULL
     ]
     return ", ".join(phrases)
 
@@ -102,7 +102,7 @@ def _reported_line(row: ReportedLine | LastCommand, source: str, cells: int, gly
     """Returns the time, source and text of a log line or command. The source of a command is its operator."""
     text = clean(row.get("text")).removeprefix(f"{source}: ")
     head: Line = [
-        (f" {formatting.date(number(row.get('at_ms')), year=False)}", "soft"),
+        (f" {formatting.date(finite_number(row.get('at_ms')), year=False)}", "soft"),
         (f"  {source}  ", "name"),
     ]
     room = max(8, cells - sum(width(part) for part, _ in head) - 1)

@@ -8,7 +8,7 @@ from typing import TypeGuard
 from agent.core import formatting
 from agent.core.api.history import LoadSeries
 from agent.core.api.node_page import LastVitals, NodePage
-from agent.core.formatting import mappings, number
+from agent.core.formatting import finite_number, mappings
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.problem import Problem, Rank, worst
 from agent.core.safe_text import clean, pad, shorten, shorten_reason, wrap
@@ -219,7 +219,7 @@ def state_events(row: NodeRow, document: NodePage, fleet: Fleet, cells: int, gly
 def source_facts(row: NodeRow, document: NodePage, passed_ms: float, cells: int) -> list[Line]:
     """Returns the source and age of the document."""
     by = clean(document.get("told_by")) or clean(document.get("answered_by")) or formatting.UNKNOWN
-    age = formatting.age((number(document.get("age_ms")) or 0.0) + passed_ms)
+    age = formatting.age((finite_number(document.get("age_ms")) or 0.0) + passed_ms)
     itself = by == row.name
     last = document.get("last_vitals")
     if last is not None:
@@ -237,7 +237,7 @@ def _last_loads_text(last: LastVitals) -> str:
     phrases = load_phrases(last) if isinstance(last, Mapping) else []
     if not phrases:
         return ""
-    return f"{', '.join(phrases)}, recorded at {formatting.date(number(last.get('at_ms')))}"
+    return f"{', '.join(phrases)}, recorded at {formatting.date(finite_number(last.get('at_ms')))}"
 
 
 def _host_sections(
@@ -310,7 +310,7 @@ def _titled(
     glyphs: Glyphs,
 ) -> list[Line]:
     """Returns the sections that have content. Their titles have the age if they are from a dead node's record."""
-    old = number(document.get("age_ms")) if "last_vitals" in document else None
+    old = finite_number(document.get("age_ms")) if "last_vitals" in document else None
     ago = "" if old is None else f", as of {formatting.age(old + passed_ms)} ago"
     return [
         line

@@ -11,7 +11,7 @@ from typing import TypeVar
 from agent.core import formatting
 from agent.core.api.engine_snapshot import DrainStatus, MaintenanceStatus, RecentFailure
 from agent.core.api.node_page import NodePage
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.lists.failures import FAILURES
 from agent.core.safe_text import clean, elide, pad, width, wrap
 from agent.views import daemon_columns
@@ -30,7 +30,7 @@ _INDENT = 3
 
 def left_text(value: object, passed_ms: float) -> str:
     """Returns `in 4:20` or `past by 12s`; empty without a figure. `passed_ms`: time since the document arrived."""
-    figure = number(value)
+    figure = finite_number(value)
     if figure is None:
         return ""
     left = figure - passed_ms
@@ -107,14 +107,14 @@ def maintenance(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
     lines: list[Line] = []
     state = clean(document.get("state"))
     if state and state != "active":
-        since = number(document.get("since_ms"))
+        since = finite_number(document.get("since_ms"))
         head = state.replace("_", " ") + (
             f" for {formatting.age(since + passed_ms)}" if since is not None else ""
         )
         role = "dead" if state == "drain_failed" else "draining"
         lines += _progress_lines(head, document, passed_ms, cells, role, clean(document.get("reason")))
     if isinstance(drain, Mapping):
-        since = number(drain.get("age_ms"))
+        since = finite_number(drain.get("age_ms"))
         done = drain.get("left") == []
         if done:
             drain = {**drain, "deadline_in_ms": None}
@@ -137,7 +137,7 @@ def _progress_lines(
 ) -> list[Line]:
     by = clean(document.get("by"))
     line: Line = [(f" {head}", role)]
-    due_ms = number(document.get("deadline_in_ms"))
+    due_ms = finite_number(document.get("deadline_in_ms"))
     if due_ms is not None and due_ms > passed_ms:
         line.append((f"  {formatting.countdown(due_ms - passed_ms)} left until its deadline", "hot"))
     elif due_ms is not None:
@@ -163,7 +163,7 @@ def wants(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
     lines: list[Line] = []
     for want in _maps(given):
         what = clean(want.get("kind")).replace("_", " ")
-        age = number(want.get("age_ms"))
+        age = finite_number(want.get("age_ms"))
         since = "" if age is None else f", wanted for {formatting.age(age + passed_ms)}"
         lines += wrapped(f"{what} {clean(want.get('target'))}".strip() + since, cells)
     return lines + _rest(given)
@@ -206,7 +206,7 @@ def failure_rows(
         rows += [FailureRow(data, received) for data in _maps(last.get("failures"))]
     for failure in _maps(doc.get("recent_failures"), -ITEMS_MAX):
         data = {**failure, "until_ms": _rests_ms(failure)}
-        age_ms = number(failure.get("age_ms"))
+        age_ms = finite_number(failure.get("age_ms"))
         if received_wall_ms is not None and age_ms is not None:
             data.setdefault("at_ms", round(received_wall_ms - age_ms))
         rows.append(FailureRow(data, received))
@@ -249,11 +249,11 @@ def failures(doc: NodePage, passed_ms: float, cells: int, glyphs: Glyphs) -> lis
 def _rests_ms(data: RecentFailure) -> float | None:
     """Returns the milliseconds until a failed daemon is started again. Replicas of a dead node's record hold
     the time instead."""
-    until_ms = number(data.get("until_ms"))
-    at_ms = number(data.get("at_ms"))
-    age_ms = number(data.get("age_ms"))
+    until_ms = finite_number(data.get("until_ms"))
+    at_ms = finite_number(data.get("at_ms"))
+    age_ms = finite_number(data.get("age_ms"))
     if until_ms is None or at_ms is None or age_ms is None:
-        return number(data.get("until_in_ms"))
+        return finite_number(data.get("until_in_ms"))
     return until_ms - at_ms - age_ms
 
 
@@ -269,8 +269,8 @@ def replicas(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
     name_cells = min(max((width(clean(r.get("chain"))) for r in found), default=0), max(10, cells // 2))
     for replica in found:
         holders = replica.get("holders")
-        desired = number(replica.get("desired"))
-        held = number(replica.get("held"))  # agents of 0.2.0 don't count them
+        desired = finite_number(replica.get("desired"))
+        held = finite_number(replica.get("held"))  # agents of 0.2.0 don't count them
         held = len(holders) if held is None and isinstance(holders, list) else held
         counts = "/".join(formatting.UNKNOWN if n is None else f"{n:.0f}" for n in (held, desired))
         lacks = held is not None and desired is not None and held < desired
@@ -312,7 +312,7 @@ def peers(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
             (
                 role == "text",
                 name,
-                formatting.rtt(number(peer.get("rtt_ms"))),
+                formatting.rtt(finite_number(peer.get("rtt_ms"))),
                 ", ".join(filter(None, words)),
                 role,
             )
@@ -334,7 +334,7 @@ def avoided(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
     given = doc.get("avoid_list")
     lines: list[Line] = []
     for entry in _maps(given):
-        left_ms = (number(entry.get("expires_in_ms")) or 0.0) - passed_ms
+        left_ms = (finite_number(entry.get("expires_in_ms")) or 0.0) - passed_ms
         ends = f"; ends in {formatting.countdown(left_ms)}" if left_ms > 0 else ""
         lines += wrapped(f"{clean(entry.get('peer'))}: {clean(entry.get('reason'))}{ends}", cells)
     return lines + _rest(given)
@@ -348,7 +348,7 @@ def stats(doc: NodePage, cells: int) -> list[Line]:
     lines: list[Line] = []
     for name, value in found.items():
         if value:
-            figure = number(value)
+            figure = finite_number(value)
             text = (
                 clean(value)
                 if figure is None

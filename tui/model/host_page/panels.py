@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from agent.core import formatting
-from agent.core.formatting import mappings, number
+from agent.core.formatting import finite_number, mappings
 from agent.core.lists.problem import worst
 from agent.core.lists.processes import PROCESSES
 from agent.core.quantities import size_text
@@ -69,19 +69,21 @@ def _from_page(content: PanelContent, host: HostState, name: str) -> PanelConten
     if host.row.present:
         return with_load_state(content, host, PAGE, name)
     if host.report.is_from_last_report(name):
-        return with_report_age(content, host, number(host.report.last_seen.get("age_ms")), is_reported=True)
+        return with_report_age(
+            content, host, finite_number(host.report.last_seen.get("age_ms")), is_reported=True
+        )
     source = host.report.sources[name]
     if source.rows or source.received is not None:  # the console's own rows don't have the page's age
         return with_report_age(content, host, None, is_reported=True)
     page = host.report.page
-    return with_report_age(content, host, number(page.get("age_ms")) if page else None)
+    return with_report_age(content, host, finite_number(page.get("age_ms")) if page else None)
 
 
 def from_lists(content: PanelContent, host: HostState, *lists: str) -> PanelContent:
     """Adds the load state of these lists, or the age of an offline host's last report."""
     if host.row.present:
         return with_load_state(content, host, *lists)
-    return with_report_age(content, host, number(host.report.last_seen.get("age_ms")))
+    return with_report_age(content, host, finite_number(host.report.last_seen.get("age_ms")))
 
 
 def services(host: HostState, cells: int) -> PanelContent:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from agent.core.api.engine_snapshot import ReplicaStatus
 from agent.core.api.node_page import NodePage
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
 
@@ -34,8 +34,8 @@ def held_chains(doc: NodePage | None, row: NodeRow) -> list[tuple[str, str]]:
 
 
 def _known(replica: ReplicaStatus, holders: list[str] | None) -> str:
-    desired, leader = number(replica.get("desired")), clean(replica.get("leader"))
-    count = number(replica.get("held"))
+    desired, leader = finite_number(replica.get("desired")), clean(replica.get("leader"))
+    count = finite_number(replica.get("held"))
     if count is None and holders is not None:
         count = len(holders)
     held = (

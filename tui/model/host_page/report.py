@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from agent.core.api.node_page import LastSeen, NodePage
-from agent.core.formatting import mappings, number
+from agent.core.formatting import finite_number, mappings
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.listing import Listing
 from agent.core.lists.services import with_services
@@ -63,7 +63,7 @@ class HostReport:
         """Returns the age of the page. A copy from another node was already old when it arrived."""
         if self.page is None:
             return None
-        return (number(self.page.get("age_ms")) or 0.0) + self.elapsed_ms(PAGE, now)
+        return (finite_number(self.page.get("age_ms")) or 0.0) + self.elapsed_ms(PAGE, now)
 
     @property
     def last_seen(self) -> LastSeen:
@@ -75,7 +75,7 @@ class HostReport:
         """Returns True if a dead host's last report has a list, and this page has polled no newer rows."""
         if self.last_seen.get(name) is None:
             return False
-        age_s = (number(self.last_seen.get("age_ms")) or 0.0) / 1000
+        age_s = (finite_number(self.last_seen.get("age_ms")) or 0.0) / 1000
         reported_at = (self.sources[PAGE].received or 0.0) - age_s
         polled_at = self.sources[name].received
         return polled_at is None or polled_at < reported_at

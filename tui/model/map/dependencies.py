@@ -11,7 +11,7 @@ from agent.views.chains import ChainRow
 from agent.views.daemons import DaemonRow
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
-from tui.model.ops.blast import forecast
+from tui.model.ops.blast_radius import forecast
 
 Pages = Mapping[str, NodePage]
 """Page of each node, by node id."""

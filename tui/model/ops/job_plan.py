@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from agent.core.api.nodes import NodeInfo
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.lists.jobs import JobHost, ListedJob, is_busy, stage_text
 from agent.core.safe_text import clean
 from discovery.wording import counted
@@ -88,9 +88,9 @@ def host_text(host: JobHost) -> str:
     facts = [reason] if reason else []
     if stage == "done" and host.get("rebooted"):
         facts.insert(0, "rebooted")
-    if stage == "done" and (upgraded := number(host.get("upgraded"))):
+    if stage == "done" and (upgraded := finite_number(host.get("upgraded"))):
         facts.insert(0, counted(round(upgraded), "package"))
-    if stage == "done" and (took_ms := number(host.get("took_ms"))) is not None:
+    if stage == "done" and (took_ms := finite_number(host.get("took_ms"))) is not None:
         facts.append(f"{took_ms / 1000:.0f} s")
     return f"{text}: {', '.join(facts)}" if facts and stage == "failed" else ", ".join([text, *facts])
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from agent.core.api.node_page import NodePage
-from agent.core.formatting import mappings, number
+from agent.core.formatting import finite_number, mappings
 from agent.core.lists.daemons import DAEMONS, ListedDaemon
 from agent.core.ops.message import VERBS
 from agent.core.safe_text import clean
@@ -122,5 +122,5 @@ def _node_state(page: NodePage) -> _NodeState:
         incarnation=incarnation if isinstance(incarnation, int) else None,
         problems=frozenset(cause for cause in causes if cause.code != CauseCode.CLOCK),
         reason=clean(row.get("reason")),
-        since_ms=number(row.get("since_ms")) or 0.0,
+        since_ms=finite_number(row.get("since_ms")) or 0.0,
     )

@@ -12,7 +12,7 @@ from agent.core.ops.message import VERBS
 from agent.core.safe_text import clean
 from discovery.errors import Refused
 from discovery.wording import counted
-from tui.model.ops.blast import Forecast, effect_counts
+from tui.model.ops.blast_radius import Forecast, effect_counts
 
 KINDS = ("daemon", "unit", "container")
 RUNNING_STATES = frozenset({"starting", "running"})

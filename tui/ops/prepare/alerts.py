@@ -9,7 +9,7 @@ from agent.core.ops.message import VERBS
 from agent.core.safe_text import clean
 from agent.views.alerts import AlertRow
 from discovery.wording import counted
-from tui.model.ops.blast import Forecast
+from tui.model.ops.blast_radius import Forecast
 from tui.ops.prepare.operations import AlertOperation, FleetView, Prepared, SilenceOperation
 
 DEFAULT_SILENCE = "2h"

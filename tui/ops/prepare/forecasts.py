@@ -11,7 +11,7 @@ from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
 from discovery.wording import some_names
 from tui.model.host_page.replica_sections import chain_text
-from tui.model.ops.blast import Forecast, data_age_ms, forecast
+from tui.model.ops.blast_radius import Forecast, data_age_ms, forecast
 from tui.model.ops.rolling_state import rolling_text
 from tui.model.ops.service_ref import forecast_services, service_effect
 from tui.ops.prepare.operations import (

@@ -6,7 +6,7 @@ from agent.core.ops.message import VERBS
 from agent.core.safe_text import clean
 from agent.views.jobs import JobRow
 from discovery.wording import counted
-from tui.model.ops.blast import Forecast
+from tui.model.ops.blast_radius import Forecast
 from tui.model.ops.job_plan import left_by_cancel
 from tui.ops.prepare.operations import FleetView, JobControlOperation, Prepared
 

@@ -12,7 +12,7 @@ from discovery.errors import Refused
 from discovery.levels import PATCHING, SETTLING, supports, too_old
 from discovery.wording import counted, some_names
 from tui.exit_codes import UNREACHABLE, USAGE, Fail
-from tui.model.ops.blast import Forecast, data_age_ms, forecast
+from tui.model.ops.blast_radius import Forecast, data_age_ms, forecast
 from tui.model.ops.job_plan import plan_text
 from tui.ops.prepare.forecasts import COMMAND_TEXTS, hosts_title
 from tui.ops.prepare.operations import Details, FleetView, JobOperation, Prepared

@@ -12,7 +12,7 @@ from agent.views.jobs import JobRow
 from agent.views.locator import Locator
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
-from tui.model.ops.blast import Forecast
+from tui.model.ops.blast_radius import Forecast
 from tui.model.ops.job_plan import Rolling
 
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from agent.core.api.logs import SentLine
-from agent.host.log_query import escaped
+from agent.host.log_query import escape_controls
 from agent.host.services.containers.container_inspection import Container
 from agent.host.services.containers.container_state import mapping, parse_time_ms
 from agent.process.host_text import host_text
@@ -57,4 +57,4 @@ def parse_log_line(raw: bytes) -> SentLine:
     at_ms = parse_time_ms(stamp) if space or stamp else None
     if at_ms is None:
         text = f"{stamp}{space}{text}"
-    return {"at_ms": at_ms, "line": mask(Source.CONTAINER_LOG, escaped(text))}
+    return {"at_ms": at_ms, "line": mask(Source.CONTAINER_LOG, escape_controls(text))}

@@ -17,7 +17,7 @@ import msgspec
 from agent.core.api.logs import SentLine
 from agent.core.daemon_health import DaemonHealth
 from agent.core.lists.daemons import PAUSED_REASON
-from agent.core.lists.listing import Report, Unread
+from agent.core.lists.listing import Report, UnreadSource
 from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.host.services.containers.compose import (
     all_dependencies,
@@ -270,7 +270,7 @@ class Containers:
             return True
         return False
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns an entry for each container engine that could not be read at the last poll."""
         engines = (each for reading in self._readings() for each in reading.unread())
         found = {each.source: each for each in (*self._search.unread(), *engines)}
@@ -283,7 +283,7 @@ class Containers:
                 continue
             # Several notes can name no engine, so each of those gets its own key.
             key = note if source == self._search.source else source
-            found[key] = Unread(source, note, is_absent=True)
+            found[key] = UnreadSource(source, note, is_absent=True)
         return list(found.values())
 
     def sources(self) -> list[str]:
@@ -317,7 +317,7 @@ class Containers:
                 return True
         return False
 
-    async def learn_names(self, ids: Set[str]) -> list[Unread]:
+    async def learn_names(self, ids: Set[str]) -> list[UnreadSource]:
         """Refreshes `names` if it is stale or misses one of `ids`. Returns the unreadable engines if an id stays unknown.
 
         A request starts Podman's service, so cached names are used where possible.

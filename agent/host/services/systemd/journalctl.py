@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.core.api.logs import Position, SentLine
-from agent.host.log_query import LogQuery, escaped, next_position, split_position
+from agent.host.log_query import LogQuery, escape_controls, next_position, split_position
 from agent.host.services.process_table import user_of
 from agent.host.services.service import KILLED_UNWARNED, START_FAILED
 from agent.process.host_text import host_json, host_text
@@ -81,7 +81,7 @@ async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine, None]:
     """Yields the matching journal lines of all system services, each prefixed with the program that logged it."""
     async with contextlib.aclosing(read_journal("*.service", query, own=False)) as lines:
         async for line in lines:
-            text = f"{escaped(line.by)}: {line.line}" if line.by else line.line
+            text = f"{escape_controls(line.by)}: {line.line}" if line.by else line.line
             sent: SentLine = {"at_ms": line.at_ms, "line": mask(Source.UNIT_LOG, text)}
             yield sent if query.from_line is None else {**sent, "number": line.number}
 
@@ -262,7 +262,7 @@ def _field_text(value: object) -> str | None:
 
 def _log_text(line: str) -> Masked:
     """Returns a line of a message escaped, masked and truncated."""
-    text = escaped(line)
+    text = escape_controls(line)
     return mask(Source.UNIT_LOG, text[:LINE_MAX_CHARS], is_truncated=len(text) > LINE_MAX_CHARS)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.core.api.logs import SentLine
-from agent.core.lists.listing import Report, Unread
+from agent.core.lists.listing import Report, UnreadSource
 from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.host.log_query import LogQuery
 from agent.host.services.expectations import Expectations
@@ -164,7 +164,7 @@ class SystemdServices:
         )
         return list(report.rows)
 
-    def unread(self, request: str | None = "failed") -> list[Unread]:
+    def unread(self, request: str | None = "failed") -> list[UnreadSource]:
         """Returns the systemd instances that didn't respond to the latest request of this kind (None: of any kind)."""
         if request is None:
             readings = self._all_readings()
@@ -201,7 +201,7 @@ class SystemdServices:
     ) -> Report[Service]:
         """Runs `list_units` on each systemd instance. An unresponsive instance contributes its last known services."""
         found: dict[str, Service] = {}
-        unread: list[Unread] = []
+        unread: list[UnreadSource] = []
         readings = self._readings.setdefault(request, {})
         for own in self._instances():
             reading = readings.setdefault(own, Reading(self._source(own=own), []))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from agent.core.lists.listing import Report, Unread
+from agent.core.lists.listing import Report, UnreadSource
 from agent.core.reading import Reading
 from agent.host.services.expectations import Expectations
 from agent.host.services.service import USER_SEPARATOR, Service
@@ -62,7 +62,7 @@ class UserUnits:
         )
         return list(report.rows)
 
-    def unread(self, request: str | None) -> list[Unread]:
+    def unread(self, request: str | None) -> list[UnreadSource]:
         return self._search.unread() + [
             gap for each in self._managers.values() for gap in each.unread(request)
         ]

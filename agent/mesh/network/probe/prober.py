@@ -18,7 +18,7 @@ from agent.mesh.network.probe.connection import Connection, at_any, connect
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.mesh.network.probe.name_lookup import look_up
 from agent.mesh.network.probe.visit import Visit
-from agent.process.event_log import plain
+from agent.process.event_log import without_controls
 from discovery.wording import counted
 
 DETAIL_MAX = 200
@@ -68,7 +68,9 @@ class _Probe:
         validity = _validity(first) if first is not None and result == "open" else ""
         return ProbeResult(
             result=result,
-            detail=plain("; ".join(filter(None, [detail, validity, *self._passed_over])))[:DETAIL_MAX]
+            detail=without_controls("; ".join(filter(None, [detail, validity, *self._passed_over])))[
+                :DETAIL_MAX
+            ]
             or None,
             took_ms=round((time.monotonic() - began) * 1000, 1),
             address=self._address,
@@ -76,7 +78,7 @@ class _Probe:
             status=self._status,
             no_connection=result in ("refused", "timeout", "unreachable") and not self._has_connected,
             cert_expires_at_ms=first and first.ends_at_ms,
-            cert_name=plain(first.name) if first else "",
+            cert_name=without_controls(first.name) if first else "",
             cert_expiring_at_ms=min((each.expiring_at_ms for each in self._lifetimes), default=None),
         )
 

@@ -13,7 +13,7 @@ from agent.alerts.collect.alert_details import DetailSources
 from agent.alerts.collect.local_rows import LocalRows
 from agent.alerts.collect.remote_rows import RemoteRows
 from agent.alerts.evaluate.matchers import RuleMatcher
-from agent.core.lists.listing import Listing, Query, Unread
+from agent.core.lists.listing import Listing, Query, UnreadSource
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from discovery.identity import id_text
@@ -80,7 +80,7 @@ def test_console_whose_window_was_closed_is_not_dead() -> None:
 
 def test_host_whose_engine_has_never_answered_counts_as_silent_so_that_its_alerts_stay() -> None:
     async def gather(spec: Any, query: Query) -> Listing:
-        return Listing(unread=[Unread("podman", "podman: no answer yet", node="web-1")])
+        return Listing(unread=[UnreadSource("podman", "podman: no answer yet", node="web-1")])
 
     rule = AlertRule(name="any", when="daemons trouble:yes")
     others = RemoteRows("alpha", None, DetailSources(gather, None, None, None), lambda: [rule])  # type: ignore[arg-type]

@@ -8,7 +8,7 @@ import pytest
 from agent.alerts.collect.alert_details import DetailSources
 from agent.alerts.collect.remote_rows import RemoteRows
 from agent.alerts.deliver.messages import alert_title
-from agent.core.lists.listing import Listing, Query, Unread
+from agent.core.lists.listing import Listing, Query, UnreadSource
 from agent.core.lists.problem import Problem
 from agent.core.unanswered import Unanswered
 from agent.spec.alert_rules import AlertRule
@@ -30,11 +30,11 @@ def remote_rows(gather):
         (Listing([disk(2, state="ok")]), "over: disk full: /srv on n2"),
         (Listing(), "over: disk full: /srv on n2, removed"),
         (
-            Listing(unread=[Unread("zfs", "not installed", is_absent=True, node="n2")]),
+            Listing(unread=[UnreadSource("zfs", "not installed", is_absent=True, node="n2")]),
             "over: disk full: /srv on n2, removed",
         ),
-        (Listing(unread=[Unread("zfs", "timeout", node="n3")]), "over: disk full: /srv on n2, removed"),
-        (Listing(unread=[Unread("zfs", "timeout", node="n2")]), None),
+        (Listing(unread=[UnreadSource("zfs", "timeout", node="n3")]), "over: disk full: /srv on n2, removed"),
+        (Listing(unread=[UnreadSource("zfs", "timeout", node="n2")]), None),
         (Listing(missing=Unanswered(old={"n2"})), None),
         (Listing(missing=Unanswered(silent={"n3"})), None),
         (Listing([disk(2)]), None),

@@ -17,7 +17,7 @@ from agent.alerts.silence.alert_silence import alert_locator
 from agent.alerts.silence.silence_matcher import SilenceMatcher
 from agent.alerts.wiring.alert_manager import AlertManager
 from agent.chain.admin.admin_state import Silence
-from agent.core.lists.problem import CUT_OFF, same_row
+from agent.core.lists.problem import CUT_OFF, same_row_key
 from agent.spec import compat
 from agent.spec.alert_rules import AlertRule, check_mesh, for_ms, needs_of, reminder_ms
 from agent.spec.builtin_alerts import JOB_ALERT, rules_in_force
@@ -375,7 +375,7 @@ def test_alert_on_load_has_no_severity(when, steps) -> None:
 @pytest.mark.parametrize("threshold", [89, 90, 91])
 def test_disk_rule_duplicates_the_builtin_only_at_the_same_threshold(threshold) -> None:
     match = matcher_of(f"fleet disk>{threshold}").make_match(node_row(disk=0.95, disk_mount="/srv"), 0)
-    assert (match.causes == (same_row("disks", "1//srv", "full"),)) == (threshold == 90)
+    assert (match.causes == (same_row_key("disks", "1//srv", "full"),)) == (threshold == 90)
     assert match.text == "web-1: disk 95% (/srv)"
 
 

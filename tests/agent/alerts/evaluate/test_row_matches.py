@@ -20,7 +20,7 @@ from agent.alerts.evaluate.view_rows import ViewRows
 from agent.alerts.records.alert_record import Alert, causes_of
 from agent.alerts.records.moment import Now
 from agent.core.lists.listing import Listing
-from agent.core.lists.problem import DAEMON, DEAD, MESH_LOST, Problem, death
+from agent.core.lists.problem import DAEMON, DEAD, MESH_LOST, Problem, host_down_key
 from agent.core.lists.services import with_services
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN, rules_in_force
@@ -243,7 +243,7 @@ def test_outage_of_all_hosts_is_one_match_with_its_length() -> None:
     assert reboots(rows, everybody_here=False) == {}
     (match,) = reboots(rows).values()
     assert match and match.text.startswith("All hosts were down for about 12 min. web-1, web-2 ")
-    assert causes_of(match) == {death("01"), death("02")}
+    assert causes_of(match) == {host_down_key("01"), host_down_key("02")}
 
 
 def test_outage_waits_two_minutes_for_a_clock_and_three_for_a_host() -> None:

@@ -7,7 +7,7 @@ from agent.alerts.group.inhibitor import Inhibitor, LocalNode
 from agent.alerts.group.partition import Verdict
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.moment import Now
-from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, death
+from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, host_down_key
 from agent.spec.alert_rules import AlertRule
 from agent.views.node_row import NodeRow
 from discovery.identity import id_text
@@ -131,7 +131,7 @@ def test_only_a_new_process_proves_that_a_silent_host_was_down(started_ms, has_h
 @pytest.mark.parametrize(("fields", "missed"), [({}, [N2]), ({"doubtful": False}, []), ({"over_ms": 1}, [])])
 def test_absent_hosts_of_a_doubtful_alert_are_contacted_before_sending(fields, missed):
     inhibitor, _ = make_blame()
-    alert = replace(ALERT, cause=CUT_OFF, causes=[death(N2), death(N3)], doubtful=True)
+    alert = replace(ALERT, cause=CUT_OFF, causes=[host_down_key(N2), host_down_key(N3)], doubtful=True)
     assert inhibitor.missed_nodes(replace(alert, **fields)) == missed
 
 
@@ -142,7 +142,9 @@ def test_isolated_host_has_contact_again_once_it_responds_after_a_peer_returned(
     inhibitor, peers = make_blame(n2)
     peers.answered_at = lambda node: responded_s
     assert (
-        inhibitor.has_contact_again(replace(ALERT, cause=CUT_OFF, node_id=N3, causes=[death(N2)]), NOW)
+        inhibitor.has_contact_again(
+            replace(ALERT, cause=CUT_OFF, node_id=N3, causes=[host_down_key(N2)]), NOW
+        )
         == has_contact
     )
 
@@ -152,9 +154,15 @@ def test_isolated_host_has_contact_again_once_it_responds_after_a_peer_returned(
     [
         (OWN, None, HOST, "n2", DEAD),
         (OWN, replace(ALERT, owed=True), OWN, "shop", ""),
-        (HOST, replace(ALERT, row=N2), ("rule", death(N2)), "n2", DEAD),
+        (HOST, replace(ALERT, row=N2), ("rule", host_down_key(N2)), "n2", DEAD),
         (HOST, replace(ALERT, row=N2, text="n2 is dead"), HOST, "shop", DEAD),
-        (HOST, replace(ALERT, row=N2, text="api is dead", state="degraded"), ("rule", death(N2)), "n2", DEAD),
+        (
+            HOST,
+            replace(ALERT, row=N2, text="api is dead", state="degraded"),
+            ("rule", host_down_key(N2)),
+            "n2",
+            DEAD,
+        ),
     ],
 )
 def test_death_is_kept_apart_from_an_earlier_alert(key, firing, group, subject, cause):
@@ -185,7 +193,7 @@ def test_workstation_reports_neither_itself_nor_its_uplink():
 
 @pytest.mark.parametrize(
     ("is_builtin", "workstation", "cause"),
-    [(True, False, death(N2)), (True, True, "own"), (False, False, "own")],
+    [(True, False, host_down_key(N2)), (True, True, "own"), (False, False, "own")],
 )
 def test_paused_job_is_attributed_to_dead_hosts_that_are_reported(is_builtin, workstation, cause):
     mesh = Mesh()
@@ -201,10 +209,11 @@ def test_paused_job_is_attributed_to_dead_hosts_that_are_reported(is_builtin, wo
     ("row", "node", "is_dropped"), [("boot", N2, True), ("boot", N3, False), ("outage", N2, False)]
 )
 def test_reboot_that_an_outage_has_listed_is_dropped(row, node, is_dropped):
-    outage = replace(ALERT, row="outage", began_ms=NOW.ms, over_ms=NOW.ms, causes=[death(N2)])
+    outage = replace(ALERT, row="outage", began_ms=NOW.ms, over_ms=NOW.ms, causes=[host_down_key(N2)])
     inhibitor, _ = make_blame(firing=outage)
     assert (
-        inhibitor.place(("rule", row), CHECK._replace(is_event=True, causes=(death(node),)), NOW) is None
+        inhibitor.place(("rule", row), CHECK._replace(is_event=True, causes=(host_down_key(node),)), NOW)
+        is None
     ) == is_dropped
 
 

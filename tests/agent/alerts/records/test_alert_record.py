@@ -19,7 +19,7 @@ from agent.alerts.records.alert_record import (
     new_alert_id,
 )
 from agent.chain.hlc import Position
-from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, ailment, death
+from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, failing_daemon_key, host_down_key
 
 BEGUN = Alert(id="a1", name="x", row="r", subject="s", began_ms=1)
 
@@ -162,10 +162,10 @@ def test_closed_alert_is_kept_for_a_day_after_it_resolved(age_ms, is_kept) -> No
 @pytest.mark.parametrize(
     ("cause", "causes", "key"),
     [
-        (DEAD, ["own"], death("2")),
+        (DEAD, ["own"], host_down_key("2")),
         (CUT_OFF, ["own"], f"{CUT_OFF} 2"),
         (DAEMON, ["own"], "own"),
-        (DAEMON, [], ailment("2", "api")),
+        (DAEMON, [], failing_daemon_key("2", "api")),
     ],
 )
 def test_deduplication_key_follows_the_root_cause(cause, causes, key) -> None:

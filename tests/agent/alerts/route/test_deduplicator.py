@@ -14,7 +14,7 @@ from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.router import Router
 from agent.chain.admin.admin_state import Acked, AdminState
 from agent.core.lists.checks import DOWN, EXPIRING
-from agent.core.lists.problem import CUT_OFF, DEAD, PAUSED, Problem, death
+from agent.core.lists.problem import CUT_OFF, DEAD, PAUSED, Problem, host_down_key
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import Mesh, receivers_for, rule
 from tests.agent.alerts.route.test_routing_pass import NEW, NOW, SENT, SPEC
@@ -185,7 +185,7 @@ def test_failure_is_momentary_unless_it_describes_a_state(fields):
         ({}, CUT_OFF, False),
         ({"over_ms": 990_000}, "", False),
         ({"notified": {}}, "", False),
-        ({"cause": CUT_OFF, "causes": [death(NODE)]}, "", False),
+        ({"cause": CUT_OFF, "causes": [host_down_key(NODE)]}, "", False),
     ],
 )
 def test_host_counts_as_reported_dead_only_while_its_delivered_alert_fires(host, cause, expected):

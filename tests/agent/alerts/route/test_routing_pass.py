@@ -12,7 +12,7 @@ from agent.alerts.route.notices import Notice, after_delivery
 from agent.alerts.route.receivers import Receiver
 from agent.alerts.route.routing_pass import RoutingPass
 from agent.chain.admin.admin_state import Acked, AdminState
-from agent.core.lists.problem import CUT_OFF, DEAD, MESH_LOST, PAUSED, Problem, death
+from agent.core.lists.problem import CUT_OFF, DEAD, MESH_LOST, PAUSED, Problem, host_down_key
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import Mesh, receivers_for, rule
 
@@ -116,8 +116,10 @@ def test_partition_is_not_reported_again_by_a_host_on_the_same_side(
     monkeypatch, causes, reporter, is_notified
 ):
     monkeypatch.setattr("agent.alerts.track.tracker.AlertTracker.may_send_firing", lambda self, alert: True)
-    sent = replace(SENT, cause=CUT_OFF, node_id=id_text(reporter), causes=[death(node) for node in causes])
-    new = replace(NEW, cause=CUT_OFF, node_id=id_text(1), causes=[death(node) for node in "34"])
+    sent = replace(
+        SENT, cause=CUT_OFF, node_id=id_text(reporter), causes=[host_down_key(node) for node in causes]
+    )
+    new = replace(NEW, cause=CUT_OFF, node_id=id_text(1), causes=[host_down_key(node) for node in "34"])
     assert bool(due(sent, new)) == is_notified
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent.alerts.collect.event_rows import OUTAGE
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.silence.windows import Windows
-from agent.core.lists.problem import CUT_OFF, death
+from agent.core.lists.problem import CUT_OFF, host_down_key
 from agent.spec.placement import Candidate
 from agent.spec.silence_rules import plan_line
 from agent.spec.spec_file import FleetSpec, SilenceSpec
@@ -162,9 +162,9 @@ ALERT = Alert(id="x", name="rule", row="r", subject="s", node_id=N2, began_ms=1)
         ({"is_event": True, "over_ms": OPENS_MS - 166 * 3_600_000}, True),
         ({"is_event": True, "over_ms": OPENS_MS - 167 * 3_600_000}, False),
         ({"is_failed_run": True, "over_ms": OPENS_MS, "told_ms": 1}, False),
-        ({"row": OUTAGE, "causes": [death(N2), death(N3)]}, False),
-        ({"cause": CUT_OFF, "causes": [death(N3)]}, False),
-        ({"cause": CUT_OFF, "causes": [death(N2)], "node_id": N3}, True),
+        ({"row": OUTAGE, "causes": [host_down_key(N2), host_down_key(N3)]}, False),
+        ({"cause": CUT_OFF, "causes": [host_down_key(N3)]}, False),
+        ({"cause": CUT_OFF, "causes": [host_down_key(N2)], "node_id": N3}, True),
     ],
 )
 def test_window_mutes_no_old_event_known_failure_or_loss_of_other_hosts(fields, is_muted) -> None:

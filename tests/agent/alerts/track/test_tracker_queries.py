@@ -9,7 +9,7 @@ from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.moment import NEVER, Now
 from agent.alerts.silence.alert_silence import alert_locator
 from agent.chain.admin.admin_state import Acked, AdminState, Desired, Ended, Silence
-from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, death
+from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, host_down_key
 from agent.spec.alert_rules import AlertRule
 from discovery.identity import id_text
 from tests.agent.alerts.one_sender import Mesh
@@ -59,7 +59,7 @@ def changes(mesh):
 )
 def test_alert_is_not_sent_if_the_current_view_contradicts_it(fields, situation, may_send):
     mesh = make_mesh(**situation)
-    for row in ("lost", "paused", death(N4)):
+    for row in ("lost", "paused", host_down_key(N4)):
         mesh.tracker.timers.add_match(("service", row), MATCH._replace(is_paused=row == "paused"), mesh.now)
     assert mesh.tracker.may_send_firing(replace(ALERT, **fields)) == may_send
 
@@ -256,8 +256,8 @@ def test_match_on_a_leaving_host_is_listed_as_undecided():
         ({"node_id": N3}, Desired(), True),
         ({"node_id": N3, "cause": DAEMON}, Desired(), False),
         ({"cause": CUT_OFF}, Desired(), True),
-        ({"cause": CUT_OFF, "causes": [death(N4)]}, Desired(), False),
-        ({"cause": CUT_OFF, "causes": [death(N3), death(N4)]}, Desired(), True),
+        ({"cause": CUT_OFF, "causes": [host_down_key(N4)]}, Desired(), False),
+        ({"cause": CUT_OFF, "causes": [host_down_key(N3), host_down_key(N4)]}, Desired(), True),
         ({"cause": DEAD, "node_id": N4}, Desired(), True),
         ({"cause": DEAD, "node_id": N4, "name": "host"}, Desired(), False),
         ({"cause": DEAD, "name": "host"}, Desired(), True),
@@ -321,7 +321,7 @@ def test_dead_host_that_returns_with_another_problem_resolves(node_id, resolves)
         ({"cause": CUT_OFF}, True),
         ({"cause": CUT_OFF, "node_id": N4}, False),
         ({"cause": CUT_OFF, "node_id": id_text(9)}, True),
-        ({"cause": CUT_OFF, "causes": [death(N3)]}, False),
+        ({"cause": CUT_OFF, "causes": [host_down_key(N3)]}, False),
     ],
 )
 def test_alert_of_another_notifier_resolves_only_with_local_evidence(fields, resolves):

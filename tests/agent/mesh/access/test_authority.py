@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.chain.admin.admin_state import AdminState, Cut, Grant, parse_grant
+from agent.chain.admin.admin_state import AdminState, Grant, Revocation, parse_grant
 from agent.chain.hlc import BEGINNING, Position
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
@@ -39,7 +39,7 @@ class World:
 
     def revoke(self) -> None:
         key = fingerprint(blob_of(self.key))
-        self.state = AdminState(cuts={key: Cut(key, BEGINNING, "ops1", None, BEGINNING)})
+        self.state = AdminState(cuts={key: Revocation(key, BEGINNING, "ops1", None, BEGINNING)})
 
     def role(self, addr: str | None = "10.0.0.1") -> str:
         """What the key may do, or the code with which it is refused."""
@@ -120,7 +120,7 @@ def test_what_a_key_signed_before_the_end_of_its_right_counts_on(world: World) -
     key, [grant] = blob_of(world.key), world.state.roster.values()
     end, later = Position(NOW_MS, 0, 1, 1), Position(NOW_MS, 1, 1, 2)
     world.state = AdminState(
-        cuts={grant.fingerprint: Cut(grant.fingerprint, end, "ops1", None, end, held=grant)}
+        cuts={grant.fingerprint: Revocation(grant.fingerprint, end, "ops1", None, end, held=grant)}
     )
     assert world.authority.judge_for_peer(key, NOW_MS, end).role == "operate"
     for made in (later, None):
@@ -174,7 +174,7 @@ def test_certificate_is_refused_once_its_key_or_its_authority_is_revoked(world: 
     world.state = AdminState(roster=roster)
     assert world.authority.judge(certificate, None, NOW_MS).role == "admin"
     key = fingerprint(blob_of(revoked))
-    world.state = AdminState(roster=roster, cuts={key: Cut(key, BEGINNING, "ops1", None, BEGINNING)})
+    world.state = AdminState(roster=roster, cuts={key: Revocation(key, BEGINNING, "ops1", None, BEGINNING)})
     assert refusal_code(world.authority.judge, certificate, None, NOW_MS) == "revoked"
     assert refusal_code(world.authority.judge_by_roster, certificate, NOW_MS) == "revoked"
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.chain.admin.admin_state import AdminState, Cut, genesis_roster
+from agent.chain.admin.admin_state import AdminState, Revocation, genesis_roster
 from agent.chain.hlc import BEGINNING
 from agent.core.ops.operators_file import Operators, parse_operators
 from agent.mesh.access.authority import Authority
@@ -119,7 +119,7 @@ def test_cleanup_waits_for_an_admin_of_the_mesh_and_then_disables_known_copies_w
     revoked = pub_fingerprint(KEYS["a"].pub)
 
     async def grant(line):
-        cuts = {revoked: Cut(revoked, BEGINNING, "ops", None, BEGINNING)}
+        cuts = {revoked: Revocation(revoked, BEGINNING, "ops", None, BEGINNING)}
         current_state.return_value = AdminState(roster=genesis_roster(line), cuts=cuts)
         cleanup.admin_changed(current_state())
         await asyncio.sleep(1)

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.chain.admin.admin_state import AdminState, Cut, parse_grant
+from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
 from agent.chain.hlc import BEGINNING, Position
 from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
@@ -57,7 +57,7 @@ def test_invitation_without_an_author_ends_with_a_lock_out_its_mesh_key_or_a_lat
     ring, names_key, revoked_ms, is_locking_out, reason
 ):
     cuts = {
-        key: Cut(key, BEGINNING, "ops", None, Position(ms, 0, 0, 0))
+        key: Revocation(key, BEGINNING, "ops", None, Position(ms, 0, 0, 0))
         for key, ms in (("a", 1), ("b", revoked_ms))
     }
     rules = InvitationRules(None, lambda: AdminState(cuts=cuts), lambda: ring, lambda: is_locking_out)

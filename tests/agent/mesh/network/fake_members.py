@@ -19,8 +19,8 @@ import msgspec
 
 from agent.core.settings import config
 from agent.mesh.admission.bootstrap import create_mesh
+from agent.node.components import Parts
 from agent.node.node import Node
-from agent.node.parts import Parts
 from agent.process.home import Home
 from discovery import wire
 from discovery.identity import Identity

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from agent.process.home import RunEntry
-from agent.process.home.hanging import end_and_start, hanging_text, hangs
+from agent.process.home.hanging import end_and_start, hanging_text, is_hanging
 from discovery.errors import LocalError
 
 pytestmark = pytest.mark.real_time
@@ -29,17 +29,20 @@ def test_process_that_greets_nobody_hangs(greeting: bytes, expected: bool) -> No
     with socket.create_server(("127.0.0.1", 0)) as server:
         if greeting:
             threading.Thread(target=lambda: server.accept()[0].sendall(greeting), daemon=True).start()
-        assert hangs(entry(psutil.Process(), server.getsockname()[1]), 5.0 if greeting else 0.05) is expected
+        assert (
+            is_hanging(entry(psutil.Process(), server.getsockname()[1]), 5.0 if greeting else 0.05)
+            is expected
+        )
 
 
 def test_process_that_does_not_listen_yet_or_has_ended_does_not_hang() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-    assert not hangs(entry(psutil.Process(), port))
+    assert not is_hanging(entry(psutil.Process(), port))
     with subprocess.Popen(["sleep", "60"]) as ended:
         gone = entry(psutil.Process(ended.pid), port)
         ended.kill()
-    assert not hangs(gone)
+    assert not is_hanging(gone)
 
 
 def test_stopped_process_hangs_and_is_not_ended_if_it_is_no_agent() -> None:
@@ -48,7 +51,7 @@ def test_stopped_process_hangs_and_is_not_ended_if_it_is_no_agent() -> None:
         os.kill(stopped.pid, signal.SIGSTOP)
         os.waitid(os.P_PID, stopped.pid, os.WSTOPPED)
         try:
-            assert hangs(of_sleep)
+            assert is_hanging(of_sleep)
             with pytest.raises(LocalError, match="is no longer an agent"):
                 end_and_start(of_sleep, log=None)  # type: ignore[arg-type]
             assert stopped.poll() is None

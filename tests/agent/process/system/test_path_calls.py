@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agent.process.system import path_calls
-from agent.process.system.path_calls import PathHangs, call_on_path, visit
+from agent.process.system.path_calls import PathHangs, announce_path, call_on_path
 
 
 def test_path_that_hangs_keeps_one_thread_and_works_again_once_it_answers(
@@ -31,7 +31,7 @@ def test_path_that_hangs_keeps_one_thread_and_works_again_once_it_answers(
             with pytest.raises(PathHangs, match=f"{pipe} does not respond"):
                 await call_on_path(pipe, read, limit_s=0.05, discard=late.set_result)
         with pytest.raises(PathHangs, match=f"{pipe} does not respond"):
-            await call_on_path(tmp_path, lambda: visit(pipe))
+            await call_on_path(tmp_path, lambda: announce_path(pipe))
         assert await call_on_path(tmp_path, tmp_path.is_dir)
         pipe.write_bytes(b"late")
         assert await late == b"late"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.host.log_query import escaped
+from agent.host.log_query import escape_controls
 from agent.programs.supervisor import daemon_log as logs
 from agent.programs.supervisor import log_rotation
 from agent.programs.supervisor.daemon_log import DaemonLog
@@ -23,8 +23,8 @@ from tests.waiting import async_wait_until
 
 
 def test_log_line_with_control_characters_is_escaped() -> None:
-    assert escaped("plain ünïcode 日本") == "plain ünïcode 日本"
-    assert escaped("a\x1b[2J\tb\u202e\x07") == "a\\x1b[2J    b\\u202e\\x07"
+    assert escape_controls("plain ünïcode 日本") == "plain ünïcode 日本"
+    assert escape_controls("a\x1b[2J\tb\u202e\x07") == "a\\x1b[2J    b\\u202e\\x07"
 
 
 def test_cause_is_the_line_that_says_most_without_colours(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.core.lists.checks import CHECKS
 from agent.views.node_row import NodeRow
-from agent.views.overview import all_is_well, overview, without_lasting_notes
+from agent.views.overview import all_healthy_text, overview, without_lasting_notes
 from agent.views.registry import LIST_VIEWS
 from tests.tui.console.console_fixture import NORMAL, console
 from tests.tui.console.fake_client import FakeClient, first_frame, row
@@ -65,9 +65,9 @@ def test_check_that_nobody_probes_is_noted() -> None:
     }
     [found] = lines_of("unwatched", unknown)
     assert found.is_note and sentence(found) == "check api not watched: secret tok is missing"
-    assert all_is_well([found]) == "all healthy, but not watched: check api"
+    assert all_healthy_text([found]) == "all healthy, but not watched: check api"
     never = lines_of("unwatched", {**ON_NAS, "subject": "/dev/sda", "reason": "no smartctl"})
-    assert all_is_well(never) == "all healthy" and without_lasting_notes([found, *never]) == [found]
+    assert all_healthy_text(never) == "all healthy" and without_lasting_notes([found, *never]) == [found]
 
 
 def test_check_that_is_down_with_all_its_hosts_is_a_note() -> None:

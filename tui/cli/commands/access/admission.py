@@ -14,12 +14,12 @@ from agent.core.api.admission import ADMISSION, JOIN, KEYS, KeysResponse, MeshPr
 from discovery.errors import LocalError, Refused, RemoteError, Unreachable
 from discovery.rpc import Empty, Method, Response
 from discovery.wording import counted, some_names, span_text, with_advice
-from tui.cli.common import STDIN, document, out, read_text, run, scoped
+from tui.cli.common import STDIN, print_json, print_text, read_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
-from tui.cli.send_op import asks, print_failure, require_yes, send_op
+from tui.cli.send_op import needs_confirmation, print_failure, require_yes, send_op
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
-from tui.ops.scope import Scope, require_mesh, say
+from tui.ops.scope import Scope, print_notice, require_mesh
 
 if TYPE_CHECKING:
     from agent.core.api.admission import MeshPreview
@@ -56,7 +56,7 @@ def invite(scope: Scope) -> None:
     Example:
       qd invite --ttl 1h
     """
-    run(_invite(choose_mesh(scope)))
+    run_async(_invite(choose_mesh(scope)))
 
 
 async def _invite(scope: Scope) -> None:
@@ -71,16 +71,16 @@ async def _invite(scope: Scope) -> None:
         given = await ask_token(scope, client, ttl_ms)
     given["token"] = await pin_first_keys(scope, given["token"])
     if scope.json:
-        document(given)
+        print_json(given)
         return
-    out(str(given["token"]))
-    say(
+    print_text(str(given["token"]))
+    print_notice(
         f"single-use token, valid for {span_text(ttl_ms)}. On the new host, which must be able to reach {client.name} at "
         f"{', '.join(given['addrs'])}, run:"
     )
-    say("  qd join TOKEN")
+    print_notice("  qd join TOKEN")
     if all(_loopback(addr) for addr in given["addrs"]):
-        say(
+        print_notice(
             f"{client.name} listens on loopback only, so the token works only on this host; start it "
             "with --bind :: to admit other hosts"
         )
@@ -112,7 +112,7 @@ def join(scope: Scope, token: str) -> None:
 
     if token == "-":
         token = read_text(STDIN, TOKEN_MAX_CHARS, "token", "; this is not a token")
-    run(_join(scope, decode_token(token)))
+    run_async(_join(scope, decode_token(token)))
 
 
 def join_with(scope: Scope, text: str) -> str:
@@ -120,7 +120,7 @@ def join_with(scope: Scope, text: str) -> str:
     from agent.mesh.admission.invitations import decode_token
 
     token = decode_token(text)
-    run(_join(scope, token))
+    run_async(_join(scope, token))
     return token.mesh
 
 
@@ -132,7 +132,7 @@ async def _join(scope: Scope, token: Token) -> None:
     home, mesh = scope.home, token.mesh
     late_s = time.time() - token.expires_s
     if late_s > 0:
-        say(
+        print_notice(
             f"by this host's clock the token expired {span_text(late_s * 1000)} ago; trying anyway, as "
             "the inviting host's clock decides"
         )
@@ -148,7 +148,7 @@ async def _join(scope: Scope, token: Token) -> None:
             return
         make_folders(home, mesh)
         for folder in fix_permissions(home):
-            say(f"{folder}: was writable by other users; permissions fixed")
+            print_notice(f"{folder}: was writable by other users; permissions fixed")
         try:
             bundle = await _call(link, JOIN)
         except Unreachable as error:
@@ -167,9 +167,9 @@ async def _join(scope: Scope, token: Token) -> None:
             FAILED, f"{text}; then get a new token with `qd invite`: this one has been used"
         ) from error
     if scope.json:
-        document(_joined(home, joining, preview.node))
+        print_json(_joined(home, joining, preview.node))
     else:
-        out(_joining_text(home, joining, preview.node))
+        print_text(_joining_text(home, joining, preview.node))
 
 
 async def _knock(token: Token) -> tuple[Link, list[Addr]]:
@@ -223,7 +223,7 @@ def _tell_clock(preview: MeshPreview) -> None:
     off_ms = preview.wall_ms - time.time() * 1000
     if abs(off_ms) > CLOCK_WARNING_MS:
         way = "ahead of" if off_ms > 0 else "behind"
-        say(
+        print_notice(
             f"{preview.node}: its clock is {span_text(abs(off_ms))} {way} this host's; check time sync on both hosts"
         )
 
@@ -231,7 +231,7 @@ def _tell_clock(preview: MeshPreview) -> None:
 def _tell_same(scope: Scope, preview: MeshPreview) -> None:
     """Says that this home had joined before: using a token twice changes nothing."""
     if scope.json:
-        document(
+        print_json(
             {"mesh": preview.mesh, "home": _root(scope.home), "config": str(scope.home.config)}
             | {"created": False, "made": [], "changed": [], "by": preview.node}
             | {
@@ -242,7 +242,7 @@ def _tell_same(scope: Scope, preview: MeshPreview) -> None:
             }
         )
     else:
-        out(
+        print_text(
             f"mesh {preview.mesh} is already in {scope.home.config}, "
             f"with the same keys as on {preview.node}; nothing changed"
         )
@@ -318,7 +318,7 @@ def rotate_key(scope: Scope) -> int:
     Example:
       qd rotate-key
     """
-    return run(_rotate(choose_mesh(scope)))
+    return run_async(_rotate(choose_mesh(scope)))
 
 
 async def _rotate(scope: Scope) -> int:
@@ -335,10 +335,10 @@ async def _rotate(scope: Scope) -> int:
         signer = await scope.signer()
         away_summary = (await all_nodes(client, client.mesh, away=False)).get("away")
         if away := _away(away_summary, before["away"]):
-            say(
+            print_notice(
                 f"away: {away}; they can rejoin within {span_text(retire_ms)}, after which they need a new `qd invite`"
             )
-        if asks(scope):
+        if needs_confirmation(scope):
             others = sum(row["state"] != "dead" for row in before["members"])
             effect = f"mesh {client.mesh}: {client.name} and {others} other nodes get a new key"
             require_yes("rotate-key", "replace the key?", f"{effect}; signed as {signer.fingerprint}")
@@ -352,7 +352,7 @@ async def _rotate(scope: Scope) -> int:
             await take_new_key(scope, client)
         result["took_ms"] = round((loop.time() - began) * 1000, 1)
     if scope.json:
-        document([{**result, "keys": after}])
+        print_json([{**result, "keys": after}])
     failed = print_failure("rotate-key", client.name, result)
     return failed or _tell_rotated(scope, client.mesh, after, before, retire_ms)
 
@@ -364,7 +364,7 @@ async def _without_the_dead(client: Client, keys: KeysResponse) -> KeysResponse:
     if not dead:
         return keys
     names = ", ".join(dead.values())
-    say(
+    print_notice(
         f"{names}: stopped less than a minute ago, and could still get the new key; waiting for the minute to pass"
     )
     while dead.keys() & {row["id"] for row in keys["members"]}:
@@ -425,7 +425,7 @@ def _tell_rotated(scope: Scope, mesh: str, keys: KeysResponse, before: KeysRespo
         return TIMED_OUT
     if not scope.json:
         count = sum(row["state"] not in ("dead", "leaving") for row in keys["members"]) + 1
-        out(
+        print_text(
             f"mesh {mesh}: key rotated, generation {keys['generation']}; "
             f"{counted(count, 'node')} use{'s' * (count == 1)} it, "
             f"the old one still works for {span_text(retire_ms)}"

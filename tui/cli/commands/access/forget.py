@@ -6,7 +6,7 @@ import click
 
 from agent.spec.selector import ALL_HOSTS
 from tui.cli.commands.access.operators import keep_option
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.send_op import report, send_op
 from tui.cli.targets import require_names, resolve_targets
@@ -43,8 +43,8 @@ def forget(scope: Scope, nodes: tuple[str, ...], stolen: bool, keep: tuple[str, 
     if stolen:
         from tui.cli.commands.access.stolen import lock_out_hosts
 
-        return run(lock_out_hosts(scope, nodes, keep))
-    return run(_forget(scope, nodes))
+        return run_async(lock_out_hosts(scope, nodes, keep))
+    return run_async(_forget(scope, nodes))
 
 
 async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
@@ -66,9 +66,9 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
         if scope.more["dry_run"]:
             if scope.json:
                 planned = [{**blank_result(VERB, name), "dry_run": True} for name in names]
-                document([*(row for _, _, row in missed), *planned])
+                print_json([*(row for _, _, row in missed), *planned])
             else:
-                out("\n".join([f"would forget {name}" for name in names] + ["nothing was sent"]))
+                print_text("\n".join([f"would forget {name}" for name in names] + ["nothing was sent"]))
             return max((status for _, status, _ in missed), default=OK)
         ops = [
             (

@@ -13,7 +13,7 @@ import click
 from agent.core.lists.listing import Query
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from discovery.errors import LocalError, RemoteError
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_choice import choose_mesh
@@ -21,7 +21,7 @@ from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import OK, USAGE, Fail
 from tui.ops.op_result import OpResult, blank_result
-from tui.ops.scope import Scope, for_operator, require_mesh, say
+from tui.ops.scope import Scope, for_operator, print_notice, require_mesh
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -63,7 +63,7 @@ def operators(ctx: click.Context, scope: Scope, selection: RowSelection) -> None
       qd operators --all
     """
     if ctx.invoked_subcommand is None:
-        listing = run(read_list(scope, OPERATORS, all=bool(scope.more["all"])))
+        listing = run_async(read_list(scope, OPERATORS, all=bool(scope.more["all"])))
         listing.rows.sort(key=lambda row: str(row.get("node") or ""))  # the mesh's operators come first
         print_list(scope, OPERATORS, listing, selection)
 
@@ -89,7 +89,9 @@ def grant(scope: Scope, key: str, role: str) -> None:
     """
     line = _grant_line(key, role)
     name = line.split()[-1] if KEY_ITSELF.search(key) else key
-    raise click.exceptions.Exit(run(_grant(choose_mesh(scope), line, f"grant the role {role} to {name}")))
+    raise click.exceptions.Exit(
+        run_async(_grant(choose_mesh(scope), line, f"grant the role {role} to {name}"))
+    )
 
 
 async def _grant(scope: Scope, line: str, change: str) -> int:
@@ -129,8 +131,8 @@ def revoke(scope: Scope, who: str, from_now: bool, stolen: bool, keep: tuple[str
     if stolen:
         from tui.cli.commands.access.stolen import lock_out_key
 
-        raise click.exceptions.Exit(run(lock_out_key(choose_mesh(scope), who, keep)))
-    raise click.exceptions.Exit(run(_revoke(choose_mesh(scope), who, from_now)))
+        raise click.exceptions.Exit(run_async(lock_out_key(choose_mesh(scope), who, keep)))
+    raise click.exceptions.Exit(run_async(_revoke(choose_mesh(scope), who, from_now)))
 
 
 async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
@@ -200,15 +202,17 @@ async def _print_consequences(
     if granted:
         lines.append(f"keys that this key granted keep their roles: {', '.join(map(key_label, granted))}")
     if lines and not scope.json:
-        out("\n".join(map(for_operator, lines)))
-    say(
+        print_text("\n".join(map(for_operator, lines)))
+    print_notice(
         "if the key was stolen, also lock out the machine that stores it: "
         f"`qd operators revoke {key.fingerprint} --stolen`"
     )
     if scope.via is not None:
         return
     for _, other, access in await access_in_other_meshes(scope, mesh, {key.fingerprint}):
-        say(f"the key {access} in mesh {other}; run `qd operators revoke {key.fingerprint} --mesh {other}`")
+        print_notice(
+            f"the key {access} in mesh {other}; run `qd operators revoke {key.fingerprint} --mesh {other}`"
+        )
 
 
 async def _send(scope: Scope, client: Client, verb: str, args: Mapping[str, object], change: str) -> OpResult:
@@ -226,11 +230,11 @@ def _report(
     is_dry_run = result["result"] is None
     status = OK if is_dry_run else print_failure(str(result["op"]).replace("_", " "), client.name, result)
     if scope.json:
-        document([{**printed_row(result), **(details or {}), **({"dry_run": True} if is_dry_run else {})}])
+        print_json([{**printed_row(result), **(details or {}), **({"dry_run": True} if is_dry_run else {})}])
     elif is_dry_run:
-        out(f"would {change} in mesh {client.mesh}; nothing was sent")
+        print_text(f"would {change} in mesh {client.mesh}; nothing was sent")
     elif status == OK:
-        out(f"{change} in mesh {client.mesh}: done")
+        print_text(f"{change} in mesh {client.mesh}: done")
     return status
 
 

@@ -7,10 +7,10 @@ import shlex
 import click
 
 from agent.process.home import Home
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 
 @click.command(cls=QdCommand)
@@ -49,26 +49,26 @@ def rekey(scope: Scope, node: str) -> None:
     if len(meshes) > 1:
         raise Fail(USAGE, f"{node}: exists in several meshes, {', '.join(meshes)}; name one with --mesh")
     done = replace_node_key(home, meshes[0], node)
-    shared = run(replace_shared_keys(home))
+    shared = run_async(replace_shared_keys(home))
     backups = [str(path) for path in shared.backups]
     if backups:
-        say(
+        print_notice(
             f"replaced keys are in {' and '.join(backups)}; on a clone, delete those files, because the original "
             "still accepts the keys"
         )
     if shared.kept is not None:
-        say(
+        print_notice(
             f"kept the operator key {shared.kept}, because it has a role in {', '.join(shared.listed_by)}; to replace "
             f"it, grant another key with `qd operators grant`, run `qd operators revoke {shared.kept}`, and repeat "
             "this command"
         )
     if scope.json:
         identities = {"node": node, "mesh": meshes[0], "before": done.before, "id": done.after}
-        document({**identities, "backups": backups, "kept": shared.kept})
+        print_json({**identities, "backups": backups, "kept": shared.kept})
         return
     was = f"; it was {done.before}" if done.before else ""
     how = f": `{service_command('systemctl', 'start')}`" if home == deployed else ""
-    out(f"{node}: has a new key, and the id {done.after}{was}. Start its agent now{how}")
+    print_text(f"{node}: has a new key, and the id {done.after}{was}. Start its agent now{how}")
 
 
 def _nodes(home: Home) -> set[tuple[str, str]]:

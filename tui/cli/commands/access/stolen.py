@@ -25,9 +25,9 @@ from agent.process.home.own_keys import back_up, key_fingerprint
 from agent.views.node_kinds import is_host
 from discovery import levels
 from discovery.errors import LocalError, QuarterdeckError, Refused
-from tui.cli.common import document, out
+from tui.cli.common import print_json, print_text
 from tui.cli.mesh_choice import choose_mesh
-from tui.cli.send_op import asks, require_yes
+from tui.cli.send_op import needs_confirmation, require_yes
 from tui.client import attach
 from tui.client.client import Client
 from tui.client.nearby_agents import forget_host
@@ -37,7 +37,7 @@ from tui.keys.signers import allowed_roles
 from tui.model.did_you_mean import suggest
 from tui.ops.lock_out import LockOutSession, new_key_file
 from tui.ops.revocation import access_in_other_meshes, find_key, key_label
-from tui.ops.scope import Scope, for_operator, say, suggest_mesh
+from tui.ops.scope import Scope, for_operator, print_notice, suggest_mesh
 from tui.ops.theft_plan import MeshView, Theft, TheftPlan, keys_stored_on, plan_theft
 from tui.prompts import ask_text
 
@@ -87,7 +87,7 @@ async def lock_out_hosts(scope: Scope, names: Sequence[str], keep: Sequence[str]
             stored = keys_stored_on(host_id, name, view)
             # The keys of a host that is locked out already were revoked first.
             is_known = host_id in view.own_keys or host_id in view.locked_out
-            if not is_known and asks(scope) and not scope.more["dry_run"]:
+            if not is_known and needs_confirmation(scope) and not scope.more["dry_run"]:
                 stored = _ask_for_keys(name, stored, view.keys)
             elif not is_known:
                 problems.append(
@@ -123,9 +123,9 @@ def _find_hosts(view: MeshView, text: str) -> list[tuple[str, str]]:
 
 
 def _ask_for_keys(host: str, guessed: Collection[str], keys: Sequence[ListedOperator]) -> set[str]:
-    say(f"{host} never reported which operator key it stores. These keys have access:")
+    print_notice(f"{host} never reported which operator key it stores. These keys have access:")
     for label in dict.fromkeys(key_label(key) for key in keys if not key.revoked):
-        say(f"  {label}")
+        print_notice(f"  {label}")
     question = f"which of them were stored on {host}? Enter fingerprints, or `none`"
     answer = ask_text(question, default=" ".join(sorted(guessed)) or "none")
     return {find_key(keys, text, "forget").fingerprint for text in answer.split() if text != "none"}
@@ -201,7 +201,7 @@ async def _lock_out(
     if report["dry_run"]:
         _print(scope, report, [*lines, "nothing was sent"])
         return OK
-    if asks(scope):
+    if needs_confirmation(scope):
         require_yes(command, "continue?", *lines)
     await session.use_one_of(plan.coordinators or plan.hosts)
     try:
@@ -422,13 +422,13 @@ def _names(nodes: Iterable[NodeInfo]) -> list[str]:
 
 def _progress(scope: Scope, line: str) -> None:
     if not scope.json:
-        out(for_operator(line))
+        print_text(for_operator(line))
 
 
 def _print(scope: Scope, report: LockOutReport, lines: Iterable[str]) -> None:
     if scope.json:
-        document(report)
+        print_json(report)
     else:
-        out("\n".join(map(for_operator, lines)))
+        print_text("\n".join(map(for_operator, lines)))
     for problem in report["problems"]:
-        say(f"incomplete: {problem}")
+        print_notice(f"incomplete: {problem}")

@@ -21,7 +21,7 @@ from agent.spec.selector import ALL_HOSTS
 from discovery.errors import Refused
 from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
-from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, say_missing
@@ -32,7 +32,7 @@ from tui.cli.send_op import reason_field, report, send_op
 from tui.cli.targets import EVERY_HOST, matches_elsewhere, means_all_hosts
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.views.alerts import AlertRow
@@ -73,8 +73,8 @@ def alerts(ctx: click.Context, scope: Scope, selection: RowSelection, name: str 
     if (rules or name is not None) and selection.is_filtered:
         raise Fail(USAGE, "alerts: --rules and --test take no hosts or filters; omit them")
     if rules:
-        return run(_rules(scope))
-    return run(_alerts(scope, selection) if name is None else _test(choose_mesh(scope), name))
+        return run_async(_rules(scope))
+    return run_async(_alerts(scope, selection) if name is None else _test(choose_mesh(scope), name))
 
 
 @retry_on_lost_link
@@ -105,7 +105,7 @@ def show(scope: Scope, alert: str) -> int:
     Example:
       qd alerts show k3f9a2
     """
-    return run(_show(scope, alert))
+    return run_async(_show(scope, alert))
 
 
 @retry_on_lost_link
@@ -118,16 +118,16 @@ async def _show(scope: Scope, text: str) -> int:
         row = await _explained_row(scope, client, text)
     alert = AlertRow(row, 0.0)
     if scope.json:
-        document(row)
+        print_json(row)
         if alert.fields.decisions is None:
-            say(f"decisions {NO_DECISIONS}")
+            print_notice(f"decisions {NO_DECISIONS}")
         return OK
     mesh_option = ""
     if mesh_choices(scope):
-        say(f"alert {alert.id} of mesh {alert.mesh}:")
+        print_notice(f"alert {alert.id} of mesh {alert.mesh}:")
         mesh_option = f" --mesh {alert.mesh}"
     cells = shutil.get_terminal_size().columns if is_terminal(sys.stdout) else PIPED_CELLS
-    out("\n".join(line_text(line).rstrip() for line in alert_page(alert, 0.0, cells, mesh_option)))
+    print_text("\n".join(line_text(line).rstrip() for line in alert_page(alert, 0.0, cells, mesh_option)))
     return OK
 
 
@@ -163,11 +163,13 @@ async def _rules(scope: Scope) -> int:
         say_omitted(scope, client.mesh)
         rules = await fetch_rules(client)
     if scope.json:
-        document([rule.spec_keys() | {"builtin": rule.builtin} for rule in rules])
+        print_json([rule.spec_keys() | {"builtin": rule.builtin} for rule in rules])
     elif rules:
-        out(rules_toml(rules))
+        print_text(rules_toml(rules))
     else:
-        say(f"mesh {client.mesh} has no alert rules; `qd contacts add NAME URL` enables the built-in ones")
+        print_notice(
+            f"mesh {client.mesh} has no alert rules; `qd contacts add NAME URL` enables the built-in ones"
+        )
     return OK
 
 
@@ -181,14 +183,14 @@ async def _test(scope: Scope, name: str) -> int:
     by = response.get("node")
     if scope.json:
         about = {"id": "test", "name": name, "mesh": client.mesh, "subject": "test", "state": "firing"}
-        document([ALERTS.complete({**about, "by": by, "failed": errors, "skipped": skipped})])
+        print_json([ALERTS.complete({**about, "by": by, "failed": errors, "skipped": skipped})])
     elif not errors:
         contacts = (", ".join(response.get("sent", ())) or "no contact") if skipped else "all contacts"
-        out(f"{name}: test sent to {contacts} by {by}")
+        print_text(f"{name}: test sent to {contacts} by {by}")
     for contact, reason in skipped.items():
-        say(f"{contact}: not tested, because {reason}")
+        print_notice(f"{contact}: not tested, because {reason}")
     for receiver, reason in errors.items():
-        say(f"{receiver}: {by} could not send the test: {reason}")
+        print_notice(f"{receiver}: {by} could not send the test: {reason}")
     return FAILED if errors else OK
 
 
@@ -210,7 +212,7 @@ def ack(scope: Scope, ids: tuple[str, ...], reason: str | None) -> int:
     Example:
       qd ack k3f9a2
     """
-    return run(_ack(scope, ids, reason_field("ack", reason)))
+    return run_async(_ack(scope, ids, reason_field("ack", reason)))
 
 
 async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
@@ -296,7 +298,7 @@ def silence(scope: Scope, locator: tuple[str, ...], lasting: str, reason: str | 
       qd silence --for 2h k3f9a2xy
       qd silence --for 2h fleet tag.rack=3
     """
-    return run(_silence(scope, " ".join(locator), lasting, reason_field("silence", reason)))
+    return run_async(_silence(scope, " ".join(locator), lasting, reason_field("silence", reason)))
 
 
 async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int:
@@ -336,7 +338,7 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
                 await matches_elsewhere(resolver, [mesh], locator, False) if locator.view == "fleet" else ""
             )
             if elsewhere:
-                say(elsewhere)
+                print_notice(elsewhere)
         else:
             mesh = named_mesh or client.mesh
         target = text
@@ -347,9 +349,9 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
             target = alert_locator(alert.id, alert.name, str(alert.subject))
             if not for_ms:
                 target = alert.silence or target
-            say(f"silence: {alert.name}: {alert.subject}" + ("" if for_ms else f": ends {target}"))
+            print_notice(f"silence: {alert.name}: {alert.subject}" + ("" if for_ms else f": ends {target}"))
         elif for_ms and locator.view in ("fleet", "map"):
-            say(f"silence: selects {await _selection(scope, client, mesh, text, locator)}")
+            print_notice(f"silence: selects {await _selection(scope, client, mesh, text, locator)}")
         if alert is None and for_ms:
             await _check_spelling(scope, client, mesh, locator)
         if for_ms:
@@ -372,7 +374,7 @@ async def _check_spelling(scope: Scope, client: Client, mesh: str, locator: Loca
 
     warning = comma_warning(locator)
     if warning:
-        say(f"silence: {warning}")
+        print_notice(f"silence: {warning}")
     schema = VIEWS[locator.view or "fleet"].schema
     if not reinterpreted_terms(locator, schema):
         return
@@ -380,7 +382,9 @@ async def _check_spelling(scope: Scope, client: Client, mesh: str, locator: Loca
     confirm_added_hosts(scope, "silence", host_filter(locator, schema), rows)
     old = [row["name"] for row in rows if not row.get("away") and not supports(row, HOST_FILTERS)]
     if old:
-        say(f"silence: may mute less than intended: {too_old(*old, to='read this filter in the same way')}")
+        print_notice(
+            f"silence: may mute less than intended: {too_old(*old, to='read this filter in the same way')}"
+        )
 
 
 async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:
@@ -397,7 +401,7 @@ async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:
     if client.mesh not in meshes:
         raise Refused("ambiguous", f"{name}: this host name exists in meshes {', '.join(meshes)}; add --mesh")
     meshes.remove(client.mesh)
-    say(f"{name}: using the node of mesh {client.mesh}; for {', '.join(meshes)} add --mesh")
+    print_notice(f"{name}: using the node of mesh {client.mesh}; for {', '.join(meshes)} add --mesh")
     return client.mesh
 
 

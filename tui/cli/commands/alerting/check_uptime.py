@@ -17,7 +17,7 @@ from discovery.levels import too_old
 from tui.exit_codes import UNREACHABLE, USAGE, Fail
 from tui.model.alerting.uptime_report import report_lines, start_ms, uptime_report
 from tui.model.time_input import DATE_FORMS, parse_utc_date, utc_date
-from tui.ops.scope import say
+from tui.ops.scope import print_notice
 
 
 class DateRange(NamedTuple):
@@ -62,7 +62,7 @@ def uptime_output(found: Listing[ListedCheck], days: DateRange, cells: int) -> t
         raise Fail(UNREACHABLE, f"{check.name}: no host that stores its history responds; see `qd nodes`")
     is_from_old_version = history.now_ms is None
     if is_from_old_version and days.since_ms < history.days[0].at_ms:
-        say(f"the responding node {too_old(to=f'report more than {len(history.days)} days')}")
+        print_notice(f"the responding node {too_old(to=f'report more than {len(history.days)} days')}")
     now_ms = history.now_ms or round(time.time() * 1000)
     report = uptime_report(history, days.since, days.until, now_ms)
     row = {**found.rows[0], "uptime": report.uptime, "period": msgspec.to_builtins(report)}

@@ -9,7 +9,7 @@ import click
 
 from agent.core.lists.checks import CHECKS
 from discovery.errors import Refused
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.completion import check_names
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import ListGroup, list_arguments
@@ -17,7 +17,7 @@ from tui.cli.lists import print_list, read_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.exit_codes import OK, USAGE, Fail, nearest
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.model.spec.spec_edits import SpecEdit
@@ -50,14 +50,18 @@ def checks(scope: Scope, selection: RowSelection) -> int:
         return OK
     nodes = selection.hosts
     try:
-        found = run(read_list(scope, CHECKS, nodes))
+        found = run_async(read_list(scope, CHECKS, nodes))
     except Refused as error:
         if error.code == "unknown" and len(nodes) == 1 and nodes[0] in checks.commands:
             arguments = "NAME URL" if nodes[0] == "add" else "NAME"
             raise Fail(
                 USAGE, f"checks {nodes[0]}: no check given; use `qd checks {nodes[0]} {arguments}`"
             ) from error
-        if error.code == "unknown" and len(nodes) == 1 and run(read_list(scope, CHECKS, name=nodes[0])).rows:
+        if (
+            error.code == "unknown"
+            and len(nodes) == 1
+            and run_async(read_list(scope, CHECKS, name=nodes[0])).rows
+        ):
             raise Fail(
                 USAGE, f"{nodes[0]}: this is a check, not a node; use `qd check {nodes[0]}`"
             ) from error
@@ -142,7 +146,7 @@ def resume(scope: Scope, name: str) -> int:
 def _change(scope: Scope, command: str, change: SpecEdit) -> int:
     from tui.cli.commands.spec.edit import apply_edit
 
-    return run(apply_edit(choose_mesh(scope), command, change))
+    return run_async(apply_edit(choose_mesh(scope), command, change))
 
 
 @click.command(cls=QdCommand)
@@ -168,9 +172,9 @@ def check(scope: Scope, name: str, since: str | None, until: str | None) -> int:
     from tui.model.alerting.check_page import check_page
 
     days = parse_range(since, until)
-    found = run(read_list(scope, CHECKS, name=name, since_ms=days.since_ms if days else None))
+    found = run_async(read_list(scope, CHECKS, name=name, since_ms=days.since_ms if days else None))
     if not found.rows:
-        names = [row.name for row in run(read_list(scope, CHECKS)).typed_rows()]
+        names = [row.name for row in run_async(read_list(scope, CHECKS)).typed_rows()]
         say_missing(found)
         near = nearest(name, names)
         raise Fail(
@@ -186,9 +190,9 @@ def check(scope: Scope, name: str, since: str | None, until: str | None) -> int:
     else:
         row, page = uptime_output(found, days, PAGE_CELLS)
     if scope.json:
-        document(row)
+        print_json(row)
     else:
         if mesh_choices(scope):
-            say(f"check {name} of mesh {found.typed_rows()[0].mesh}:")
-        out("\n".join(line_text(line).removeprefix(" ").rstrip() for line in page))
+            print_notice(f"check {name} of mesh {found.typed_rows()[0].mesh}:")
+        print_text("\n".join(line_text(line).removeprefix(" ").rstrip() for line in page))
     return say_missing(found)

@@ -22,7 +22,7 @@ from agent.spec.schedule import check_timezone, local_text, next_time
 from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 from tui.cli.commands.spec.secrets import check_name, checked_value, print_outcome, read_value, remove_named
-from tui.cli.common import STDIN, document, out, run, scoped
+from tui.cli.common import STDIN, print_json, print_text, run_async, scoped
 from tui.cli.completion import contact_names
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
@@ -31,7 +31,7 @@ from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 from tui.ops.contacts import TEST_S, removal_warnings, send_test, service_of
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -51,7 +51,7 @@ def contacts(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
       qd contacts
     """
     if ctx.invoked_subcommand is None:
-        found = run(read_list(scope, CONTACTS))
+        found = run_async(read_list(scope, CONTACTS))
         print_list(scope, CONTACTS, replace(found), selection, empty="no contacts")
         _say_gap(found)
 
@@ -116,7 +116,7 @@ def add(
         first_ms = next_time(times.schedule, times.timezone, round(time.time() * 1000)) or 0
         does = "gets only reports" if no_builtin else f"{does} and reports"
         does += f", the first on {local_text(first_ms, times.timezone)}"
-    return run(_add(choose_mesh(scope), fields, url, does))
+    return run_async(_add(choose_mesh(scope), fields, url, does))
 
 
 def _report_times(what: str, schedule: str, service: str, *, is_ping: bool) -> ReportTimes:
@@ -152,7 +152,7 @@ async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
         done = f"contact {name}: {tested}it is stored in mesh {client.mesh}, and {does}"
         code = print_outcome(scope, "contacts add", name, result, done)
         for line in await missed_alerts(client, name) if code == OK and fields["builtin"] else ():
-            say(line)
+            print_notice(line)
         return code
 
 
@@ -166,14 +166,14 @@ def test(scope: Scope, name: str | None) -> int:
     Example:
       qd contacts test phone
     """
-    return run(_test(choose_mesh(scope), name))
+    return run_async(_test(choose_mesh(scope), name))
 
 
 async def _test(scope: Scope, name: str | None) -> int:
     async with await connect_to_mesh(scope) as client:
         rows = (await send_test(client, name))["rows"]
     if scope.json:
-        document(
+        print_json(
             [
                 {
                     "name": row["name"],
@@ -188,7 +188,7 @@ async def _test(scope: Scope, name: str | None) -> int:
     for row in rows:
         if row["error"] is not None:
             fix = "check the service, or replace the URL with `qd contacts add`"
-            say(
+            print_notice(
                 error_line(
                     f"contact {row['name']}: {row['node']} could not send the test: {row['error']}; {fix}",
                     FAILED,
@@ -196,7 +196,7 @@ async def _test(scope: Scope, name: str | None) -> int:
                 )
             )
         elif not scope.json:
-            out(f"contact {row['name']}: {row['node']} sent a test")
+            print_text(f"contact {row['name']}: {row['node']} sent a test")
     return OK if rows and all(row["error"] is None for row in rows) else FAILED
 
 
@@ -210,7 +210,7 @@ def remove(scope: Scope, name: str) -> int:
     Example:
       qd contacts remove phone
     """
-    return run(remove_named(choose_mesh(scope), "contact", name, removal_warnings))
+    return run_async(remove_named(choose_mesh(scope), "contact", name, removal_warnings))
 
 
 async def say_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:
@@ -223,4 +223,4 @@ def _say_gap(found: Listing) -> None:
     for mesh, more in (found.more_by_mesh or {"": found.more}).items():
         gap = AlertGap.read(more.get(GAP))
         if gap is not None:
-            say(gap.sentence_for([mesh]) if mesh else gap.sentence)
+            print_notice(gap.sentence_for([mesh]) if mesh else gap.sentence)

@@ -15,13 +15,13 @@ from agent.core.lists.listing import Query
 from agent.core.lists.secrets import SECRETS
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.wording import counted
-from tui.cli.common import STDIN, json_out, read_input, read_text, run, scoped
+from tui.cli.common import STDIN, json_out, read_input, read_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.send_op import print_failure
 from tui.exit_codes import FAILED, OK, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.spec.spec_file import CheckSpec
@@ -65,29 +65,35 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
 
     source = _read(file, _environment(env_files))
     scope = choose_mesh(scope)
-    in_force, targets = run(_read_mesh(scope))
+    in_force, targets = run_async(_read_mesh(scope))
     try:
         conversion = convert(source, in_force, targets)
     except LocalError as error:
         raise Fail(USAGE, f"{file}: {error}") from error
-    if store_secrets and (status := run(_store(scope, conversion.secrets))):
+    if store_secrets and (status := run_async(_store(scope, conversion.secrets))):
         return status
     stdout = json_out()  # a spec is UTF-8, too
     stdout.write(for_mesh(conversion.text, scope.mesh))
     stdout.flush()
     for remark in conversion.remarks:
-        say(remark)
+        print_notice(remark)
     for secret in conversion.secrets:
         by_hand = f"run `qd secrets set {secret.name}`"
         if secret.value is None:
-            say(f"secret {secret.name}: the file has no usable value for {secret.meaning}; {by_hand}")
+            print_notice(
+                f"secret {secret.name}: the file has no usable value for {secret.meaning}; {by_hand}"
+            )
         elif not store_secrets:
-            say(f"secret {secret.name}: not stored; add --store-secrets, or {by_hand}")
+            print_notice(f"secret {secret.name}: not stored; add --store-secrets, or {by_hand}")
     if conversion.present:
-        say(f"{counted(conversion.present, 'monitor')} skipped, because the active spec has the same check")
+        print_notice(
+            f"{counted(conversion.present, 'monitor')} skipped, because the active spec has the same check"
+        )
     elif not conversion.carried:
         raise Fail(FAILED, f"{file}: no monitor could be converted; see the reasons above")
-    say(f"{conversion.carried} of {counted(len(source.monitors), 'monitor')} converted; nothing was applied")
+    print_notice(
+        f"{conversion.carried} of {counted(len(source.monitors), 'monitor')} converted; nothing was applied"
+    )
     return OK
 
 
@@ -143,10 +149,10 @@ async def _read_mesh(scope: Scope) -> tuple[Sequence[CheckSpec], MeshTargets]:
         if not (scope.via or scope.mesh or scope.home.meshes()):
             return (), NO_MESH
     if spec is None:
-        say("can't read the active spec, so check names may conflict with existing ones")
+        print_notice("can't read the active spec, so check names may conflict with existing ones")
         return (), targets
     if targets is NO_MESH:
-        say("the mesh's hosts and containers can't be read now, so their names are not translated")
+        print_notice("the mesh's hosts and containers can't be read now, so their names are not translated")
     return spec.check, targets
 
 
@@ -173,7 +179,7 @@ async def _store(scope: Scope, secrets: Sequence[Secret]) -> int:
         existing = {row.name for row in (await client.fetch(SECRETS, Query(mesh=client.mesh))).typed_rows()}
         for secret in secrets:
             if secret.name in existing:
-                say(f"secret {secret.name}: already exists, value unchanged")
+                print_notice(f"secret {secret.name}: already exists, value unchanged")
             elif secret.value is not None:
                 signer, fields = await scope.signer(), {"name": secret.name}
                 result = await store_value(
@@ -181,5 +187,5 @@ async def _store(scope: Scope, secrets: Sequence[Secret]) -> int:
                 )
                 if status := print_failure("import", f"secret {secret.name}", result):
                     return status
-                say(f"secret {secret.name}: stored in mesh {client.mesh}")
+                print_notice(f"secret {secret.name}: stored in mesh {client.mesh}")
     return OK

@@ -6,7 +6,7 @@ import click
 
 from agent.core.lists.suggestions import SUGGESTIONS
 from discovery.wording import counted, some_names
-from tui.cli.common import node_names, out, run, scoped
+from tui.cli.common import complete_node_names, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.lists import read_list, say_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
@@ -15,11 +15,11 @@ from tui.cli.targets import selects_group
 from tui.exit_codes import USAGE, Fail
 from tui.model.spec.check_entries import for_mesh, spec_text
 from tui.model.spec.suggested_checks import suggested_entries
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 
 @click.command(cls=QdCommand)
-@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
+@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=complete_node_names)
 @scoped("timeout", reach=("home", "via", "mesh", "operator_key"))
 def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Print checks for the TCP ports of services and containers that no check covers yet. Add them to your spec.
@@ -37,7 +37,7 @@ def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     names_mesh = any(word.startswith("@") for word in nodes)
     if not names_hosts and not names_mesh:
         scope = choose_mesh(scope)  # the output belongs into the spec of one mesh
-    return run(_suggest(scope, nodes))
+    return run_async(_suggest(scope, nodes))
 
 
 async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
@@ -50,15 +50,15 @@ async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     if rows:
         entries = suggested_entries(rows, await _names_in_force(scope, meshes[0]))
         mesh = meshes[0] if mesh_choices(scope) else scope.mesh
-        out(for_mesh(spec_text(entries), mesh).rstrip("\n"))
+        print_text(for_mesh(spec_text(entries), mesh).rstrip("\n"))
         off = sum(bool(entry.off) for entry in entries)
-        say(
+        print_notice(
             counted(len(entries) - off, "check")
             + f", and {off} commented out" * bool(off)
             + "; nothing was applied"
         )
     elif not found.missing.names:
-        say("nothing to suggest: found no unmonitored TCP port of a running service or container")
+        print_notice("nothing to suggest: found no unmonitored TCP port of a running service or container")
     return say_missing(found, by_name=bool(nodes) or not rows)
 
 
@@ -68,5 +68,5 @@ async def _names_in_force(scope: Scope, mesh: str) -> list[str]:
     async with await connect_to_mesh(scope, mesh) as client:
         now = await read_current(await find_target(client, (), mesh), scope.timeout_s)
     if now.spec is None:
-        say("can't read the active spec, so check names may conflict with existing ones")
+        print_notice("can't read the active spec, so check names may conflict with existing ones")
     return [check.name for check in now.spec.check] if now.spec else []

@@ -25,7 +25,7 @@ from tui.cli.common import is_terminal, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import OpResult
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
@@ -109,7 +109,7 @@ async def _attached(scope: Scope, locator: str) -> int:
             return await _on_another(scope, locator, notices.append)
     finally:
         for line in notices:
-            say(line)
+            print_notice(line)
 
 
 async def _on_another(scope: Scope, locator: str, tell: Callable[[str], None]) -> int:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agent.process.signals import EXIT_SIGNALS, install_handlers
-from tui.cli.common import document, is_terminal, json_line, out
+from tui.cli.common import is_terminal, print_json, print_json_line, print_text
 from tui.exit_codes import FAILED, OK, STALE, USAGE, Fail
-from tui.ops.scope import say
+from tui.ops.scope import print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.nodes import NodeInfo
@@ -125,7 +125,7 @@ def command(
 
 def _progress(line: str) -> None:
     with contextlib.suppress(OSError):  # a closed terminal must not interrupt the cleanup
-        say(line)
+        print_notice(line)
 
 
 @contextlib.asynccontextmanager
@@ -206,10 +206,10 @@ class Ending:
 
 async def _stay(fleet: Fleet, ended: Ending, as_json: bool, for_s: float | None) -> int:
     if as_json:
-        json_line(fleet.document())
+        print_json_line(fleet.document())
     else:
-        out(f"qd nodes --home {fleet.home.root}")
-        say("Ctrl+C stops the fleet")
+        print_text(f"qd nodes --home {fleet.home.root}")
+        print_notice("Ctrl+C stops the fleet")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(for_s):
             await ended.event.wait()
@@ -222,16 +222,16 @@ async def _check(fleet: Fleet, ended: Ending, as_json: bool) -> int:
     findings: list[Finding] = []
 
     async def played() -> None:
-        findings.extend(await play(fleet, say))
+        findings.extend(await play(fleet, print_notice))
 
     if not await ended.unless(played()):
         return ended.status
     if as_json:
-        document(
+        print_json(
             [{"what": f.what, "verdict": f.verdict, "text": f.text, "took_ms": f.took_ms} for f in findings]
         )
     else:
-        out(findings_table(findings))
+        print_text(findings_table(findings))
     return FAILED if any(f.verdict == "fail" for f in findings) else OK
 
 

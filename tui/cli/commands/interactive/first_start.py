@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_text
 
 if TYPE_CHECKING:
@@ -39,13 +39,15 @@ def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
     """Offers to make a mesh, join one, or open the demo, in a home without a mesh. Then opens the console."""
     from agent.process.home.other_agents import other_agents
 
-    say(f"There is no mesh in {home.config} yet.")
+    print_notice(f"There is no mesh in {home.config} yet.")
     if reached := [other for other in other_agents(home) if other.options]:
-        say(f"Another agent was found: {reached[0]}; `qd {reached[0].options}` opens the console there.")
-    say("  m  create a mesh on this machine, and open the console")
-    say("  j  join a mesh, with the token that `qd invite` prints on one of its hosts")
-    say("  d  try the demo: a fleet on this machine that stops when you quit")
-    say("  q  quit")
+        print_notice(
+            f"Another agent was found: {reached[0]}; `qd {reached[0].options}` opens the console there."
+        )
+    print_notice("  m  create a mesh on this machine, and open the console")
+    print_notice("  j  join a mesh, with the token that `qd invite` prints on one of its hosts")
+    print_notice("  d  try the demo: a fleet on this machine that stops when you quit")
+    print_notice("  q  quit")
     choice = ask_text("your choice", choices=["m", "j", "d", "q"], default="d")
     if choice == "q":
         return 0

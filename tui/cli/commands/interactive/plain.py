@@ -22,10 +22,10 @@ from discovery.error_log import log_error
 from discovery.errors import QuarterdeckError
 from discovery.wording import counted
 from tui.cli.commands.monitor.show import show_view
-from tui.cli.common import is_terminal, out
+from tui.cli.common import is_terminal, print_text
 from tui.cli.program import COMMANDS, is_locator
 from tui.exit_codes import OK, USAGE, error_line, status_of, text_of
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.views.locator import Locator
@@ -141,32 +141,32 @@ def converse(scope: Scope, first: str, command: Command) -> int:
     """Describes the state of the fleet, then answers until the user leaves or the input ends."""
     rows = Rows()
     _answer(scope, first, command, rows)
-    out(HELP_TEXT)
+    print_text(HELP_TEXT)
     while True:
         sys.stdout.write(PROMPT)
         sys.stdout.flush()
         try:
             line = sys.stdin.readline()
         except KeyboardInterrupt:
-            out("")
+            print_text("")
             continue
         if not line or line.strip() in LEAVE:
             if not line:
-                out("")
+                print_text("")
             return OK
         try:
             _answer(scope, line.strip(), command, rows)
         except KeyboardInterrupt:
-            out("")
+            print_text("")
 
 
 def _answer(scope: Scope, text: str, command: Command, rows: Rows) -> None:
     """Answers one line of input. An error is answered with a line, too."""
     try:
         if text in HELP:
-            out(HELP_TEXT)
+            print_text(HELP_TEXT)
         elif text == "more":
-            out(rows.more())
+            print_text(rows.more())
         elif not text:
             asyncio.run(_print_state(scope))
         elif is_locator(text.split()[0]) and not _has_arguments(text.split()):
@@ -185,14 +185,14 @@ def _answer(scope: Scope, text: str, command: Command, rows: Rows) -> None:
                 SPOKEN.reset(token)
                 spoken.flush()
     except (QuarterdeckError, ValueError) as error:
-        say(
+        print_notice(
             error_line(
                 text_of(error), status_of(error) if isinstance(error, QuarterdeckError) else USAGE, None
             )
         )
     except Exception as error:
         log_error(logger, "command", error)
-        say(f"qd: unexpected {type(error).__name__}: {error}; this is a bug in Quarterdeck")
+        print_notice(f"qd: unexpected {type(error).__name__}: {error}; this is a bug in Quarterdeck")
 
 
 def _has_arguments(words: list[str]) -> bool:
@@ -217,4 +217,4 @@ async def _print_state(scope: Scope) -> None:
     if firing := status.fleet.firing:
         wrong.insert(0, f"{counted(firing, 'alert')} firing; type alerts to see them")
     meshes = describe_meshes(row.data for row in status.fleet.rows.values())
-    out("\n".join([*meshes, *(wrong or ["nothing is wrong"])]))
+    print_text("\n".join([*meshes, *(wrong or ["nothing is wrong"])]))

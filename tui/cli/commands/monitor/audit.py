@@ -10,14 +10,14 @@ import click
 
 from agent.core.lists.listing import Listing
 from discovery.wording import counted
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import say_missing
 from tui.cli.mesh_choice import is_for_script, mesh_choices, say_omitted
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.reconnect import retry_on_lost_link
-from tui.ops.scope import Scope, require_mesh, say
+from tui.ops.scope import Scope, print_notice, require_mesh
 
 if TYPE_CHECKING:
     from agent.core.api.audit import AuditRecord
@@ -41,7 +41,7 @@ def audit(scope: Scope, selection: RowSelection, place: Path | None) -> None:
     Example:
       qd audit
     """
-    run(_audit(scope, selection, place))
+    run_async(_audit(scope, selection, place))
 
 
 @retry_on_lost_link
@@ -51,7 +51,7 @@ async def _audit(scope: Scope, selection: RowSelection, place: Path | None) -> N
         rows, gaps = await read_audit(scope, client, with_bytes=place is not None)
         names = {node["id"]: node["name"] for node in await client.nodes()} if selection.is_filtered else {}
     for line in gaps.missing.lines():
-        say(f"{line}; what was run, copied or refused there may be missing")
+        print_notice(f"{line}; what was run, copied or refused there may be missing")
     say_missing(Listing(notes=gaps.notes))
     if selection.is_filtered:
         from agent.views.audit import with_names
@@ -64,13 +64,13 @@ async def _audit(scope: Scope, selection: RowSelection, place: Path | None) -> N
         from agent.chain.admin.audit_rows import export
 
         count = export(rows, place)
-        say(
+        print_notice(
             f"{counted(count, 'signed command')} of {len(rows)} rows written to {place}; see {place / 'README'}"
         )
     if scope.json:
-        document([_json_row(row) for row in rows])
+        print_json([_json_row(row) for row in rows])
     elif place is None:
-        out(audit_table(rows, with_mesh=bool(mesh_choices(scope)) and not is_for_script(scope)))
+        print_text(audit_table(rows, with_mesh=bool(mesh_choices(scope)) and not is_for_script(scope)))
 
 
 async def read_audit(
@@ -108,7 +108,7 @@ def _json_row(row: AuditRecord) -> dict[str, object]:
 
 def audit_table(rows: Sequence[AuditRecord], with_mesh: bool = False) -> str:
     """Formats audit rows for people."""
-    from agent.core.formatting import UNKNOWN, date, number
+    from agent.core.formatting import UNKNOWN, date, finite_number
     from agent.views.command_outcome import failure_text
     from tui.cli.text_table import table
 
@@ -121,7 +121,7 @@ def audit_table(rows: Sequence[AuditRecord], with_mesh: bool = False) -> str:
     lines = []
     for row in rows:
         cells = [
-            date(number(row.get("at_ms"))),
+            date(finite_number(row.get("at_ms"))),
             str(row.get("op") or UNKNOWN),
             str(row.get("target") or UNKNOWN),
             str(row.get("operator") or UNKNOWN),

@@ -7,7 +7,7 @@ import json
 import click
 
 from agent.core.lists.config import CONFIG, JSON_KEYS, ListedSetting
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import read_list, say_missing
@@ -34,14 +34,14 @@ def config(scope: Scope, selection: RowSelection) -> int:
     Example:
       qd config web-1
     """
-    found = run(read_list(scope, CONFIG, selection.hosts))
+    found = run_async(read_list(scope, CONFIG, selection.hosts))
     if selection.print_if_none_match(scope, found.rows):
         return say_missing(found, by_name=bool(selection.hosts))
     rows = sorted(CONFIG.typed_rows(selection.keep(found.rows)), key=_sort_key)
     if scope.json:
-        document([{key: getattr(row, key) for key in JSON_KEYS} for row in rows])
+        print_json([{key: getattr(row, key) for key in JSON_KEYS} for row in rows])
     elif rows:
-        out(table(("NODE", "MESH", "KEY", "SOURCE", "VALUE"), map(_cells, rows)))
+        print_text(table(("NODE", "MESH", "KEY", "SOURCE", "VALUE"), map(_cells, rows)))
     return say_missing(found, by_name=bool(selection.hosts))
 
 

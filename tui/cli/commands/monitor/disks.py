@@ -9,7 +9,7 @@ from agent.core.lists.listing import Listing
 from agent.process.host_text import host_text
 from discovery.errors import Refused
 from discovery.levels import too_old
-from tui.cli.common import run, scoped
+from tui.cli.common import run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.lists import list_command, print_list, read_list, sort_rows
 from tui.cli.row_selection import RowSelection
@@ -38,7 +38,7 @@ def du(scope: Scope, place: str) -> int:
     if not node or not colon:
         raise Fail(USAGE, f"du {place!r}: specify a node and an absolute path, such as web-1:/var")
     most = min(ENTRIES_MAX, scope.more["limit"] or ENTRIES)
-    found = run(read_list(scope, DU, [node], path=host_text(f"/{rest}"), limit=most))
+    found = run_async(read_list(scope, DU, [node], path=host_text(f"/{rest}"), limit=most))
     _raise_refusal(found)
     sort_rows(found, lambda entry: -(entry.size_bytes or 0))
     if found.missing.names and not found.rows and not scope.json:

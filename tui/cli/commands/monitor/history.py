@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import click
 
 from discovery.errors import Refused
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.completion import service_names
 from tui.cli.help_layout import QdCommand
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.history import History, ServiceHistory
@@ -60,9 +60,9 @@ def history(scope: Scope, node: str, span: str) -> None:
     if span_ms < LEAST_MS:
         raise Fail(USAGE, f"history: --for {span!r}: too short; use at least 5m")
     if "/" in node:  # no node's name contains a slash
-        run(_service_history(scope, node, span_ms))
+        run_async(_service_history(scope, node, span_ms))
     else:
-        run(_history(scope, node, span_ms))
+        run_async(_history(scope, node, span_ms))
 
 
 @retry_on_lost_link
@@ -71,14 +71,16 @@ async def _history(scope: Scope, text: str, span_ms: int) -> None:
 
     cells = _cells()
     steps = min(STEPS if scope.json else 2 * cells, span_ms // MINUTE_MS)
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with TargetResolver(
+        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+    ) as resolver:
         target = await _resolve(resolver, text)
         now_ms = round(time.time() * 1000)
         response = await target.client.history(target.id, now_ms - span_ms, now_ms, now_ms, steps)
     if scope.json:
-        document(document_of(target, response))
+        print_json(document_of(target, response))
     else:
-        out("\n".join(page(target, response, cells)))
+        print_text("\n".join(page(target, response, cells)))
 
 
 @retry_on_lost_link
@@ -92,15 +94,17 @@ async def _service_history(scope: Scope, text: str, span_ms: int) -> None:
         raise Fail(USAGE, f"{text}: a project has no history of its own; name one of its containers")
     if span_ms > SERVICE_HISTORY_DAYS * DAY_MS:
         raise Fail(USAGE, f"history: --for: too long for a service; use at most {SERVICE_HISTORY_DAYS}d")
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with TargetResolver(
+        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+    ) as resolver:
         target = await resolver.near(await _resolve(resolver, reference.node))
         now_ms = round(time.time() * 1000)
         query = ServiceHistoryQuery(target.id, reference.name, now_ms - span_ms, now_ms, now_ms)
         response = await target.client.ask(SERVICE_HISTORY, query)
     if scope.json:
-        document(service_document(target, response))
+        print_json(service_document(target, response))
     else:
-        out("\n".join(service_page(target, response, _cells())))
+        print_text("\n".join(service_page(target, response, _cells())))
 
 
 async def _resolve(resolver: TargetResolver, text: str) -> Target:
@@ -141,7 +145,7 @@ def service_document(target: Target, response: ServiceHistory) -> dict[str, obje
 
 def document_of(target: Target, response: History) -> dict[str, object]:
     """Returns the response for scripts: a sample for each step, dated by the step's end."""
-    from agent.core.host_figures import FIGURES, figure_keys
+    from agent.core.host_metrics import HOST_METRICS, metric_keys
     from agent.views.graph import read_figure, read_shares
 
     series = response["course"]
@@ -153,13 +157,13 @@ def document_of(target: Target, response: History) -> dict[str, object]:
         "disk": read_shares(series.get("disk")),
     }
     count = min(map(len, columns.values()))
-    figures = [read_figure(series, figure) for figure in FIGURES]
+    figures = [read_figure(series, figure) for figure in HOST_METRICS]
     step_ms = (series["to_ms"] - series["from_ms"]) / max(1, count)
     samples = [
         {
             "at_ms": round(series["from_ms"] + (at + 1) * step_ms),
             **{name: of[at] for name, of in columns.items()},
-            **figure_keys([of[at] if at < len(of) else None for of in figures]),
+            **metric_keys([of[at] if at < len(of) else None for of in figures]),
         }
         for at in range(count)
     ]
@@ -176,12 +180,14 @@ def document_of(target: Target, response: History) -> dict[str, object]:
 
 def page(target: Target, response: History, cells: int) -> list[str]:
     """Returns the graphs of a host."""
-    from agent.core.formatting import number
+    from agent.core.formatting import finite_number
     from agent.views.graph import load_graphs
 
     graphs = load_graphs(response["course"], cells, LINES, glyphs=_glyphs())
     subject = f"{target.name} of {target.mesh}"
-    return _with_heading(subject, response.get("from_replica"), number(response.get("last_ms")), graphs)
+    return _with_heading(
+        subject, response.get("from_replica"), finite_number(response.get("last_ms")), graphs
+    )
 
 
 def service_page(target: Target, response: ServiceHistory, cells: int) -> list[str]:

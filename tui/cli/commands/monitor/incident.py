@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from discovery.errors import LocalError
-from tui.cli.common import document, is_terminal, must_confirm, out, run, scoped
+from tui.cli.common import is_terminal, must_confirm, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdGroup
 from tui.cli.time_options import time_option
 from tui.exit_codes import FAILED, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def incident(ctx: click.Context, scope: Scope, since: int | None, output: Path |
         from_ms = now_ms - DEFAULT_MS if since is None else since
         if not 0 < now_ms - from_ms <= SPAN_MAX_MS:
             raise Fail(USAGE, "incident: --since: expected a time in the last 24 hours, such as 40m")
-        run(_write(scope, from_ms, output))
+        run_async(_write(scope, from_ms, output))
 
 
 async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
@@ -68,7 +68,7 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
     async with await scope.attach_across() as client:
         found = await IncidentCollector(client, scope.mesh, from_ms).collect()
     for line in summary(found):
-        say(line)
+        print_notice(line)
     if must_confirm(scope.more["yes"], scope.json) and not ask_yes(f"write {path}?"):
         raise Fail(FAILED, "incident: not confirmed; nothing was written")
     data = await pack(found, signer)
@@ -80,11 +80,11 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
     except OSError as error:
         raise Fail(FAILED, f"{path}: {error.strerror or error}; specify another file with -o") from error
     if scope.json:
-        document({"file": str(path), "bytes": len(data), "from_ms": found.from_ms, "to_ms": found.to_ms})
+        print_json({"file": str(path), "bytes": len(data), "from_ms": found.from_ms, "to_ms": found.to_ms})
     else:
         from agent.core.quantities import size_text
 
-        out(f"{path}: {size_text(len(data))}; `qd incident open {path}` shows it")
+        print_text(f"{path}: {size_text(len(data))}; `qd incident open {path}` shows it")
 
 
 @incident.command("open")
@@ -105,10 +105,10 @@ def open_(scope: Scope, file: Path) -> int:
     signed = read(file)
     found, verified = signed.incident, _is_verified(scope, signed)
     for line in found.missing:
-        say(line)
+        print_notice(line)
     if scope.json:
         names = sorted({str(row.get("name")) for row in found.nodes})
-        document(
+        print_json(
             {
                 "from_ms": found.from_ms,
                 "to_ms": found.to_ms,
@@ -118,10 +118,10 @@ def open_(scope: Scope, file: Path) -> int:
             }
         )
         return 0
-    say(_signature_line(file, signed, verified))
+    print_notice(_signature_line(file, signed, verified))
     if not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise Fail(USAGE, "incident open: needs a terminal; without one use --json")
-    return run(_show(scope, found, file.name))
+    return run_async(_show(scope, found, file.name))
 
 
 def _is_verified(scope: Scope, signed: SignedIncident) -> bool:

@@ -16,7 +16,7 @@ from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from agent.core.restrictions import Effect
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
-from tui.cli.common import is_terminal, json_line, out, run, scoped
+from tui.cli.common import is_terminal, print_json_line, print_text, run_async, scoped
 from tui.cli.completion import service_names
 from tui.cli.follow import EVENTS_KEPT
 from tui.cli.help_layout import QdCommand
@@ -24,7 +24,7 @@ from tui.cli.targets import is_term, near_targets, select_targets, selects_group
 from tui.cli.time_options import time_option
 from tui.client.reconnect import reconnecting, retry_on_lost_link
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event
@@ -90,12 +90,14 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     if source is not None and (not node or (slash and not name)):
         raise Fail(USAGE, f"logs {source}: not a log; use NODE/NAME as `qd services` lists them, or NODE")
     if source is None or selects_group(node) or (scope.more["all"] and not name):
-        return run(_many(scope, node, name, query))
+        return run_async(_many(scope, node, name, query))
     if name:
-        return run(_service_or_project(scope, node, name, query))
-    run(_one(scope, node, name, query, _NodeEvents(scope, query)))
+        return run_async(_service_or_project(scope, node, name, query))
+    run_async(_one(scope, node, name, query, _NodeEvents(scope, query)))
     if not scope.json and is_terminal(sys.stdout):
-        say(f"these are the events of its agent; `qd logs {node} --all` shows the logs of its services")
+        print_notice(
+            f"these are the events of its agent; `qd logs {node} --all` shows the logs of its services"
+        )
     return OK
 
 
@@ -184,14 +186,16 @@ async def _one(scope: Scope, text: str, name: str, query: LogQuery, lines: _Log[
 
     await show_all()
     if name and not any_line and query.limit != 0:
-        say(f"{text}/{name}: " + ("no line matches" if query.selects else "its log is empty"))
+        print_notice(f"{text}/{name}: " + ("no line matches" if query.selects else "its log is empty"))
 
 
 @contextlib.asynccontextmanager
 async def _resolved(scope: Scope, text: str) -> AsyncIterator[Target]:
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with TargetResolver(
+        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+    ) as resolver:
         yield await _find_node(resolver, text)
 
 
@@ -255,25 +259,25 @@ class _ProgramLog:
         kept_by = str(item.get("kept_by") or "")
         if kept_by != self._kept_by:
             self._kept_by = kept_by
-            say(
+            print_notice(
                 f"{target.name}/{self._name}: {target.name} is away; {kept_by} kept these lines"
                 if kept_by
                 else f"{target.name} is back"
             )
         if self._scope.json:
             blank = {"at_ms": None, "node": target.name, "daemon": self._name, "line": None, "kept_by": None}
-            json_line({**blank, **item})
+            print_json_line({**blank, **item})
         else:
-            out(_line(item, f"{target.name}/{self._name}" if self._labelled else ""))
+            print_text(_line(item, f"{target.name}/{self._name}" if self._labelled else ""))
 
 
 def _line(item: SentLine, label: str = "") -> str:
-    from agent.core.formatting import number
+    from agent.core.formatting import finite_number
     from agent.views.logs import LogSource, item_text
     from tui.cli.text_table import printed_time
 
     text = item_text(LogSource("", "", daemon="-"), item, sys.maxsize)
-    return "  ".join(filter(None, (printed_time(number(item.get("at_ms"))), label, text)))
+    return "  ".join(filter(None, (printed_time(finite_number(item.get("at_ms"))), label, text)))
 
 
 class _NodeEvents:
@@ -310,9 +314,9 @@ class _NodeEvents:
         from tui.cli.text_table import event_line
 
         if self._scope.json:
-            json_line(item)
+            print_json_line(item)
         else:
-            out(event_line(item))
+            print_text(event_line(item))
 
 
 @retry_on_lost_link
@@ -321,7 +325,9 @@ async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
     rights."""
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with TargetResolver(
+        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+    ) as resolver:
         programs = await _programs(resolver, scope, words, name)
         if not programs:
             raise Fail(
@@ -411,7 +417,7 @@ async def _merged(
     for _, number, item in found if query.limit is None else found[max(0, len(found) - query.limit) :]:
         logs[number].show(programs[number].target, item)
     for text in sorted(notes):
-        say(text)
+        print_notice(text)
     return notes
 
 
@@ -431,7 +437,7 @@ async def _follow(
             refusals = refusals + 1 if status_of(error) == NOT_AUTHORISED else 0
             if refusals > 1:  # any new role ends a connection once
                 if (text := f"{program.label}: {error}") not in notes:
-                    say(text)
+                    print_notice(text)
                 notes[text] = NOT_AUTHORISED
                 return
         await asyncio.sleep(FOLLOW_AGAIN_S)

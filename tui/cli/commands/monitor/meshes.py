@@ -8,15 +8,15 @@ import click
 
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.levels import MESH_WATCH, supports
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.mesh_client import known_meshes
 from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
-from tui.cli.send_op import asks, print_failure, printed_row, require_yes, send_op
+from tui.cli.send_op import needs_confirmation, print_failure, printed_row, require_yes, send_op
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK
 from tui.ops.op_result import OpResult, blank_result, outcome_of
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -36,7 +36,7 @@ def meshes(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
       qd meshes
     """
     if ctx.invoked_subcommand is None:
-        run(_list(scope, selection))
+        run_async(_list(scope, selection))
 
 
 @retry_on_lost_link
@@ -50,9 +50,9 @@ async def _list(scope: Scope, selection: RowSelection) -> None:
     rows = selection.keep(rows)
     if scope.json:
         nobody = dict.fromkeys(("id", "name", "addr"))
-        document([{**row, "publisher": nobody} if row.get("expired") else row for row in rows])
+        print_json([{**row, "publisher": nobody} if row.get("expired") else row for row in rows])
     else:
-        out(meshes_table(rows))
+        print_text(meshes_table(rows))
 
 
 @meshes.command("forget")
@@ -69,7 +69,7 @@ def forget(scope: Scope, name: str) -> int:
     """
     from tui.keys.known_hosts import KnownHosts
 
-    results = run(_forget(scope, name))
+    results = run_async(_forget(scope, name))
     statuses = [print_failure("meshes forget", f"{name} in mesh {each['mesh']}", each) for each in results]
     done = [f"in mesh {each['mesh']}" for each, status in zip(results, statuses, strict=True) if status == OK]
     # A key that may only observe must not hide an outage, even from its own machine.
@@ -78,9 +78,9 @@ def forget(scope: Scope, name: str) -> int:
         KnownHosts(scope.home).forget_mesh(name)
         done.append("on this machine")
     if scope.json:
-        document([printed_row(each) for each in results])
+        print_json([printed_row(each) for each in results])
     elif done:
-        out(f"mesh {name}: forgotten {', '.join(done)}; it will be monitored again if it returns")
+        print_text(f"mesh {name}: forgotten {', '.join(done)}; it will be monitored again if it returns")
     return max(statuses, default=OK)
 
 
@@ -122,7 +122,7 @@ async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
             "unknown_mesh", f"mesh {name}: not known, or already forgotten; known meshes: {', '.join(rows)}"
         )
     if name in rows and not rows[name].get("expired"):
-        say(
+        print_notice(
             f"mesh {name} is still running, so it will be monitored again immediately; `qd undeploy` removes its hosts"
         )
     if scope.mesh is not None or scope.via is not None:
@@ -133,7 +133,7 @@ async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
 
 
 def _confirm(scope: Scope, name: str) -> None:
-    if asks(scope):
+    if needs_confirmation(scope):
         require_yes("meshes forget", f"stop reporting mesh {name} as down?")
 
 
@@ -145,7 +145,7 @@ async def _forget_in(scope: Scope, client: Client, mesh: str, name: str) -> list
     except QuarterdeckError as error:
         return [_not_sent(name, mesh, error)]
     if not supports(watcher.hello, MESH_WATCH):
-        say(
+        print_notice(
             f"mesh {mesh}: {watcher.name} runs an older version, which drops an expired mesh after 10 minutes"
         )
         return []

@@ -13,11 +13,11 @@ import click
 from agent.core.api.reach import ReachRow
 from discovery.errors import Refused
 from discovery.wording import some_names
-from tui.cli.common import document, is_terminal, node_names, out, run, scoped
+from tui.cli.common import complete_node_names, is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.targets import select_targets
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, UNREACHABLE, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -49,7 +49,7 @@ NodeResult = ReachRow | NotProbed
 
 @click.command(cls=QdCommand)
 @click.argument("endpoint", metavar="HOST:PORT|URL")
-@click.argument("selectors", nargs=-1, metavar="[SELECTOR]...", shell_complete=node_names)
+@click.argument("selectors", nargs=-1, metavar="[SELECTOR]...", shell_complete=complete_node_names)
 @scoped()
 def reach(scope: Scope, endpoint: str, selectors: tuple[str, ...]) -> int:
     """Check which hosts can connect to an address. Hosts with problems come first.
@@ -72,13 +72,15 @@ def reach(scope: Scope, endpoint: str, selectors: tuple[str, ...]) -> int:
         parse_endpoint(endpoint)
     except LocalError as error:
         raise Fail(USAGE, f"reach {error}") from error
-    return run(_reach(scope, endpoint, selectors))
+    return run_async(_reach(scope, endpoint, selectors))
 
 
 async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with TargetResolver(
+        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+    ) as resolver:
         selection = await select_targets(
             resolver, "reach", words, scope.mesh, acts=bool(words), in_all_meshes=True
         )
@@ -95,11 +97,11 @@ async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
     ]
     rows.sort(key=_trouble_first)
     if scope.json:
-        document([{**dict.fromkeys(KEYS), **row} for row in rows])
+        print_json([{**dict.fromkeys(KEYS), **row} for row in rows])
     else:
-        out(_table(rows))
+        print_text(_table(rows))
         for line in summary(rows):
-            say(line)
+            print_notice(line)
     return max([_status(row) for row in rows] + [status for _, status, _ in selection.missed], default=OK)
 
 
@@ -153,7 +155,7 @@ def _status(row: NodeResult) -> int:
 
 
 def _table(rows: Sequence[NodeResult]) -> str:
-    from agent.core.formatting import UNKNOWN, number, rtt
+    from agent.core.formatting import UNKNOWN, finite_number, rtt
     from tui.cli.text_table import table
 
     colours = [
@@ -164,7 +166,7 @@ def _table(rows: Sequence[NodeResult]) -> str:
             str(row.get("node")),
             str(row.get("result") or "not checked").replace("_", " "),
             str(row.get("address") or UNKNOWN),
-            rtt(number(row.get("took_ms"))),
+            rtt(finite_number(row.get("took_ms"))),
             str(row.get("detail") or ""),
         ]
         for row in rows

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.core.lists.listing import Listing
-from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.common import complete_node_names, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.lists import collect, say_missing
 from tui.cli.time_options import time_option
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.search import Hit
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @click.command(cls=QdCommand)
 @click.argument("text", metavar="TEXT")
-@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
+@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=complete_node_names)
 @time_option("since", "Only entries since this time")
 @scoped()
 def search(scope: Scope, text: str, nodes: tuple[str, ...], since: int | None) -> int:
@@ -38,7 +38,7 @@ def search(scope: Scope, text: str, nodes: tuple[str, ...], since: int | None) -
     """
     if not text.strip():
         raise Fail(USAGE, "search: TEXT is empty; specify what to search for")
-    return run(_search(scope, text, nodes, since))
+    return run_async(_search(scope, text, nodes, since))
 
 
 @retry_on_lost_link
@@ -56,12 +56,12 @@ async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int |
 
     found = await collect(scope, nodes, ask, scope.mesh)
     if scope.json:
-        document(results.rows)
+        print_json(results.rows)
     else:
-        out(_hits_table(results.rows))
+        print_text(_hits_table(results.rows))
     status = say_missing(found, by_name=bool(nodes))
     if results.more:
-        say(f"there are more than {HITS_MAX:,} matches; --since or a NODE narrows the search")
+        print_notice(f"there are more than {HITS_MAX:,} matches; --since or a NODE narrows the search")
     return status
 
 

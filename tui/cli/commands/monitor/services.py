@@ -9,12 +9,12 @@ import click
 
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import AWAY, CUT, Listing
-from agent.core.lists.problem import place
+from agent.core.lists.problem import subject_on_node
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, PROCESSES, USAGE, ListedProcess, ListedUsage
 from agent.core.lists.services import SERVICES
 from discovery.errors import Refused
 from discovery.wording import some_names
-from tui.cli.common import out, run, scoped
+from tui.cli.common import print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import print_list, read_list, say_missing, sort_rows
@@ -25,7 +25,7 @@ from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE as WRONG_USE
 from tui.exit_codes import Fail
 from tui.model.ops.service_ref import has_kind
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 MINUTE_MS = 60_000
 
@@ -46,7 +46,7 @@ def services(scope: Scope, selection: RowSelection) -> int:
       qd services web-1 --all
       qd services nginx
     """
-    return run(_services(scope, selection))
+    return run_async(_services(scope, selection))
 
 
 async def _services(scope: Scope, selection: RowSelection) -> int:
@@ -79,9 +79,9 @@ async def _services(scope: Scope, selection: RowSelection) -> int:
         found = Listing.join(found, await read_list(scope, SERVICES, nodes, all=True, brief=True))
     unread = [
         *found.missing.names,
-        *(place(each.source, each.node) for each in found.unread if not each.is_absent),
+        *(subject_on_node(each.source, each.node) for each in found.unread if not each.is_absent),
     ]
-    out(
+    print_text(
         f"no failed service is known, but not all could be read: {some_names(unread)}"
         if unread
         else _all_well(found.rows)
@@ -95,7 +95,9 @@ async def _no_nodes(scope: Scope, words: Sequence[str]) -> list[str]:
     from tui.ops.sender import TargetResolver
 
     found = []
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with TargetResolver(
+        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+    ) as resolver:
         for word in words:
             try:
                 if not selects_group(word):
@@ -138,7 +140,9 @@ def top(scope: Scope, selection: RowSelection, by: str, at: int | None) -> int:
     if at is not None:
         return _top_at(scope, selection, at, by, limit)
     wants_all = selection.is_filtered or limit > LIMIT_MAX
-    found = run(read_list(scope, PROCESSES, selection.hosts, by=by, limit=LIMIT_MAX if wants_all else limit))
+    found = run_async(
+        read_list(scope, PROCESSES, selection.hosts, by=by, limit=LIMIT_MAX if wants_all else limit)
+    )
     found.rows = PROCESSES.unique(found.rows)
     _keep_largest(found, selection, by, limit)
     found.notes = [note for note in found.notes if note.code != CUT or wants_all]  # else it was asked to cut
@@ -153,12 +157,12 @@ def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: i
         raise Fail(
             WRONG_USE, f"--at {date(at_ms)}: that is in the future; use a time in the past, such as 40m"
         )
-    found = run(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms)))
+    found = run_async(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms)))
     ends = {row.at_ms for row in found.typed_rows()}
     if at_ms % MINUTE_MS == 0:  # 03:12 means that whole minute, which lies across two of a host's own
         first, found = (
             found,
-            run(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms + MINUTE_MS - 1))),
+            run_async(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms + MINUTE_MS - 1))),
         )
         ends |= {row.at_ms for row in found.typed_rows()}
         found.rows = whole_minute([*first.rows, *found.rows], at_ms + MINUTE_MS)
@@ -169,7 +173,7 @@ def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: i
         and not scope.json
         and (len(ends) == 1 or len({row.node_id for row in found.typed_rows()}) == 1)
     ):
-        say(f"the {'minute' if len(ends) == 1 else 'two minutes'} before {date(max(ends))}")
+        print_notice(f"the {'minute' if len(ends) == 1 else 'two minutes'} before {date(max(ends))}")
     return print_list(scope, PROCESSES, found, selection, empty=f"nothing was recorded at {date(at_ms)}")
 
 

@@ -17,7 +17,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
 from discovery.errors import Refused
 from discovery.wording import some_names
-from tui.cli.common import document, is_terminal, node_names, out, run, scoped
+from tui.cli.common import complete_node_names, is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, is_meant, watch_nodes
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
@@ -28,7 +28,7 @@ from tui.client.all_nodes import all_nodes, has_left
 from tui.client.failure_history import fetch_failure_history
 from tui.client.reconnect import optional_request, retry_on_lost_link
 from tui.exit_codes import TIMED_OUT, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event
@@ -66,7 +66,7 @@ def nodes(scope: Scope, selection: RowSelection) -> None:
     Example:
       qd nodes
     """
-    run(watch_nodes(scope, selection) if scope.more["watch"] else _nodes(scope, selection))
+    run_async(watch_nodes(scope, selection) if scope.more["watch"] else _nodes(scope, selection))
 
 
 @retry_on_lost_link
@@ -90,28 +90,28 @@ async def _nodes(scope: Scope, selection: RowSelection) -> None:
         if not selection.print_if_none_match(scope, rows):
             rows = selection.keep(rows)
             if scope.json:
-                document(rows)
+                print_json(rows)
             else:
-                out(nodes_table(rows, client.own_id, scope.more["all"] or selection.is_filtered))
+                print_text(nodes_table(rows, client.own_id, scope.more["all"] or selection.is_filtered))
     if not scope.more["all"]:
         tell_away(away)
 
 
 def tell_away(away: AwaySummary | None) -> None:
     """Names the missing nodes on stderr, with the time since they went."""
-    from agent.core.formatting import age, number
+    from agent.core.formatting import age, finite_number
 
     if not isinstance(away, dict) or not away.get("count"):
         return
-    names = [f"{name} ({age(number(since))})" for name, since in away["named"]]
-    say(
+    names = [f"{name} ({age(finite_number(since))})" for name, since in away["named"]]
+    print_notice(
         f"away: {some_names(names, len(names), away['count'])}; `qd nodes --all` shows when and why, `qd forget NODE` "
         "removes one that is gone for good"
     )
 
 
 @click.command(cls=QdCommand)
-@click.argument("node_", metavar="NODE", shell_complete=node_names)
+@click.argument("node_", metavar="NODE", shell_complete=complete_node_names)
 @scoped(
     "all",
     "wait",
@@ -129,7 +129,7 @@ def node(scope: Scope, node_: str) -> None:
     Example:
       qd node web-1
     """
-    run(_node(scope, node_))
+    run_async(_node(scope, node_))
 
 
 @retry_on_lost_link
@@ -137,7 +137,9 @@ async def _node(scope: Scope, text: str) -> None:
     from tui.cli.text_table import node_page
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with TargetResolver(
+        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+    ) as resolver:
         if scope.more["wait"] is not None:
             await _wait(scope, resolver, text)
         try:
@@ -155,7 +157,7 @@ async def _node(scope: Scope, text: str) -> None:
             except Refused:
                 raise error from None
         if scope.json:
-            document({**NODE_PAGE, **page})
+            print_json({**NODE_PAGE, **page})
         else:
             from tui.model.page_data import with_lists
 
@@ -164,7 +166,7 @@ async def _node(scope: Scope, text: str) -> None:
                 names.append(FAILURES.name)
             found = await asyncio.gather(*(_rows_of(resolver, LISTS[name], page["node"]) for name in names))
             lists = dict(zip(names, found, strict=True), patches=await _patches(resolver, page["node"]))
-            out(
+            print_text(
                 node_page(
                     with_lists(page, lists), with_agent=scope.more["all"] or not is_terminal(sys.stdout)
                 )
@@ -226,7 +228,9 @@ def events(scope: Scope, selection: RowSelection) -> None:
       qd events --limit 50
     """
     limit = scope.more["limit"]
-    run(follow_events(scope, selection, limit) if scope.more["follow"] else _events(scope, selection, limit))
+    run_async(
+        follow_events(scope, selection, limit) if scope.more["follow"] else _events(scope, selection, limit)
+    )
 
 
 @retry_on_lost_link
@@ -242,9 +246,9 @@ async def _events(scope: Scope, selection: RowSelection, limit: int | None) -> N
     kept = selection.keep(kept)
     kept = kept[len(kept) - limit :] if limit is not None and limit < len(kept) else kept
     if scope.json:
-        document(kept)
+        print_json(kept)
     else:
-        out(events_lines(kept))
+        print_text(events_lines(kept))
 
 
 def _of_mesh(events: list[Event], mesh: str | None) -> list[Event]:
@@ -287,7 +291,7 @@ def view(scope: Scope, locator: tuple[str, ...]) -> None:
     Example:
       qd view 'fleet state:degraded cpu>80 sort:-cpu'
     """
-    run(show_view(scope, " ".join(locator), _as_table))
+    run_async(show_view(scope, " ".join(locator), _as_table))
 
 
 def _as_table(spec: AnyView, found: list[Row], locator: Locator, me: str) -> str:
@@ -332,15 +336,15 @@ async def show_view(
     locator = await with_hosts(scope, locator, spec.schema)
     warning = comma_warning(locator)
     if warning:
-        say(f"view: {warning}")
+        print_notice(f"view: {warning}")
     found = listing.rows
     shown = spec.select_documents(found, locator)
     if not shown and (hint := suggest_correction(spec, found, locator)):
-        say(f"view: {hint}")
+        print_notice(f"view: {hint}")
     if scope.json:
-        document(shown)
+        print_json(shown)
     else:
-        out(shown_as(spec, found, locator, me))
+        print_text(shown_as(spec, found, locator, me))
 
 
 async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str | None) -> Listing:
@@ -414,5 +418,7 @@ async def _last_lines(client: Client, node: ResolvedNode, service: str) -> list[
     else:
         lines = [{**source, "event": event} for event in await client.events(BACKLOG, node["id"])]
     if len(lines) == BACKLOG:
-        say(f"{name}: only its last {BACKLOG} lines are searched; `qd logs {name} --since 1h` prints more")
+        print_notice(
+            f"{name}: only its last {BACKLOG} lines are searched; `qd logs {name} --since 1h` prints more"
+        )
     return lines

@@ -20,7 +20,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.suggested_commands import with_mesh_option
 from agent.views.fleet import Fleet
-from agent.views.overview import NOTED, TroubleLine, notice
+from agent.views.overview import NOTED, ProblemLine, notice
 from agent.views.status import (
     STATUS_LISTS,
     MeshLists,
@@ -33,7 +33,7 @@ from agent.views.status import (
 from agent.views.status_lines import out_of_reach
 from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
 from discovery.levels import level_of
-from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.lists import daemons_and_trouble, filter_rows
 from tui.cli.mesh_client import known_meshes
@@ -51,7 +51,7 @@ LINES_MAX = 12
 
 class Status(NamedTuple):
     fleet: Fleet
-    troubles: list[TroubleLine]
+    troubles: list[ProblemLine]
     unwatched: list[Row]
 
 
@@ -74,12 +74,12 @@ def status(scope: Scope) -> int:
     Example:
       qd status
     """
-    fleet, troubles, unwatched = run(read_status(scope))
+    fleet, troubles, unwatched = run_async(read_status(scope))
     wrong = [trouble for trouble in troubles if not trouble.is_note]
     notes = [trouble for trouble in troubles if trouble.is_note]
     if scope.json:
         listed = {"trouble": list(_entries(wrong)), "notes": list(_entries(notes)), "unwatched": unwatched}
-        document({"well": not wrong, "hosts": count_hosts(fleet), **msgspec.to_builtins(listed)})
+        print_json({"well": not wrong, "hosts": count_hosts(fleet), **msgspec.to_builtins(listed)})
     else:
         has_several = len(fleet.meshes()) > 1 or len(scope.home.meshes()) > 1
         describe = _sentence_with_mesh if has_several else sentence
@@ -87,7 +87,7 @@ def status(scope: Scope) -> int:
         lines = [*map(describe, wrong), *(f"note: {note}" for note in noted)]
         if len(lines) > LINES_MAX:
             lines[LINES_MAX - 1 :] = [f"and {len(lines) - LINES_MAX + 1} more; `qd status --json` lists all"]
-        out("\n  ".join([verdict(fleet, troubles), *lines]))
+        print_text("\n  ".join([verdict(fleet, troubles), *lines]))
     return FAILED if wrong else OK
 
 
@@ -183,21 +183,21 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
     return found
 
 
-def _older_view(client: Client, fleet: Fleet) -> list[TroubleLine]:
+def _older_view(client: Client, fleet: Fleet) -> list[ProblemLine]:
     """Returns a note if the agent that answers is older than a host of its mesh, whose spec it may be unable to read."""
     hosts = (row for row in fleet.rows.values() if row.is_host and row.present and row.mesh == client.mesh)
     newer = sorted(row.name for row in hosts if level_of(row.data) > level_of(client.hello))
     if not newer:
         return []
     why = f"reported by {client.name}, which is older than {newer[0]}; use --via {newer[0]}"
-    return [TroubleLine(NOTED, "", ("newer checks",), "may be missing", reason=why, is_blind_spot=True)]
+    return [ProblemLine(NOTED, "", ("newer checks",), "may be missing", reason=why, is_blind_spot=True)]
 
 
-def sentence(trouble: TroubleLine) -> str:
+def sentence(trouble: ProblemLine) -> str:
     return plain_sentence(trouble) + "; nothing is sent" * trouble.is_unsent
 
 
-def _sentence_with_mesh(trouble: TroubleLine) -> str:
+def _sentence_with_mesh(trouble: ProblemLine) -> str:
     """Returns the sentence with the mesh that it is about: two meshes may use the same names."""
     meshes = sorted({case.mesh for case in trouble.cases} - {""})
     if len(meshes) != 1 or trouble.view == "meshes":
@@ -205,7 +205,7 @@ def _sentence_with_mesh(trouble: TroubleLine) -> str:
     return f"{with_mesh_option(sentence(trouble), meshes[0])} (mesh {meshes[0]})"
 
 
-def _entries(troubles: list[TroubleLine]) -> Iterator[Entry]:
+def _entries(troubles: list[ProblemLine]) -> Iterator[Entry]:
     for trouble in troubles:
         if not trouble.cases:
             yield Entry(

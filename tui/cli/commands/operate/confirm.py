@@ -17,13 +17,13 @@ from agent.process.event_log import wall_ms
 from discovery.errors import Refused
 from discovery.levels import NEW_CONNECTIONS, UNDOING, supports, too_old
 from discovery.wording import some_names, span_text
-from tui.cli.common import document, must_confirm, out, run, scoped
+from tui.cli.common import must_confirm, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.send_op import print_failure
 from tui.client.all_nodes import all_nodes
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ def command_words(ctx: click.Context, param: click.Parameter, value: str | None)
     if words == []:
         raise Fail(USAGE, f"--{param.name}: no command given")
     if value is not None and (found := SHELL_OPERATOR.search(QUOTED.sub("", value))):
-        say(
+        print_notice(
             f"--{param.name}: runs without a shell, so `{found[0]}` is only an argument; write \"sh -c '…'\" for that"
         )
     return words
@@ -76,14 +76,14 @@ def warn_of_old_hosts(condition: Condition | None, targets: Sequence[Target]) ->
     """Names the hosts on which `qd confirm` can't tell whether a change has locked them."""
     rows = (target.row for target in targets if condition is not None and target.row is not None)
     if old := [row["name"] for row in rows if supports(row, UNDOING) and not supports(row, NEW_CONNECTIONS)]:
-        say(f"{some_names(old)}: older version, so test a new login manually before you confirm")
+        print_notice(f"{some_names(old)}: older version, so test a new login manually before you confirm")
 
 
 def say_unconfirmed(condition: Condition | None, done: bool) -> None:
     """Says what has to be done so that a change stays."""
     if condition is not None and done:
         within = duration_text(condition["within_ms"])
-        say(
+        print_notice(
             f"to keep this, run `qd confirm {condition['id']}` within {within}; otherwise it will be rolled back"
         )
 
@@ -109,7 +109,7 @@ def confirm(scope: Scope, ids: tuple[str, ...], force: bool) -> int:
       qd confirm k3f9a2xy
       qd confirm --dry-run
     """
-    return run(_confirm(scope, ids, force))
+    return run_async(_confirm(scope, ids, force))
 
 
 async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
@@ -136,12 +136,12 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
             and (row["since_ms"] or 0) < max(ages, default=DEADLINE_MAX_MS)
         }
         for line in missing.without(missing.old).lines():  # first: a change that is not found may wait there
-            say(f"{line}; pending changes there will be rolled back")
+            print_notice(f"{line}; pending changes there will be rolled back")
         for note in found.notes:
             if note.node not in missing.silent:
-                say(f"{note.node}: {note.text}")
+                print_notice(f"{note.node}: {note.text}")
         if missing.old:
-            say(too_old(*missing.old, to="roll back a change automatically"))
+            print_notice(too_old(*missing.old, to="roll back a change automatically"))
         if scope.more["dry_run"]:
             return _list(scope, waiting)
         signer = await scope.signer()
@@ -149,10 +149,10 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
         chosen = _chosen(waiting, ids, signed_by(waiting, signer))
         if not chosen:
             for line in _undone_lately((await client.audit())["rows"], wall_ms()):
-                say(line)
+                print_notice(line)
         if chosen and must_confirm(scope.more["yes"], scope.json):
             for line in _lines(chosen):
-                say(line)
+                print_notice(line)
             if not ask_yes("keep these changes?"):
                 raise Fail(
                     FAILED,
@@ -160,12 +160,12 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
                 )
         rows = await confirm_changes(client, chosen, signer, force=force, home=scope.home)
     if scope.json:
-        document([{key: row.get(key) for key in KEYS} for row in rows])
+        print_json([{key: row.get(key) for key in KEYS} for row in rows])
     else:
         _tell(rows)
     if unreached:
         text = f"confirm {some_names(unreached)}: nothing was confirmed there; run `qd confirm` again before the deadline"
-        say(error_line(text, UNREACHABLE, "confirm"))
+        print_notice(error_line(text, UNREACHABLE, "confirm"))
     return max([*map(exit_status, rows), UNREACHABLE if unreached else OK])
 
 
@@ -181,7 +181,7 @@ def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> l
     chosen = named if ids else list(own)
     if not chosen:
         others = ", ".join(sorted(known))
-        say(
+        print_notice(
             f"none of your changes is awaiting confirmation; changes by others: {others}"
             if others
             else "nothing is awaiting confirmation; `qd audit` shows what was rolled back"
@@ -203,9 +203,9 @@ def _undone_lately(audit: Sequence[AuditRecord], now_ms: int) -> list[str]:
 
 def _list(scope: Scope, waiting: Sequence[Row]) -> int:
     if scope.json:
-        document([{key: row.get(key) for key in KEYS} for row in waiting])
+        print_json([{key: row.get(key) for key in KEYS} for row in waiting])
     else:
-        out("\n".join(_lines(waiting)) or "nothing is awaiting confirmation")
+        print_text("\n".join(_lines(waiting)) or "nothing is awaiting confirmation")
     return OK
 
 
@@ -232,4 +232,4 @@ def _tell(rows: Sequence[Row]) -> None:
         else:
             print_failure("confirm", str(change.node), row)
     for what, nodes in kept.items():
-        out(f"{what}: kept on {', '.join(sorted(nodes))}")
+        print_text(f"{what}: kept on {', '.join(sorted(nodes))}")

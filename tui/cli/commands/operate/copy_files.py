@@ -20,14 +20,14 @@ from discovery.errors import Refused
 from discovery.identity import NODE_NAME
 from discovery.levels import COPY_THEN, KEEPING_COPIES, supports, too_old
 from tui.cli.commands.operate.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm_command
 from tui.cli.targets import near_targets, select_targets
 from tui.cli.text_arguments import NOT_TEXT, require_text
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.commands import ExecItem
@@ -177,7 +177,7 @@ def copy(
         )
     to_there = Destination(path, is_folder, mode, owner, then or ())
     condition = None if confirm is None else new_condition(confirm)
-    return run(_copy(scope, [Path(name) for name in sources], selector.split(), to_there, condition))
+    return run_async(_copy(scope, [Path(name) for name in sources], selector.split(), to_there, condition))
 
 
 def _usage_hint(sources: Sequence[str], to: str) -> str:
@@ -234,7 +234,7 @@ async def _copy(
         unresolved = [
             {"node": row["target"], "result": row["result"], "reason": row["reason"]} for _, _, row in missed
         ]
-        document([*map(_json_row, copied), *map(_json_row, unresolved)])
+        print_json([*map(_json_row, copied), *map(_json_row, unresolved)])
     else:
         _tell(copied)
         _tell_then(copied, to.then)
@@ -349,10 +349,10 @@ def _tell(rows: Sequence[CopyResult]) -> None:
             r["node"] for r in done if (r["path"], r["link_to"], r["link_kept"]) == (path, link_to, kept)
         ]
         link = f"; it is a link to {link_to}, which was replaced" if kept else f"; it was a link to {link_to}"
-        out(f"{path}: copied to {', '.join(names)}{link if link_to else ''}")
+        print_text(f"{path}: copied to {', '.join(names)}{link if link_to else ''}")
     for row in rows:
         if row["result"] != "done":
-            say(
+            print_notice(
                 error_line(
                     f"copy {row['node']}: {row['reason']}", exit_status(row), "copy", row["code"] or ""
                 )
@@ -363,17 +363,17 @@ def _tell_then(rows: Sequence[CopyResult], then: Sequence[str]) -> None:
     """Prints where the command of `--then` succeeded, and its last lines where it failed."""
     command = shlex.join(then)
     if names := [row["node"] for row in rows if row["status"] == 0]:
-        out(f"{command}: done on {', '.join(names)}")
+        print_text(f"{command}: done on {', '.join(names)}")
     for row in rows:
         if row["status"]:
             head = (
                 f"copy {row['node']}: the file is in place, but `{command}` failed with exit {row['status']}"
             )
             for line in (head, *(f"  {line}" for line in (row["output"] or "").splitlines()[-10:])):
-                say(line)
+                print_notice(line)
     lacking = {row["node"] for row in rows if row["result"] != "done" and row["output"] is None}
     if then and (partly := sorted(lacking & {row["node"] for row in rows if row["result"] == "done"})):
-        say(f"{command}: not run on {', '.join(partly)}, because a file is missing there")
+        print_notice(f"{command}: not run on {', '.join(partly)}, because a file is missing there")
 
 
 def warn(rows: Sequence[CopyResult], to: Destination) -> None:
@@ -382,14 +382,14 @@ def warn(rows: Sequence[CopyResult], to: Destination) -> None:
     if old := sorted({row["node"] for row in done if row["old_build"]}):
         mode = NEW_FILE_MODE if to.mode is None else to.mode
         owner = to.owner or "the user that the agent runs as"
-        say(too_old(*old, to=f"keep mode and owner (now {mode:o}, {owner})"))
+        print_notice(too_old(*old, to=f"keep mode and owner (now {mode:o}, {owner})"))
     if to.mode is not None:
         return
     for file in dict.fromkeys(row["file"] for row in done):
         new = [row for row in done if row["file"] == file and row["created"] is not False]
         names = [row["node"] for row in new if row["open_to_all"] is not False]
         if names and not Path(file).stat().st_mode & READABLE_BY_OTHERS:
-            say(
+            print_notice(
                 f"{file}: not world-readable here, but all users can read the new file on {', '.join(names)}; "
                 "copy it again with --mode 600"
             )

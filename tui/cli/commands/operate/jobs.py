@@ -12,7 +12,7 @@ from agent.core.lists.jobs import JOBS, ListedJob, output_lines
 from discovery.errors import Refused
 from discovery.levels import SETTLING, supports, too_old
 from discovery.wording import some_names
-from tui.cli.common import document, out, run, scoped
+from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
@@ -20,7 +20,7 @@ from tui.cli.preview import confirm_mesh_operation
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.send_op import print_failure, send_op
 from tui.client.reconnect import retry_on_lost_link
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 job_argument = click.argument("job", metavar="ID")
 
@@ -43,7 +43,7 @@ def jobs(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
       qd jobs
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, JOBS, run(read_list(scope, JOBS)), selection, empty="no job was started")
+        print_list(scope, JOBS, run_async(read_list(scope, JOBS)), selection, empty="no job was started")
 
 
 @jobs.command("show")
@@ -58,7 +58,7 @@ def show(scope: Scope, job: str) -> None:
     Example:
       qd jobs show 01K5RZ2M
     """
-    run(_show(scope, job))
+    run_async(_show(scope, job))
 
 
 @retry_on_lost_link
@@ -73,15 +73,15 @@ async def _show(scope: Scope, text: str) -> None:
         row = find_job(text, await list_jobs(client))
         job = decode_row(ListedJob, row)
     if scope.json:
-        document(row)
+        print_json(row)
         return
     titles, *lines = hosts_lines(row)
-    out(table(titles, lines))
+    print_text(table(titles, lines))
     for host in job.hosts:
         if host.get("failed") and (printed := output_lines(host)):
-            out("\n  ".join([f"\nlast lines on {clean(host['node'])}:", *printed]))
+            print_text("\n  ".join([f"\nlast lines on {clean(host['node'])}:", *printed]))
     for line in summary(job, failures=False) if job.reason else ():
-        say(line)
+        print_notice(line)
 
 
 @jobs.command("pause")
@@ -96,7 +96,7 @@ def pause(scope: Scope, job: str) -> int:
     Example:
       qd jobs pause 01K5RZ2M
     """
-    return run(_change(scope, "job_pause", job))
+    return run_async(_change(scope, "job_pause", job))
 
 
 @jobs.command("resume")
@@ -113,7 +113,7 @@ def resume(scope: Scope, job: str, retry: bool) -> int:
       qd jobs resume 01K5RZ2M
       qd jobs resume 01K5RZ2M --retry
     """
-    return run(_change(scope, "job_resume", job, retry))
+    return run_async(_change(scope, "job_resume", job, retry))
 
 
 @jobs.command("cancel")
@@ -129,7 +129,7 @@ def cancel(scope: Scope, job: str) -> int:
     Example:
       qd jobs cancel 01K5RZ2M
     """
-    return run(_change(scope, "job_cancel", job))
+    return run_async(_change(scope, "job_cancel", job))
 
 
 async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
@@ -155,9 +155,9 @@ async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> in
         await confirm_mesh_operation(scope, operation, receiver, f"{word} job {job.id}?")
         (result,) = await send_op(scope, verb, [(receiver, fields)])
     if scope.json:
-        document([{key: result.get(key) for key in ("target", "op_id", "op", "result", "reason", "code")}])
+        print_json([{key: result.get(key) for key in ("target", "op_id", "op", "result", "reason", "code")}])
     if not (status := print_failure(f"jobs {word}", job.id, result)):
-        say(f"{word}: {about}")
+        print_notice(f"{word}: {about}")
         for line in left_by_cancel(job) if verb == "job_cancel" else ():
-            say(line)
+            print_notice(line)
     return status

@@ -9,19 +9,27 @@ from typing import TYPE_CHECKING
 import click
 
 from tui.cli.commands.operate.when_back import GONE_STATES, HINT, leave_orders, split_away, when_back_options
-from tui.cli.common import node_names, run, scoped
+from tui.cli.common import complete_node_names, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm, prepare_for, show_forecast
-from tui.cli.send_op import asks, print_result, reason_field, report, require_yes, send_op, wait_after
+from tui.cli.send_op import (
+    needs_confirmation,
+    print_result,
+    reason_field,
+    report,
+    require_yes,
+    send_op,
+    wait_after,
+)
 from tui.cli.targets import Selection, require_names, select_targets
 from tui.exit_codes import OK, USAGE, Fail
 from tui.ops.op_result import TAKEN, OpResult
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.node_page import NodePage
     from tui.keys.signers import Fields
-    from tui.model.ops.blast import Forecast
+    from tui.model.ops.blast_radius import Forecast
     from tui.ops.sender import Target, TargetResolver
 
 
@@ -31,7 +39,7 @@ OF_A_DAEMON = ("running", "stopped")
 CHAIN_LENGTH = 128
 """Longest name of a chain, in characters, that an op can carry."""
 nodes_argument = click.argument(
-    "nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=node_names
+    "nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=complete_node_names
 )
 reason_option = click.option(
     "--reason",
@@ -59,7 +67,7 @@ def kill(scope: Scope, nodes: tuple[str, ...]) -> int:
     Example:
       qd kill web-1
     """
-    return run(act_on_nodes("kill", scope, {}, nodes))
+    return run_async(act_on_nodes("kill", scope, {}, nodes))
 
 
 @click.command(cls=QdCommand)
@@ -86,7 +94,9 @@ def drain(
     Example:
       qd drain web-1 --wait drained
     """
-    return run(act_on_nodes("drain", scope, _planned_args(scope, "drain", reason, lasting), nodes, order_ms))
+    return run_async(
+        act_on_nodes("drain", scope, _planned_args(scope, "drain", reason, lasting), nodes, order_ms)
+    )
 
 
 def _planned_args(scope: Scope, verb: str, reason: str | None, lasting: str | None) -> Fields:
@@ -122,7 +132,7 @@ def update(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     Example:
       qd update web-1 web-2
     """
-    return run(act_on_nodes("update", scope, {}, nodes, order_ms))
+    return run_async(act_on_nodes("update", scope, {}, nodes, order_ms))
 
 
 @click.command(cls=QdCommand)
@@ -137,7 +147,7 @@ def resume(scope: Scope, nodes: tuple[str, ...]) -> int:
     Example:
       qd resume web-1
     """
-    return run(act_on_nodes("resume", scope, {}, nodes))
+    return run_async(act_on_nodes("resume", scope, {}, nodes))
 
 
 @click.command(cls=QdCommand)
@@ -157,7 +167,7 @@ def cordon(
     Example:
       qd cordon web-1 --reason "new disk"
     """
-    return run(
+    return run_async(
         act_on_nodes("cordon", scope, _planned_args(scope, "cordon", reason, lasting), nodes, order_ms)
     )
 
@@ -175,7 +185,7 @@ def uncordon(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     Example:
       qd uncordon web-1
     """
-    return run(act_on_nodes("uncordon", scope, {}, nodes, order_ms))
+    return run_async(act_on_nodes("uncordon", scope, {}, nodes, order_ms))
 
 
 @click.command(cls=QdCommand)
@@ -214,7 +224,7 @@ def maintenance(
     args = _planned_args(scope, f"maintenance {way}", reason, lasting)
     if way == "exit" and args:
         raise Fail(USAGE, "maintenance exit: takes no --deadline, --reason or --for; omit them")
-    return run(act_on_nodes(f"maintenance_{way}", scope, args, nodes, order_ms))
+    return run_async(act_on_nodes(f"maintenance_{way}", scope, args, nodes, order_ms))
 
 
 @click.command(cls=QdCommand)
@@ -232,7 +242,7 @@ def restart_daemons(scope: Scope, nodes: tuple[str, ...]) -> int:
     Example:
       qd restart-daemons web-1
     """
-    return run(act_on_nodes("restart_daemons", scope, {}, nodes))
+    return run_async(act_on_nodes("restart_daemons", scope, {}, nodes))
 
 
 @click.command(cls=QdCommand)
@@ -247,11 +257,11 @@ def clear_avoid(scope: Scope, nodes: tuple[str, ...]) -> int:
     Example:
       qd clear-avoid web-1
     """
-    return run(act_on_nodes("clear_avoid", scope, {}, nodes))
+    return run_async(act_on_nodes("clear_avoid", scope, {}, nodes))
 
 
 @click.command(cls=QdCommand)
-@click.argument("node", metavar="NODE", shell_complete=node_names)
+@click.argument("node", metavar="NODE", shell_complete=complete_node_names)
 @click.argument("chains", nargs=-1, required=True, metavar="CHAIN...")
 @scoped(*ACTING)
 def drop_replicas(scope: Scope, node: str, chains: tuple[str, ...]) -> int:
@@ -267,7 +277,7 @@ def drop_replicas(scope: Scope, node: str, chains: tuple[str, ...]) -> int:
         if not 0 < len(chain) <= CHAIN_LENGTH or not chain.isprintable():
             why = f"a chain name must be 1 to {CHAIN_LENGTH} printable characters"
             raise Fail(USAGE, f"drop-replicas {chain[:40]!r}: {why}; `qd node {node}` shows what it holds")
-    return run(act_on_nodes("drop_replicas", scope, {"chains": list(dict.fromkeys(chains))}, [node]))
+    return run_async(act_on_nodes("drop_replicas", scope, {"chains": list(dict.fromkeys(chains))}, [node]))
 
 
 @click.command(cls=QdCommand)
@@ -282,7 +292,7 @@ def invalidate_placement(scope: Scope, nodes: tuple[str, ...]) -> int:
     Example:
       qd invalidate-placement web-1
     """
-    return run(act_on_nodes("invalidate_placement", scope, {}, nodes))
+    return run_async(act_on_nodes("invalidate_placement", scope, {}, nodes))
 
 
 async def act_on_nodes(
@@ -336,13 +346,13 @@ async def act_on_nodes(
         absent = ", ".join(target.name for target in away)
         if scope.more["dry_run"]:
             if away:
-                say(f"{absent}: away; {words} would wait for the host")
+                print_notice(f"{absent}: away; {words} would wait for the host")
             forecast = await _forecast(resolver, verb, targets, fields, in_turns, selection)
             return show_forecast(verb, scope, targets, selection.missed, forecast)
-        if away and asks(scope):
+        if away and needs_confirmation(scope):
             later = f"{absent}: away; {words} will run when the host is back, before it starts its daemons"
             require_yes(verb, "continue?", later)
-        if targets and asks(scope):
+        if targets and needs_confirmation(scope):
             forecast = await _forecast(resolver, verb, targets, fields, in_turns, selection)
             await confirm(scope, verb, targets, forecast)
         until = time.monotonic() + scope.timeout_s

@@ -8,7 +8,7 @@ import click
 
 from agent.core.lists.orders import ORDERS, ListedOrder
 from discovery.errors import Refused
-from tui.cli.common import run, scoped
+from tui.cli.common import run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.mesh_client import attach_to_meshes
@@ -34,7 +34,7 @@ def orders(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
       qd orders
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, ORDERS, run(read_list(scope, ORDERS)), selection, empty="no orders")
+        print_list(scope, ORDERS, run_async(read_list(scope, ORDERS)), selection, empty="no orders")
 
 
 @orders.command("withdraw")
@@ -49,7 +49,7 @@ def withdraw(scope: Scope, ids: tuple[str, ...]) -> int:
     Example:
       qd orders withdraw 01K5RZ2M
     """
-    return run(_withdraw(scope, ids))
+    return run_async(_withdraw(scope, ids))
 
 
 async def _withdraw(scope: Scope, ids: Sequence[str]) -> int:

@@ -17,13 +17,13 @@ from agent.core.lists.patches import PATCHES, ListedPatches
 from agent.core.safe_text import clean
 from agent.patches.kernels import is_kernel
 from tui.cli.commands.operate.rolling_run import batch_options, run_rolling, settle_option
-from tui.cli.common import document, node_names, out, run, scoped
+from tui.cli.common import complete_node_names, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import print_list, read_list, say_missing, sort_rows
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.model.ops.job_plan import Rolling
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.ops.sender import Target
@@ -50,7 +50,7 @@ def patches(scope: Scope, selection: RowSelection, refresh: bool) -> int:
     Example:
       qd patches --refresh
     """
-    found = run(read_patches(scope, selection.hosts, refresh=refresh))
+    found = run_async(read_patches(scope, selection.hosts, refresh=refresh))
     status = print_list(scope, PATCHES, found, selection)
     hosts = found.typed_rows()
     if selection.hosts and len(hosts) == 1 and hosts[0].packages and not scope.json:
@@ -60,7 +60,7 @@ def patches(scope: Scope, selection: RowSelection, refresh: bool) -> int:
             [package.name, package.before or "", package.to, "yes" if package.security else ""]
             for package in hosts[0].packages
         ]
-        out("\n" + table(["PACKAGE", "FROM", "TO", "SECURITY"], cells))
+        print_text("\n" + table(["PACKAGE", "FROM", "TO", "SECURITY"], cells))
     return status
 
 
@@ -75,13 +75,15 @@ async def read_patches(
         await asyncio.sleep(0.5)
         found = await read_list(scope, PATCHES, nodes, all=forecast)
     if busy:
-        say(f"{', '.join(busy)}: still reading; these rows may be out of date")
+        print_notice(f"{', '.join(busy)}: still reading; these rows may be out of date")
     found.notes = list(dict.fromkeys([*notes, *found.notes]))
     return found
 
 
 @click.command(cls=QdCommand)
-@click.argument("selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=node_names)
+@click.argument(
+    "selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=complete_node_names
+)
 @click.option("--security", is_flag=True, help="Only install security fixes and their dependencies.")
 @click.option(
     "--reboot",
@@ -119,7 +121,7 @@ def patch(
     """
     options = Rolling(batch or "1", apart, True, reboot, settle)
     preview = partial(_preview, scope, security, reboot) if scope.more["dry_run"] else None
-    return run(run_rolling(scope, selectors, {"patch": {"security": security}}, options, preview))
+    return run_async(run_rolling(scope, selectors, {"patch": {"security": security}}, options, preview))
 
 
 async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches: list[list[Target]]) -> int:
@@ -136,7 +138,7 @@ async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches
         for row, host in zip(found.rows, found.typed_rows(), strict=True)
     ]
     if scope.json:
-        document(rows)
+        print_json(rows)
     else:
         lines = [plan, list_table(PATCHES.name, rows)]
         hosts = PATCHES.typed_rows(rows)
@@ -148,7 +150,7 @@ async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches
                 lines.append(
                     "a host that needs a reboot after the upgrade reboots instead of restarting services"
                 )
-        out("\n".join([*lines, "nothing was started; each host refreshes its package lists first"]))
+        print_text("\n".join([*lines, "nothing was started; each host refreshes its package lists first"]))
     return say_missing(found, by_name=True)
 
 

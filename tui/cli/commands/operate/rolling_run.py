@@ -17,15 +17,24 @@ from agent.core.restrictions import Effect
 from agent.core.rights import ADMIN
 from discovery.wording import counted
 from tui.cli.commands.operate.when_back import GONE_STATES
-from tui.cli.common import cancel_tasks, colours, document, json_out, node_names, out, run, scoped
+from tui.cli.common import (
+    cancel_tasks,
+    complete_node_names,
+    json_out,
+    print_json,
+    print_text,
+    run_async,
+    scoped,
+    use_colours,
+)
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm, prepare_for
-from tui.cli.send_op import asks, send_op
+from tui.cli.send_op import needs_confirmation, send_op
 from tui.cli.targets import near_targets, select_targets
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
 from tui.model.ops.job_plan import Rolling, job_fields
 from tui.ops.op_result import exit_status
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -75,7 +84,9 @@ def batch_options(command: Command) -> Command:
 
 
 @click.command(cls=QdCommand)
-@click.argument("selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=node_names)
+@click.argument(
+    "selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=complete_node_names
+)
 @batch_options
 @settle_option
 @scoped("yes", "dry_run")
@@ -96,7 +107,7 @@ def reboot(
     Example:
       qd reboot all
     """
-    return run(run_rolling(scope, selectors, {}, Rolling(batch or "1", apart, True, "always", settle)))
+    return run_async(run_rolling(scope, selectors, {}, Rolling(batch or "1", apart, True, "always", settle)))
 
 
 async def run_rolling(
@@ -134,11 +145,11 @@ async def run_rolling(
         batches = [[by_id[host] for host in batch] for batch in prepared.batches]
         targets = [target for batch in batches for target in batch]
 
-        if preview is None and asks(scope):
+        if preview is None and needs_confirmation(scope):
             await confirm(scope, "job", targets, prepared.forecast, verb)
         else:
             for warning in prepared.forecast.warnings:
-                say(warning)
+                print_notice(warning)
         if preview is not None:
             return await preview(prepared.forecast.order_text, batches)
 
@@ -149,28 +160,28 @@ async def run_rolling(
         if status := exit_status(result):
             raise Fail(status, f"{verb}: {result['reason']}")
         job_id = str(result["op_id"])
-        say(f"job {job_id}: {counted(len(targets), 'host')}; it continues if you disconnect")
+        print_notice(f"job {job_id}: {counted(len(targets), 'host')}; it continues if you disconnect")
         if job["others"] and result["recorded"] == "local":
-            say(f"only {client.name} has the job so far: stay connected until the first host starts")
+            print_notice(f"only {client.name} has the job so far: stay connected until the first host starts")
         follower = JobFollower(job_id, client, lambda: resolver.reach(targets[0]))
         try:
             return await _follow(scope, follower, targets)
         except asyncio.CancelledError:
-            say(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` cancels it")
+            print_notice(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` cancels it")
             raise
 
 
 async def _print_plan(scope: Scope, plan: str, batches: list[list[Target]]) -> int:
     """Prints the dry run of a reboot or a rolling command."""
     if not scope.json:
-        out(f"{plan}\nnothing was started")
+        print_text(f"{plan}\nnothing was started")
         return OK
     rows = [
         {"node": target.name, "id": target.id, "mesh": target.mesh, "batch": number, "dry_run": True}
         for number, batch in enumerate(batches, 1)
         for target in batch
     ]
-    document(rows)
+    print_json(rows)
     return OK
 
 
@@ -196,7 +207,7 @@ async def _follow(scope: Scope, follower: JobFollower, targets: Sequence[Target]
     from tui.ops.exec_output import CollectedOutput, PrintedOutput
 
     kept = CollectedOutput(len(targets))
-    printed = PrintedOutput([target.name for target in targets], sys.stdout, colours())
+    printed = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
     places = {target.id: at for at, target in enumerate(targets)}
     last_printed: dict[str, str] = {}
     job: ListedJob | None = None
@@ -206,14 +217,14 @@ async def _follow(scope: Scope, follower: JobFollower, targets: Sequence[Target]
             last_reason = job.reason if job else None
             job = decode_row(ListedJob, row)
             if job.state in ("running", "paused") and job.reason not in (None, last_reason):
-                say(f"job {state_text(job)}")
+                print_notice(f"job {state_text(job)}")
             for host in job.hosts:
                 node = host["node_id"]
                 text = host_text(host)
                 if host["stage"] is None or last_printed.get(node) == text:
                     continue
                 last_printed[node] = text
-                say(f"{host['node']}: {text}")
+                print_notice(f"{host['node']}: {text}")
                 if host["stage"] in ("done", "failed"):
                     for item in await follower.output(node) if host["status"] is not None else ():
                         await (kept if scope.json else printed).hear(places[node], item)
@@ -227,7 +238,7 @@ async def _follow(scope: Scope, follower: JobFollower, targets: Sequence[Target]
     assert job is not None  # The follower ends only after the row of the finished job.
     hosts = {host["node_id"]: host for host in job.hosts}
     for line in summary(job):
-        say(line)
+        print_notice(line)
     if scope.json:
         kept.document([_result(target, job, hosts[target.id]) for target in targets], json_out())
     return max(_status(hosts[target.id]) for target in targets)

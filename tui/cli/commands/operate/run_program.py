@@ -14,7 +14,7 @@ from agent.core.quantities import duration_ms
 from agent.core.restrictions import Effect
 from tui.cli.commands.operate.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
 from tui.cli.commands.operate.rolling_run import batch_options, run_rolling, settle_option
-from tui.cli.common import cancel_tasks, colours, json_out, node_names, run, scoped
+from tui.cli.common import cancel_tasks, complete_node_names, json_out, run_async, scoped, use_colours
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm_command
 from tui.cli.send_op import Missed
@@ -23,7 +23,7 @@ from tui.cli.text_arguments import require_text
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail
 from tui.model.ops.job_plan import Rolling
 from tui.ops.op_result import exit_status
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -74,7 +74,7 @@ def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
 
 @click.command("run", cls=WithCommand)
 @click.argument(
-    "selectors", nargs=-1, required=True, metavar="SELECTOR... -- CMD...", shell_complete=node_names
+    "selectors", nargs=-1, required=True, metavar="SELECTOR... -- CMD...", shell_complete=complete_node_names
 )
 @click.option(
     "--parallel",
@@ -165,7 +165,7 @@ def run_(
             )
         if scope.more["wait"] is not None:
             raise Fail(USAGE, "run --rolling: already waits for each host; omit --wait")
-        return run(
+        return run_async(
             run_rolling(
                 scope, selectors, fields, Rolling(batch or "1", apart, drain, reboot or "never", settle)
             )
@@ -176,7 +176,7 @@ def run_(
         raise Fail(USAGE, "run: --dry-run requires --rolling; nothing was started")
     if undo is not None:
         fields["undo"] = undo
-    return run(_run(scope, selectors, command, fields, parallel, condition))
+    return run_async(_run(scope, selectors, command, fields, parallel, condition))
 
 
 async def _run(
@@ -220,9 +220,9 @@ async def _run(
             if under_way:
                 names = ", ".join(sorted(under_way))
                 if condition is None:
-                    say(f"interrupted: stopped on {names}; the outcome there is unknown")
+                    print_notice(f"interrupted: stopped on {names}; the outcome there is unknown")
                 else:
-                    say(f"interrupted: the command continues on {names}")
+                    print_notice(f"interrupted: the command continues on {names}")
                     say_unconfirmed(condition, True)
             raise
         if (wanted := scope.more["wait"]) is not None:
@@ -238,7 +238,7 @@ async def _wait(scope: Scope, wanted: str, targets: Sequence[Target], ended: Seq
         reached = await wait_for(scope.home, target, wanted, WAIT_S, scope.operator_key, restarted=True)
         outcome["wait"] = {"state": wanted, "reached": reached}
         text = f"{wanted} again" if reached else f"not {wanted} within {WAIT_S:g} s after a restart"
-        say(f"{target.name}: {text}")
+        print_notice(f"{target.name}: {text}")
 
     began = [
         (t, outcome) for t, outcome in zip(targets, ended, strict=True) if outcome["result"] != "refused"
@@ -252,7 +252,7 @@ async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: in
     from tui.ops.exec_many import BEGINNING, exec_on_all
     from tui.ops.exec_output import PrintedOutput
 
-    shown = PrintedOutput([target.name for target in targets], sys.stdout, colours())
+    shown = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
 
     turns = asyncio.Semaphore(BEGINNING)
 
@@ -271,7 +271,7 @@ async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: in
     finally:
         await cancel_tasks("printing the output", writing)
         for line in summary(shown.voices):
-            say(line)
+            print_notice(line)
 
 
 async def _print_json(

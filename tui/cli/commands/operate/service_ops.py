@@ -19,18 +19,18 @@ from agent.core.lists.services import SERVICES
 from agent.spec.selector import ALL_HOSTS
 from discovery.errors import QuarterdeckError, Refused
 from tui.cli.commands.operate.node_ops import ACTING, OF_A_DAEMON
-from tui.cli.common import run, scoped
+from tui.cli.common import run_async, scoped
 from tui.cli.completion import service_names
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm, prepare_for, show_forecast
-from tui.cli.send_op import asks, report, send_op, wait_after
+from tui.cli.send_op import needs_confirmation, report, send_op, wait_after
 from tui.cli.targets import resolve_targets, select_targets
 from tui.exit_codes import USAGE, Fail
 from tui.ops.op_result import TAKEN, OpResult, skipped_result
 from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
-    from tui.model.ops.blast import Forecast
+    from tui.model.ops.blast_radius import Forecast
     from tui.ops.sender import Target, TargetResolver
 
 POLL_EVERY_S = 0.1
@@ -55,7 +55,7 @@ def start(scope: Scope, names: tuple[str, ...]) -> int:
     Example:
       qd start web-1/nginx
     """
-    return run(_act("start", scope, names))
+    return run_async(_act("start", scope, names))
 
 
 @click.command(cls=QdCommand)
@@ -72,7 +72,7 @@ def stop(scope: Scope, names: tuple[str, ...]) -> int:
     Example:
       qd stop web-1/nginx
     """
-    return run(_act("stop", scope, names))
+    return run_async(_act("stop", scope, names))
 
 
 @click.command(cls=QdCommand)
@@ -87,7 +87,7 @@ def restart(scope: Scope, names: tuple[str, ...]) -> int:
     Example:
       qd restart web-1/nginx
     """
-    return run(_act("restart", scope, names))
+    return run_async(_act("restart", scope, names))
 
 
 class _Services:
@@ -200,7 +200,7 @@ async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
             return show_forecast(
                 verb, scope, targets, missed, await _forecast(resolver, verb, targets, op_names)
             )
-        if targets and asks(scope):
+        if targets and needs_confirmation(scope):
             await confirm(scope, verb, targets, await _forecast(resolver, verb, targets, op_names))
         until = time.monotonic() + scope.timeout_s * len(stages)
         results = await _send_stages(scope, verb, stages, services)

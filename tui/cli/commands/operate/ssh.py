@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 import click
 
 from discovery.errors import LocalError, Refused, Unreachable
-from tui.cli.common import cancel_tasks, node_names, run, scoped
+from tui.cli.common import cancel_tasks, complete_node_names, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from discovery.links import Tunnel
@@ -55,7 +55,7 @@ class OptionsFirst(QdCommand):
 
 
 @click.command(cls=OptionsFirst)
-@click.argument("node", metavar="[USER@]NODE[/CONTAINER]", shell_complete=node_names)
+@click.argument("node", metavar="[USER@]NODE[/CONTAINER]", shell_complete=complete_node_names)
 @click.argument("words", nargs=-1, metavar="[CMD]...", type=click.UNPROCESSED)
 @scoped("ssh_option")
 def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
@@ -78,7 +78,7 @@ def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
     container = container.removeprefix("container:")
     if slash and not container:
         raise Fail(USAGE, f"ssh {node}: no container name; use NODE/CONTAINER, or NODE for the host")
-    route, container, engine = run(_find_destination(scope, name, container))
+    route, container, engine = run_async(_find_destination(scope, name, container))
     options = list(scope.more["ssh_option"])
     if container:
         if not words and os.isatty(0):
@@ -99,7 +99,9 @@ async def _find_destination(scope: Scope, text: str, container: str) -> tuple[Ss
     from tui.ops.sender import TargetResolver
 
     try:
-        async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+        async with TargetResolver(
+            scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+        ) as resolver:
             client, row = await _row(resolver, text)
             route = await find_route(client, row, scope.home, scope.operator_key)
             engine = None
@@ -135,7 +137,7 @@ async def _row(resolver: TargetResolver, text: str) -> tuple[Client, SshNode]:
 
 
 @click.command(cls=QdCommand)
-@click.argument("node", metavar="NODE", shell_complete=node_names)
+@click.argument("node", metavar="NODE", shell_complete=complete_node_names)
 @scoped(reach=("home", "via", "mesh", "operator_key"))
 def connect(scope: Scope, node: str) -> None:
     """Connect standard input and output to the sshd of NODE's host, for ssh's ProxyCommand.
@@ -144,14 +146,16 @@ def connect(scope: Scope, node: str) -> None:
     Example:
       ssh -o ProxyCommand='qd connect %h' root@web-1
     """
-    run(_connect(scope, node))
+    run_async(_connect(scope, node))
 
 
 async def _connect(scope: Scope, text: str) -> None:
     from tui.client.host_shell import stream_to
     from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(scope.home, scope.via, scope.mesh, scope.operator_key, say) as resolver:
+    async with TargetResolver(
+        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
+    ) as resolver:
         target = await resolver.near(await resolver.resolve(text))
         tunnel = await stream_to(target.client, target.id)
         try:

@@ -8,7 +8,7 @@ from functools import partial
 import click
 
 from tui.cli.commands.operate.node_ops import ACTING, act_on_nodes
-from tui.cli.common import node_names, run, scoped
+from tui.cli.common import complete_node_names, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts
@@ -19,7 +19,9 @@ FILTER = "tag."
 
 
 @click.command(cls=QdCommand)
-@click.argument("words", nargs=-1, required=True, metavar="NODE... [KEY=VALUE]...", shell_complete=node_names)
+@click.argument(
+    "words", nargs=-1, required=True, metavar="NODE... [KEY=VALUE]...", shell_complete=complete_node_names
+)
 @click.option(
     "--untag", metavar="KEY", multiple=True, help="Remove the tag with this key. Can be given several times."
 )
@@ -42,7 +44,7 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
         raise Fail(USAGE, "tag: specify at least one node, and a tag as KEY=VALUE or --untag KEY")
     add, remove = typed_tags(tags, untag), list(dict.fromkeys(untag))
     remember = partial(KnownHosts(scope.home).retag, add=add, remove=remove)
-    return run(act_on_nodes("tag", scope, {"add": add, "remove": remove}, nodes, on_done=remember))
+    return run_async(act_on_nodes("tag", scope, {"add": add, "remove": remove}, nodes, on_done=remember))
 
 
 def typed_tags(words: Sequence[str], untag: Sequence[str]) -> dict[str, str]:

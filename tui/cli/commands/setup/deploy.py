@@ -12,12 +12,12 @@ import click
 from discovery.wording import some_names
 from tui.cli.commands.operate.tag import typed_tags
 from tui.cli.commands.setup.host_logins import hosts_argument, inspect_hosts, print_results
-from tui.cli.common import must_confirm, run, scoped
+from tui.cli.common import must_confirm, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.deploy.host_task import gather_successful, host_tasks
 from tui.deploy.node_settings import KIND, choose_settings
 from tui.exit_codes import FAILED, USAGE, Fail
-from tui.ops.scope import Scope, say, suggest_mesh
+from tui.ops.scope import Scope, print_notice, suggest_mesh
 from tui.prompts import ask_yes
 
 
@@ -107,7 +107,7 @@ def deploy(
         "tag": typed_tags(tags, untag),
         "untag": untag,
     }
-    return run(_deploy(scope, hosts, given, python))
+    return run_async(_deploy(scope, hosts, given, python))
 
 
 def _typed_options(**given: Any) -> dict[str, Any]:
@@ -160,7 +160,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
         await membership.add_running_hosts(there)
         survey = await membership.survey(there)
         named = await choose_settings(without_stolen(there, survey), membership, given)
-        planner = Planner(python, wheels, scope.home, say)
+        planner = Planner(python, wheels, scope.home, print_notice)
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in named)
         plans = [replace(plan, key_source=survey.key_source(plan.host)) for plan in plans]
         await check_access(scope, membership.mesh, plans, survey)
@@ -185,7 +185,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
                 each.task.report(note)
             warn_of_former_keys(scope, each.plan, each.row["id"], survey)
         if behind := await membership.behind_nat():
-            say(f"behind NAT, and reached through the other hosts: {some_names(behind)}")
+            print_notice(f"behind NAT, and reached through the other hosts: {some_names(behind)}")
         status = print_results(scope, tasks)
         if running:
             place = f"-p {running[0].port} operator@{running[0].plan.host.name}"

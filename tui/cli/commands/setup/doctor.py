@@ -27,7 +27,7 @@ from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
 from discovery.rpc import Empty
 from discovery.wording import counted
-from tui.cli.common import colours, document, is_terminal, out, run, scoped
+from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped, use_colours
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail
 from tui.ops.scope import Scope
@@ -82,7 +82,7 @@ def doctor(scope: Scope, self_test: bool) -> int:
     Example:
       qd doctor
     """
-    return run(_doctor(scope, self_test))
+    return run_async(_doctor(scope, self_test))
 
 
 async def _doctor(scope: Scope, self_test: bool) -> int:
@@ -99,11 +99,11 @@ async def _doctor(scope: Scope, self_test: bool) -> int:
         checks = await _of_home(scope)
     wrong = any(check["ok"] is False for check in checks)
     if scope.json:
-        document({"ok": not wrong, "build": build, "checks": checks})
+        print_json({"ok": not wrong, "build": build, "checks": checks})
     elif self_test or scope.more["all"] or not is_terminal(sys.stdout):
-        out("\n".join(map(_line, checks)))
+        print_text("\n".join(map(_line, checks)))
     else:
-        out("\n".join(brief_lines(checks)))
+        print_text("\n".join(brief_lines(checks)))
     return FAILED if wrong else OK
 
 
@@ -381,10 +381,10 @@ def _multicast(home: Home) -> Check:
 
 async def _ask(home: Home, entry: RunEntry) -> list[Check]:
     """Returns the checks that a running node reports, and those of its connection and clock."""
-    from agent.process.home.hanging import hanging_text, hangs
+    from agent.process.home.hanging import hanging_text, is_hanging
     from tui.client.connect import BUSY_TIMEOUT_S, attach_entry
 
-    hanging = await asyncio.to_thread(hangs, entry)
+    hanging = await asyncio.to_thread(is_hanging, entry)
     asked = time.time()
     try:
         client = await attach_entry(home, entry, timeout_s=None if hanging else BUSY_TIMEOUT_S)
@@ -517,4 +517,6 @@ def _line(check: Check) -> str:
     word, colour = MARKS[check["ok"]]
     mark = pad(word, 5)
     where = f"{clean(check['node'])}: " if check["node"] else ""
-    return f"{click.style(mark, fg=colour) if colours() else mark}  {where}{clean(check['what'])}: {clean(check['text'])}"
+    if use_colours():
+        mark = click.style(mark, fg=colour)
+    return f"{mark}  {where}{clean(check['what'])}: {clean(check['text'])}"

@@ -9,10 +9,10 @@ import click
 
 from agent.process.linux import require_linux
 from discovery.errors import LocalError
-from tui.cli.common import document, must_confirm, out, run, scoped
+from tui.cli.common import must_confirm, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import FAILED, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
@@ -44,9 +44,9 @@ def init(scope: Scope) -> None:
     home = scope.home
     mended = [str(folder) for folder in fix_permissions(home)]
     for folder in mended:
-        say(f"{folder}: was writable by other users; permissions fixed")
+        print_notice(f"{folder}: was writable by other users; permissions fixed")
     if scope.json:
-        document(
+        print_json(
             {
                 "home": str(home.root) if home.root else None,
                 "config": str(home.config),
@@ -58,7 +58,7 @@ def init(scope: Scope) -> None:
             }
         )
     else:
-        out(init_text(scope, founding))
+        print_text(init_text(scope, founding))
 
 
 def init_text(scope: Scope, founding: BootstrapPlan) -> str:
@@ -101,7 +101,7 @@ def spawn(scope: Scope) -> None:
       qd spawn --mesh lab --name test-1
     """
     require_linux("spawn")
-    run(_spawn(scope))
+    run_async(_spawn(scope))
 
 
 async def _spawn(scope: Scope) -> None:
@@ -134,9 +134,9 @@ async def _spawn(scope: Scope) -> None:
     except SpawnFailed as error:
         raise Fail(USAGE if error.status == USAGE else FAILED, str(error)) from error
     if scope.json:
-        document(found)
+        print_json(found)
     else:
-        out("{name}  {id}  pid {pid}  {addr}\nlog {log}".format_map(found))
+        print_text("{name}  {id}  pid {pid}  {addr}\nlog {log}".format_map(found))
 
 
 SHELLS = {
@@ -163,4 +163,4 @@ def completion(shell: str) -> None:
     assert source is not None
     for name in ("qd", "quarterdeck"):
         click.echo(source(program, {}, name, f"_{name.upper()}_COMPLETE").source())
-    say(SHELLS[shell])
+    print_notice(SHELLS[shell])

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tui.cli.common import document, out
+from tui.cli.common import print_json, print_text
 from tui.deploy.host_task import HostTask, gather_successful
 from tui.exit_codes import OK, error_line
 from tui.ops.scope import Scope
@@ -67,7 +67,7 @@ def _detour(scope: Scope, typed: str) -> tuple[str, ...]:
 
 def print_results(scope: Scope, tasks: Sequence[HostTask]) -> int:
     if scope.json:
-        document([task.row for task in tasks])
+        print_json([task.row for task in tasks])
     else:
         for task in tasks:
             if task.status:
@@ -76,7 +76,7 @@ def print_results(scope: Scope, tasks: Sequence[HostTask]) -> int:
             elif task.row["result"]:
                 row = task.row
                 took_s = row["took_ms"] / 1000
-                out(
+                print_text(
                     f"{row['host']}  {row['node'] or '–'}  {row['result']}  {row['version'] or '–'}  {took_s:.1f} s"
                 )
     return max((task.status for task in tasks), default=OK)

@@ -16,7 +16,7 @@ from agent.process.system.textfiles import decode_text
 from discovery.wording import some_names
 from tui.cli.common import STDIN, is_terminal, read_input
 from tui.exit_codes import NOT_AUTHORISED, USAGE, Fail
-from tui.ops.scope import say
+from tui.ops.scope import print_notice
 from tui.prompts import interruptible
 
 if TYPE_CHECKING:
@@ -107,8 +107,8 @@ def _ask(question: str) -> bytes:
         with interruptible():
             return os.fsencode(getpass.getpass(f"{clean(question)}: ", stream=sys.stderr))
     except EOFError:
-        say("")
+        print_notice("")
         raise click.Abort from None
     except UnicodeError:
-        say("the input is not valid in this terminal's encoding; use --sudo-password-file")
+        print_notice("the input is not valid in this terminal's encoding; use --sudo-password-file")
         return b""

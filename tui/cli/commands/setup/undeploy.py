@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import click
 
 from tui.cli.commands.setup.host_logins import hosts_argument, inspect_hosts, print_results
-from tui.cli.common import must_confirm, run, scoped
+from tui.cli.common import must_confirm, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.targets import require_names
 from tui.deploy.host_task import HostTask, host_tasks
 from tui.exit_codes import FAILED, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def undeploy(scope: Scope, hosts: tuple[str, ...]) -> int:
       qd undeploy root@web-1
     """
     require_names("undeploy", hosts)
-    return run(_undeploy(scope, hosts))
+    return run_async(_undeploy(scope, hosts))
 
 
 async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
@@ -72,7 +72,7 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
         leaving = {host.node for host in there if host.node}
         lost = [name for mesh in of_mesh.values() for name in await mesh.chains_lost(leaving)]
         if lost:
-            say(
+            print_notice(
                 f"no other node can take over what only these hosts store. This will be lost: {', '.join(lost)}"
             )
         for host in there if scope.more["dry_run"] or must_confirm(scope.more["yes"], scope.json) else ():
@@ -97,14 +97,14 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
                 await _warn_of_own_keys(scope, there, membership, leaving)
         for mesh in sorted({host.mesh or "" for host in there if host.task.row["result"] == "done"} - {""}):
             if stay[mesh] or any(host.task.status for host in there if host.mesh == mesh):
-                say(
+                print_notice(
                     f"if anyone copied the key of {mesh} from there, it still works; "
                     f"`qd rotate-key --retire 1s --mesh {mesh}` replaces it"
                 )
                 continue
             await _end_watches(of_mesh[mesh])
             if mesh in scope.home.meshes():
-                say(f"mesh {mesh} has no hosts left; its keys stay in {scope.home.mesh_dir(mesh)}")
+                print_notice(f"mesh {mesh} has no hosts left; its keys stay in {scope.home.mesh_dir(mesh)}")
     return print_results(scope, tasks)
 
 
@@ -125,7 +125,7 @@ async def _warn_of_own_keys(
 async def _end_watches(membership: MeshMembership) -> None:
     failures = await membership.end_watches()
     for watcher, reason in sorted(failures.items()):
-        say(
+        print_notice(
             f"mesh {watcher} may still monitor {membership.mesh}: {reason}; "
             f"run `qd meshes forget {membership.mesh}` later"
         )

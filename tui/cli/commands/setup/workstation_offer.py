@@ -13,7 +13,7 @@ from discovery.wording import some_names
 from tui.client.connect import attach_entry
 from tui.client.nearby_agents import hosts_of
 from tui.client.workstations import Workstations
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_yes
 
 
@@ -57,11 +57,11 @@ async def offer_to_end(scope: Scope, mesh: str, asks: bool) -> None:
 
     for node in await needless_nodes(scope.home, mesh):
         name = node.entry.name
-        say(f"{name}: {node.advice}")
+        print_notice(f"{name}: {node.advice}")
         if not asks or node.only_copies or not ask_yes(f"stop {name} now?"):
             continue
         async with await attach_entry(scope.home, node.entry) as client:
             result = await OpSender(client, await scope.signer()).act("kill", client.id)
-        say(
+        print_notice(
             f"{name}: stopping" if result["result"] in TAKEN else f"{name}: still running: {result['reason']}"
         )

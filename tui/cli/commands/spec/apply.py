@@ -11,11 +11,11 @@ from discovery.errors import LocalError
 from discovery.wording import counted
 from tui.cli.commands.operate.confirm import confirm_option, say_unconfirmed
 from tui.cli.commands.spec.specs import print_spec
-from tui.cli.common import document, out, read_text, run, scoped
+from tui.cli.common import print_json, print_text, read_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh, say_omitted
 from tui.cli.mesh_client import connect_to_mesh, default_mesh, tell_split
-from tui.cli.send_op import asks, print_failure, require_yes, warn_of_clock
+from tui.cli.send_op import needs_confirmation, print_failure, require_yes, warn_of_clock
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.apply_spec import (
@@ -35,7 +35,7 @@ from tui.ops.apply_spec import (
 )
 from tui.ops.condition import Condition, new_condition
 from tui.ops.op_result import TAKEN
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.specs import UnconfirmedChange
@@ -117,17 +117,17 @@ def apply(
             raise Fail(USAGE, "apply: --show prints the active spec; `qd specs show ID` prints another one")
         if base is not None:
             raise Fail(USAGE, "apply: --show prints the active spec; omit --base")
-        return run(_show(scope))
+        return run_async(_show(scope))
     condition = None if confirm is None else new_condition(confirm)
     if restore is not None:
         if spec is not None:
             raise Fail(USAGE, "apply: specify either SPEC.toml or --restore ID")
-        return run(_restore(choose_mesh(scope), restore, condition, base))
+        return run_async(_restore(choose_mesh(scope), restore, condition, base))
     if spec is None:
         raise Fail(USAGE, "apply: no file given; use `qd apply SPEC.toml`, or `qd apply --show`")
     text = read_spec_file(spec)
     proposal = Proposal(spec, text, parse_spec(spec, text), condition, base)
-    return run(_apply(choose_mesh(scope), proposal))
+    return run_async(_apply(choose_mesh(scope), proposal))
 
 
 def _check(scope: Scope, path: str | None) -> int:
@@ -144,7 +144,7 @@ def _print_schema(path: str | None) -> int:
 
     if path is not None:
         raise Fail(USAGE, "apply: --schema takes no file; use `qd apply --schema >spec.schema.json`")
-    document(spec_schema())
+    print_json(spec_schema())
     return OK
 
 
@@ -205,12 +205,12 @@ async def review_and_send(
     if not scope.json:
         lines = preview_lines(goal, now, diff)
         for line in lines[:LINES_SHOWN]:
-            say(line)
+            print_notice(line)
         if len(lines) > LINES_SHOWN:
-            say(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
+            print_notice(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
     for line in warnings:  # also behind a long difference, and beside JSON
-        say(f"  {line}")
-    if asks(scope):
+        print_notice(f"  {line}")
+    if needs_confirmation(scope):
         require_yes(proposal.command, "apply it?", f"signed as {signer.fingerprint}")
     send = send_in_order if has_known_base else send_spec
     result = await send(
@@ -221,7 +221,7 @@ async def review_and_send(
     if result["result"] in TAKEN and proposal.condition is None:
         warning = save_copy(scope.home, goal.mesh, proposal.text)
         if warning:
-            say(warning)
+            print_notice(warning)
     return result
 
 
@@ -270,7 +270,7 @@ async def _show(scope: Scope) -> int:
     if scope.json:
         import msgspec
 
-        document(
+        print_json(
             {
                 "mesh": goal.mesh,
                 "op_id": now.op_id or None,
@@ -281,9 +281,9 @@ async def _show(scope: Scope) -> int:
             }
         )
     elif now.text is None:
-        say(f"mesh {goal.mesh}: no active spec")
+        print_notice(f"mesh {goal.mesh}: no active spec")
     else:
-        say(f"mesh {goal.mesh}: {describe_spec(now)}")
+        print_notice(f"mesh {goal.mesh}: {describe_spec(now)}")
         print_spec(now.text)
     return OK
 
@@ -308,29 +308,31 @@ def _show_difference(
 ) -> None:
     if scope.json:
         for line in warnings:
-            say(f"  {line}")
+            print_notice(f"  {line}")
         row = blank_apply(goal, now)
-        document([{**row, "dry_run": True, "diff": None if diff is None else diff.document()}])
+        print_json([{**row, "dry_run": True, "diff": None if diff is None else diff.document()}])
     else:
-        out("\n".join([*map(_printable, preview_lines(goal, now, diff, warnings)), "nothing was sent"]))
+        print_text(
+            "\n".join([*map(_printable, preview_lines(goal, now, diff, warnings)), "nothing was sent"])
+        )
 
 
 def print_result(scope: Scope, command: str, result: ApplyResult) -> int:
     """Prints the result and returns the exit status."""
     if scope.json:
-        document([result])
+        print_json([result])
     warn_of_clock(f"mesh {result['mesh']}", result["skew_ms"])
     if status := print_failure(command, result["target"], result):
         return status
     if result["result"] == "accepted":
-        say(str(result["reason"]))
+        print_notice(str(result["reason"]))
     for name in result["nodes"]["missed"]:
-        say(f"{name} did not respond; it will get the spec when it returns")
+        print_notice(f"{name} did not respond; it will get the spec when it returns")
     if not scope.json:
         from agent.core.formatting import elapsed
 
         nodes = counted(len(result["nodes"]["reached"]), "node")
-        out(f"{command} {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
+        print_text(f"{command} {result['mesh']}: {result['result']}, {nodes}, {elapsed(result['took_ms'])}")
     return OK
 
 

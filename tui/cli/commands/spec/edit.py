@@ -19,7 +19,7 @@ import click
 
 from discovery.errors import LocalError
 from tui.cli.commands.spec.apply import Proposal, parse_spec, print_result, read_spec_file, review_and_send
-from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
@@ -35,7 +35,7 @@ from tui.ops.apply_spec import (
     why_refused,
 )
 from tui.ops.op_result import TAKEN
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.ops.spec_files import TEMPLATE, configured_editor, drafts_folder, editor, save_copy
 from tui.prompts import ask_yes
 
@@ -71,7 +71,7 @@ async def apply_edit(scope: Scope, command: str, change: SpecEdit) -> int:
                 logger.debug("spec %s already contains this change", current.op_id)
                 warning = save_copy(scope.home, target.mesh, before)
                 if warning:
-                    say(warning)
+                    print_notice(warning)
                 return _print_unchanged(scope, command, target, current, "done")
             try:
                 text = edited_text(before, current.spec, change)
@@ -85,7 +85,7 @@ async def apply_edit(scope: Scope, command: str, change: SpecEdit) -> int:
                 return OK
             if result["code"] != "superseded" or time.monotonic() > deadline:
                 return print_result(scope, command, result)
-            say("the spec has changed in the meantime; retrying with the new one")
+            print_notice("the spec has changed in the meantime; retrying with the new one")
             is_retry = True
             await asyncio.sleep(random.uniform(0, RETRY_DELAY_MAX_S))
 
@@ -94,14 +94,14 @@ def _print_unchanged(
     scope: Scope, command: str, target: SpecTarget, current: CurrentSpec, message: str = "nothing to change"
 ) -> int:
     if not scope.json:
-        out(f"{command} {target.mesh}: {message}")
+        print_text(f"{command} {target.mesh}: {message}")
         return OK
     diff = None if current.spec is None else diff_with_current(current, current.spec, target.rows)
     row = {**blank_apply(target, current), "diff": None if diff is None else diff.document()}
     if scope.more["dry_run"]:
-        document([{**row, "dry_run": True}])
+        print_json([{**row, "dry_run": True}])
     else:
-        document([{**row, "result": "done", "reason": message, "took_ms": 0.0}])
+        print_json([{**row, "result": "done", "reason": message, "took_ms": 0.0}])
     return OK
 
 
@@ -122,7 +122,7 @@ def edit(scope: Scope) -> int:
     argv = editor()
     scope = choose_mesh(scope)
     # No connection stays open while the editor runs, which may take hours.
-    target, current = run(_fetch_active(scope))
+    target, current = run_async(_fetch_active(scope))
     scope = replace(scope, mesh=target.mesh)
     original = (current.text or TEMPLATE.format(mesh=target.mesh)).replace("\r\n", "\n")
     draft = _new_draft(scope, target.mesh, original)
@@ -131,14 +131,14 @@ def edit(scope: Scope) -> int:
         if proposal is None:
             draft.unlink()
             return _print_unchanged(scope, "edit", target, current)
-        return run(_send_draft(scope, proposal, draft))
+        return run_async(_send_draft(scope, proposal, draft))
     except Fail as error:
         if _is_changed(draft, original) and str(draft) not in str(error):
             raise Fail(error.status, f"{error} (your edits are saved in {draft})") from error
         raise
     except BaseException:
         if _is_changed(draft, original):
-            say(f"your edits are saved in {draft}")
+            print_notice(f"your edits are saved in {draft}")
         raise
     finally:
         if not _is_changed(draft, original):
@@ -186,7 +186,7 @@ def _edit_until_valid(
             is_interactive = is_terminal(sys.stdin) and is_terminal(sys.stderr)
             if not is_interactive or scope.json or scope.more["yes"]:
                 raise
-            say(str(error).removeprefix(f"{path}: "))
+            print_notice(str(error).removeprefix(f"{path}: "))
             if not ask_yes("edit again?", default=True):
                 raise
         else:
@@ -211,7 +211,7 @@ async def _send_draft(scope: Scope, proposal: Proposal, draft: Path) -> int:
         target, current = await _read_active(scope, client)
         result = await review_and_send(scope, target, current, proposal)
     if result is None:
-        say(f"your edits are saved in {draft}")
+        print_notice(f"your edits are saved in {draft}")
         return OK
     if result["result"] in TAKEN:
         draft.unlink(missing_ok=True)

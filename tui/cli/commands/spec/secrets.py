@@ -11,7 +11,7 @@ import click
 
 from agent.core.lists.secrets import SECRETS
 from agent.core.ops.secret_args import NAME_PATTERN, NAME_RULE, VALUE_MAX_BYTES
-from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.completion import secret_names
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
@@ -20,7 +20,7 @@ from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.prompts import ask_text
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def secrets(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
       qd secrets
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, SECRETS, run(read_list(scope, SECRETS)), selection, empty="no secrets")
+        print_list(scope, SECRETS, run_async(read_list(scope, SECRETS)), selection, empty="no secrets")
 
 
 @secrets.command("set", context_settings={"allow_extra_args": True})
@@ -64,7 +64,7 @@ def set_(scope: Scope, name: str) -> int:
             "secrets set: a value on the command line stays in your history; type or pipe it in",
         )
     check_name("secrets set", name)
-    return run(_set(choose_mesh(scope), name, read_value(f"secrets set {name}", "value")))
+    return run_async(_set(choose_mesh(scope), name, read_value(f"secrets set {name}", "value")))
 
 
 async def _set(scope: Scope, name: str, value: bytes) -> int:
@@ -86,7 +86,7 @@ def remove(scope: Scope, name: str) -> int:
     Example:
       qd secrets remove db
     """
-    return run(remove_named(choose_mesh(scope), "secret", name))
+    return run_async(remove_named(choose_mesh(scope), "secret", name))
 
 
 def check_name(command: str, name: str) -> None:
@@ -132,7 +132,7 @@ async def remove_named(
     async with await connect_to_mesh(scope) as client:
         warnings = await find_warnings(client, name) if find_warnings else []
         for warning in warnings:
-            say(f"! {warning}")
+            print_notice(f"! {warning}")
         question = f"remove the {noun} {name} from mesh {client.mesh}?"
         (result,) = await send_op(scope, f"remove_{noun}", [(Target.agent(client), {"name": name})], question)
     return print_outcome(scope, command, name, result, f"{noun} {name}: removed from mesh {client.mesh}")
@@ -142,9 +142,9 @@ def print_outcome(scope: Scope, command: str, name: str, result: OpResult, done:
     """Prints the line `done` or the error, and returns the exit status."""
     status = print_failure(command, name, result)
     if scope.json:
-        document([{**printed_row(result), "name": name}])
+        print_json([{**printed_row(result), "name": name}])
     elif not status:
-        out(done)
+        print_text(done)
     if not status and result["reason"]:
-        say(result["reason"])
+        print_notice(result["reason"])
     return status

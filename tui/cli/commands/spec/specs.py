@@ -9,14 +9,14 @@ import click
 
 from agent.core.lists.specs import SPECS, ListedSpec
 from discovery.errors import LocalError
-from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.client.mesh_requests import ask_meshes
 from tui.client.reconnect import retry_on_lost_link
 from tui.ops.find_by_id import ids_like
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 from tui.ops.spec_history import SpecHistory, read_history
 
 if TYPE_CHECKING:
@@ -37,7 +37,9 @@ def specs(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
       qd specs
     """
     if ctx.invoked_subcommand is None:
-        print_list(scope, SPECS, run(read_list(scope, SPECS)), selection, empty="no spec has been applied")
+        print_list(
+            scope, SPECS, run_async(read_list(scope, SPECS)), selection, empty="no spec has been applied"
+        )
 
 
 @specs.command("show")
@@ -52,7 +54,7 @@ def show(scope: Scope, spec: str) -> None:
     Example:
       qd specs show 01K5RZ2M >fleet.toml
     """
-    run(_show(scope, spec))
+    run_async(_show(scope, spec))
 
 
 @retry_on_lost_link
@@ -62,7 +64,7 @@ async def _show(scope: Scope, name: str) -> None:
         spec = history.find(name)
         text = await history.text(spec)
     if scope.json:
-        document(
+        print_json(
             {
                 "mesh": history.mesh,
                 "id": spec.id,
@@ -74,7 +76,7 @@ async def _show(scope: Scope, name: str) -> None:
             }
         )
         return
-    say(f"mesh {history.mesh}: {describe(history, spec)}")
+    print_notice(f"mesh {history.mesh}: {describe(history, spec)}")
     print_spec(text)
 
 
@@ -102,7 +104,7 @@ def diff(scope: Scope, spec: str, other: str | None) -> None:
     Example:
       qd specs diff 01K5RZ2M
     """
-    run(_diff(scope, spec, other))
+    run_async(_diff(scope, spec, other))
 
 
 @retry_on_lost_link
@@ -119,7 +121,7 @@ async def _diff(scope: Scope, name: str, other: str | None) -> None:
     names = ("no spec" if old is None else old.id), new.id
     lines = list(unified_diff(before.splitlines(), after.splitlines(), *names, lineterm=""))
     if scope.json:
-        document(
+        print_json(
             {
                 "mesh": history.mesh,
                 "from": None if old is None else old.id,
@@ -129,18 +131,18 @@ async def _diff(scope: Scope, name: str, other: str | None) -> None:
             }
         )
         return
-    say(f"from: {'no spec' if old is None else describe(history, old)}")
-    say(f"to:   {describe(history, new)}")
+    print_notice(f"from: {'no spec' if old is None else describe(history, old)}")
+    print_notice(f"to:   {describe(history, new)}")
     if not lines:
-        say("no difference: the same text")
+        print_notice("no difference: the same text")
     elif is_terminal(sys.stdout):
-        out(
+        print_text(
             "\n".join(
                 click.style(clean(line.replace("\t", "    ")), fg=_COLOURS.get(line[:1])) for line in lines
             )
         )
     else:
-        out("\n".join(lines))
+        print_text("\n".join(lines))
 
 
 _COLOURS = {"+": "green", "-": "red", "@": "cyan"}
@@ -159,7 +161,7 @@ def print_spec(text: str) -> None:
     from tui.model.spec.spec_change import text_lines
 
     if is_terminal(sys.stdout):
-        out("\n".join(text_lines(text)))
+        print_text("\n".join(text_lines(text)))
     else:
         click.echo(text, nl=not text.endswith("\n"))
 

@@ -11,9 +11,9 @@ from agent.spec.parser import TABLES
 from agent.spec.slips import Slip, find_slips
 from agent.spec.spec_file import FleetSpec
 from agent.spec.spec_lines import with_line
-from tui.cli.common import document, out
+from tui.cli.common import print_json, print_text
 from tui.exit_codes import OK, USAGE, Fail
-from tui.ops.scope import say
+from tui.ops.scope import print_notice
 
 
 def validate(path: str, text: str, spec: FleetSpec, *, as_json: bool) -> int:
@@ -29,12 +29,12 @@ def validate(path: str, text: str, spec: FleetSpec, *, as_json: bool) -> int:
     warnings += command_warnings(spec)
     counts = {table: len(getattr(spec, table)) for table in TABLES}
     if as_json:
-        document({"file": path, "entries": counts, "warnings": warnings})
+        print_json({"file": path, "entries": counts, "warnings": warnings})
         return OK
     for warning in warnings:
-        say(f"{path}: warning: {warning}")
+        print_notice(f"{path}: warning: {warning}")
     contents = ", ".join(f"{count} [[{table}]]" for table, count in counts.items() if count)
-    out(f"{path} is valid: {contents or 'no entries'}")
+    print_text(f"{path} is valid: {contents or 'no entries'}")
     return OK
 
 

@@ -15,13 +15,13 @@ import click
 
 from agent.core.formatting import size
 from discovery.errors import QuarterdeckError, Refused, RemoteError
-from tui.cli.common import document, is_terminal, out, run, scoped
+from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import attach_in_mesh, attach_to_keeper
 from tui.client.reconnect import retry_during_node_update
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.programs.copies.upload import UploadSource
@@ -82,7 +82,7 @@ def put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
     """
     scope = choose_mesh(scope)
     if file != STANDARD:
-        run(_put(scope, file, replicas, name))
+        run_async(_put(scope, file, replicas, name))
         return
     if name is None:
         raise Fail(USAGE, "put -: standard input has no name; add --name NAME")
@@ -90,7 +90,7 @@ def put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
         given = Path(place, "stdin")
         with given.open("wb") as kept:
             shutil.copyfileobj(sys.stdin.buffer, kept)
-        run(_put(scope, given, replicas, name))
+        run_async(_put(scope, given, replicas, name))
 
 
 async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
@@ -108,10 +108,10 @@ async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> Non
     finally:
         offer.close()
     if scope.json:
-        document({**result, "took_ms": round((time.monotonic() - began) * 1000, 1)})
+        print_json({**result, "took_ms": round((time.monotonic() - began) * 1000, 1)})
     else:
         wanted = "no further copies" if not replicas else f"{replicas} copies requested"
-        out(
+        print_text(
             f"{name}: {size(offer.size)} stored on {result['node']}, {wanted}; "
             f"sha256 {offer.hash}; see `qd chains`"
         )
@@ -153,16 +153,16 @@ def get(scope: Scope, name: str, output: Path | None) -> None:
       qd get app.tar.gz --output /tmp/app.tar.gz
     """
     if output != STANDARD:
-        result = run(_get(scope, name, output))
+        result = run_async(_get(scope, name, output))
         if scope.json:
-            document(result)
+            print_json(result)
         else:
-            out(f"{result['file']}: {_got(result)}")
+            print_text(f"{result['file']}: {_got(result)}")
         return
     if scope.json:
         raise Fail(USAGE, "get: --json and --output - both write to standard output; use one of them")
     with tempfile.TemporaryDirectory(prefix="qd-get-") as place:
-        say(f"{name}: {_got(run(_get(scope, name, Path(place, 'file'))))}")
+        print_notice(f"{name}: {_got(run_async(_get(scope, name, Path(place, 'file'))))}")
         with Path(place, "file").open("rb") as got:
             shutil.copyfileobj(got, sys.stdout.buffer)
         sys.stdout.buffer.flush()

@@ -14,14 +14,14 @@ import click
 
 from agent.core.api.user_chains import HOLDERS, ChainRecord, HoldersRequest
 from discovery.errors import RemoteError
-from tui.cli.common import STDIN, document, json_line, out, read_input, run, scoped
+from tui.cli.common import STDIN, print_json, print_json_line, print_text, read_input, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import attach_in_mesh
 from tui.cli.send_op import print_failure, printed_row
 from tui.client.reconnect import RETRY_INTERVAL_S, reconnecting, retry_on_lost_link
 from tui.exit_codes import OK, USAGE, Fail
-from tui.ops.scope import Scope, say
+from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -44,7 +44,7 @@ def append(scope: Scope, chain: str, file: str) -> int:
     Example:
       qd append notes today.txt
     """
-    return run(_append(choose_mesh(scope), _named(chain), _read(file)))
+    return run_async(_append(choose_mesh(scope), _named(chain), _read(file)))
 
 
 def _named(chain: str) -> str:
@@ -90,13 +90,15 @@ async def _append(scope: Scope, chain: str, content: bytes) -> int:
                     break
                 await asyncio.sleep(RETRY_INTERVAL_S)
     if scope.json:
-        document([printed_row({**result, "chain": chain})])
+        print_json([printed_row({**result, "chain": chain})])
     if status := print_failure("append", chain, result):
         return status
     if result["recorded"] == "local":
-        say(f"append {chain}: so far only {result['target']} has the record")
+        print_notice(f"append {chain}: so far only {result['target']} has the record")
     if not scope.json:
-        out(f"append {chain}: done at {result['target']}, {result['recorded']}, {elapsed(result['took_ms'])}")
+        print_text(
+            f"append {chain}: done at {result['target']}, {result['recorded']}, {elapsed(result['took_ms'])}"
+        )
     return OK
 
 
@@ -117,7 +119,7 @@ def tail(scope: Scope, chain: str) -> None:
     Example:
       qd tail notes --follow
     """
-    run(_tail(scope, _named(chain)))
+    run_async(_tail(scope, _named(chain)))
 
 
 async def _tail(scope: Scope, chain: str) -> None:
@@ -140,13 +142,13 @@ async def _tail(scope: Scope, chain: str) -> None:
 
     def show(row: ChainRecord) -> None:
         if row.get("gone") is True:
-            say(
+            print_notice(
                 f"tail {chain}: older records were deleted; keep_bytes and keep_for in the spec set how much is kept"
             )
         if scope.json:
-            json_line(row)
+            print_json_line(row)
         else:
-            out(record_lines(row))
+            print_text(record_lines(row))
 
     @retry_on_lost_link
     async def show_all() -> None:
@@ -163,13 +165,11 @@ async def _tail(scope: Scope, chain: str) -> None:
 
 def record_lines(row: ChainRecord) -> str:
     """Formats a record: time, node, operator, then the text, with further lines below."""
-    from agent.core.formatting import number
+    from agent.core.formatting import finite_number
     from agent.core.safe_text import clean
     from tui.cli.text_table import printed_time
 
-    head = (
-        f"{printed_time(number(row.get('at_ms')))}  {clean(row.get('node'))}  {clean(row.get('by')) or '–'}"
-    )
+    head = f"{printed_time(finite_number(row.get('at_ms')))}  {clean(row.get('node'))}  {clean(row.get('by')) or '–'}"
     if row.get("verified") is not True:
         head += " (not verified)"
     text = row.get("text")

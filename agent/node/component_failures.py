@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from agent.core.exception_summary import with_location
 from agent.core.failure_record import AGENT_SOURCE
-from agent.core.lists.listing import Unread
+from agent.core.lists.listing import UnreadSource
 from agent.process.event_log import EventLog
 from agent.process.stack_trace import location_of, stack_trace
 from agent.process.tasks import PEER_ERRORS, cause_text
@@ -40,7 +40,7 @@ class _Series(NamedTuple):
     cause: str
 
 
-class PartFailures:
+class ComponentFailures:
     """Exception handler of the event loop, from its creation on. `agent.process.tasks` and `AgentLog` report here."""
 
     def __init__(self, events: EventLog, is_stopping: Callable[[], bool]) -> None:
@@ -60,7 +60,7 @@ class PartFailures:
         self._engine = engine
         self._record()
 
-    def unread(self) -> list[Unread]:
+    def unread(self) -> list[UnreadSource]:
         """Returns an entry for `qd unwatched` if background parts keep failing."""
         now = time.monotonic()
         failing = {
@@ -72,7 +72,7 @@ class PartFailures:
             return []
         reason = "; ".join(f"its part {part} keeps failing: {each.cause}" for part, each in failing.items())
         since_s = min(each.since_s for each in failing.values())
-        return [Unread(AGENT_SOURCE, reason, round((now - since_s) * 1000))]
+        return [UnreadSource(AGENT_SOURCE, reason, round((now - since_s) * 1000))]
 
     def report_logged(self, part: str, error: BaseException) -> None:
         """Adds the event and the failure row for an exception whose stack trace is in the log already.

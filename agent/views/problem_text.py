@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from agent.core import formatting
 from agent.core.safe_text import elide, shorten_reason, width
-from agent.views.overview import NAMES_MAX, TroubleLine, name_list
+from agent.views.overview import NAMES_MAX, ProblemLine, name_list
 from agent.views.spans import Line, line_width
 
 REASON_CELLS_MIN = 8
 """Width below which no reason is shown."""
 
 
-def trouble_sentence(trouble: TroubleLine, cells: int, ellipsis: str = "…") -> Line:
+def trouble_sentence(trouble: ProblemLine, cells: int, ellipsis: str = "…") -> Line:
     """Returns `web-3 dead 12s: process gone` or `3 nodes dead: web-3, db-1, +1 more`, in at most `cells`."""
     names, why = trouble.names, trouble.reason
     if not names:
@@ -34,7 +34,7 @@ def trouble_sentence(trouble: TroubleLine, cells: int, ellipsis: str = "…") ->
     )
 
 
-def trouble_words(trouble: TroubleLine) -> str:
+def trouble_words(trouble: ProblemLine) -> str:
     """Returns a trouble in a few words, for the last line."""
     if not trouble.names:
         return trouble.brief or trouble.what

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from agent.core.formatting import figure_text, number
-from agent.core.host_figures import FIGURES, Figure, Unit
+from agent.core.formatting import finite_number, metric_text
+from agent.core.host_metrics import HOST_METRICS, HostMetric, Unit
 from agent.views.locator import Kind
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
@@ -14,8 +14,8 @@ from agent.views.table import HIDDEN_FACT, CellContext, Column
 
 NOTABLE_SHARE = 0.05
 """Share from which swap and pressure are worth a column."""
-_BY_KEY = {figure.key: figure for figure in FIGURES}
-_PRESSURES = [figure for figure in FIGURES if figure.key.startswith("pressure.")]
+_BY_KEY = {figure.key: figure for figure in HOST_METRICS}
+_PRESSURES = [figure for figure in HOST_METRICS if figure.key.startswith("pressure.")]
 
 
 def _column(
@@ -28,24 +28,25 @@ def _column(
 ) -> Column[NodeRow]:
     def cell(row: NodeRow, context: CellContext, cells: int) -> Line:
         figure = value(row, context.now)
-        return [(figure_text(figure, unit), "soft" if figure is None else "text")]
+        return [(metric_text(figure, unit), "soft" if figure is None else "text")]
 
     cells = max(len(title), {"share": 4, "bytes_s": 6}.get(unit, 5))
     kind: Kind = "share" if unit == "share" else "number"
     return Column(key, title, kind, (cells,), priority, cell, value, about, right=True, needs=key)
 
 
-def _of(figure: Figure, title: str, priority: int, group: str = "") -> Column[NodeRow]:
+def _of(figure: HostMetric, title: str, priority: int, group: str = "") -> Column[NodeRow]:
     key = figure.key.removesuffix("_bytes_s")
     column = _column(
-        key, title, priority, figure.unit, figure.about, lambda row, now: number(figure.of(row.data))
+        key, title, priority, figure.unit, figure.about, lambda row, now: finite_number(figure.of(row.data))
     )
     return replace(column, group=group)
 
 
 def _pressure(row: NodeRow, now: float) -> float | None:
     return max(
-        (value for each in _PRESSURES if (value := number(each.of(row.data))) is not None), default=None
+        (value for each in _PRESSURES if (value := finite_number(each.of(row.data))) is not None),
+        default=None,
     )
 
 
@@ -61,13 +62,17 @@ SHOWN = (
 )
 HIDDEN = tuple(
     replace(_of(figure, "", 99), key=figure.key, needs=HIDDEN_FACT)
-    for figure in FIGURES
+    for figure in HOST_METRICS
     if figure.key not in {column.key for column in SHOWN}
 )
 """Each figure is also a column under its key in JSON."""
 UNITS: dict[str, Unit] = {
     "pressure": "share",
-    **{key: figure.unit for figure in FIGURES for key in (figure.key, figure.key.removesuffix("_bytes_s"))},
+    **{
+        key: figure.unit
+        for figure in HOST_METRICS
+        for key in (figure.key, figure.key.removesuffix("_bytes_s"))
+    },
 }
 """The unit of each of these columns."""
 

@@ -40,7 +40,7 @@ class ReportedRow:
     def __init__(self, data: Mapping[str, object], now: float) -> None:
         self.data = data
         # These keys mean the same in every list that has them.
-        self.received = now - (formatting.number(data.get("ago_ms")) or 0.0) / 1000
+        self.received = now - (formatting.finite_number(data.get("ago_ms")) or 0.0) / 1000
         self.node_id = clean(data.get("node_id"))
         self.node = clean(data.get("node")) or self.node_id
         self.mesh = clean(data.get("mesh"))
@@ -62,7 +62,7 @@ class ReportedRow:
 
     def figure(self, key: str) -> float | None:
         """Returns the number that a column or filter names; None if it is unknown or invalid."""
-        return formatting.number(self.data.get(key))
+        return formatting.finite_number(self.data.get(key))
 
     def text(self, key: str) -> str:
         """Returns such a field as clean text, an array of words with commas; empty if it is unknown."""
@@ -115,7 +115,7 @@ class PolledRow(Protocol):
 T = TypeVar("T", bound=PolledRow)
 
 
-class FleetAnswers(Generic[T]):
+class PolledRows(Generic[T]):
     """Holds rows by id, updated from each answer. `make` reads a row; None for an invalid one."""
 
     def __init__(self, make: Callable[[Mapping[str, object], float], T | None]) -> None:
@@ -177,7 +177,7 @@ class FleetAnswers(Generic[T]):
     def read(cls, documents: Iterable[object], now: float = 0.0) -> list[T]:
         """Returns rows from documents that are read once, as commands print them."""
         model: Any = cls
-        made: FleetAnswers[T] = model()
+        made: PolledRows[T] = model()
         return made.read_once(documents, now)
 
     def read_once(self, documents: Iterable[object], now: float) -> list[T]:

@@ -14,20 +14,20 @@ from agent.process.tasks import cause_text
 logger = logging.getLogger(__name__)
 
 
-class Part(Protocol):
+class Component(Protocol):
     """Part of a node that has to be closed; `close` may be a coroutine function."""
 
     def close(self) -> Any: ...
 
 
-class PartStack(AsyncExitStack):
+class ComponentStack(AsyncExitStack):
     """Exit stack that reports the error of a part that fails to close, and goes on with the others."""
 
     def __init__(self) -> None:
         super().__init__()
         self._events: EventLog | None = None
 
-    def add(self, part: Part) -> None:
+    def add(self, part: Component) -> None:
         """Closes this part when the stack ends, before the parts added earlier."""
         self.push_async_callback(self._close, part)
 
@@ -37,7 +37,7 @@ class PartStack(AsyncExitStack):
         self._events = events
         self.callback(setattr, self, "_events", None)
 
-    async def _close(self, part: Part) -> None:
+    async def _close(self, part: Component) -> None:
         try:
             closing = part.close()
             if inspect.isawaitable(closing):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 
 from agent.mesh.network.relay import Relay
-from agent.node.base import Base
+from agent.node.component_stack import ComponentStack
 from agent.node.gossip import Gossip, make_gossip
 from agent.node.link_auth import LinkAuth
 from agent.node.methods import NodeMethods
 from agent.node.network import Network, make_network
-from agent.node.part_stack import PartStack
 from agent.node.reject_counters import RejectCounters
+from agent.node.resources import NodeResources
 from agent.node.workload import Workload, make_workload
 from agent.process.build_id import CodeWatch
 from agent.rpc.member_rows import MemberRows
@@ -31,7 +31,7 @@ class Api(msgspec.Struct, frozen=True):
     methods: NodeMethods
 
 
-def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -> Api:
+def make_api(base: NodeResources, gossip: Gossip, network: Network, workload: Workload) -> Api:
     """Returns the server of a node. It listens from `Listener.serve` on."""
     context, swim = base.context, gossip.swim
     connections, federation = network.connections, network.federation
@@ -87,14 +87,14 @@ def make_api(base: Base, gossip: Gossip, network: Network, workload: Workload) -
 class Parts(msgspec.Struct, frozen=True):
     """All parts of one node."""
 
-    base: Base
+    base: NodeResources
     gossip: Gossip
     network: Network
     workload: Workload
     api: Api
 
 
-def make_parts(base: Base, stack: PartStack) -> Parts:
+def make_parts(base: NodeResources, stack: ComponentStack) -> Parts:
     """Returns all parts on this base, connected with each other. None of them sends or runs anything yet."""
     gossip = make_gossip(base, stack)
     network = make_network(base, gossip, stack)

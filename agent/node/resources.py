@@ -23,8 +23,8 @@ from agent.core.settings.config import Settings
 from agent.exec.running_commands import spare_folder
 from agent.mesh.admission.keyring import KeptKeys, KeyFile
 from agent.node.agent_log import AgentLog
-from agent.node.part_failures import PartFailures
-from agent.node.part_stack import PartStack
+from agent.node.component_failures import ComponentFailures
+from agent.node.component_stack import ComponentStack
 from agent.process import build_id
 from agent.process.event_log import EventLog, LineWriter, wall_ms
 from agent.process.home import Boot, Home, RunEntry, write_private
@@ -107,14 +107,14 @@ class StartTimes:
         self.steps.append({"step": name, "ms": round((time.monotonic() - self._began) * 1000, 1)})
 
 
-class Base(msgspec.Struct, frozen=True):
+class NodeResources(msgspec.Struct, frozen=True):
     """Everything that the later stages need: keys, journal, sockets, event log."""
 
     context: NodeContext
     life: Shutdown
     tasks: Tasks
     """Background work of the parts that have no `close` of their own, each by `tasks.of(NAME)`."""
-    failures: PartFailures
+    failures: ComponentFailures
     times: StartTimes
     key_file: KeyFile
     kept_keys: KeptKeys
@@ -124,9 +124,9 @@ class Base(msgspec.Struct, frozen=True):
     run_files: RunFiles
 
 
-async def open_base(
-    settings: Settings, home: Home, life: Shutdown, times: StartTimes, stack: PartStack
-) -> Base:
+async def open_resources(
+    settings: Settings, home: Home, life: Shutdown, times: StartTimes, stack: ComponentStack
+) -> NodeResources:
     """Opens the files and sockets of a node. LocalError when one can't be used, or the node runs already."""
     build = build_id.running_build()
     key_file = KeyFile(home.mesh_key_file(settings.mesh), settings.mesh)
@@ -143,7 +143,7 @@ async def open_base(
         writer=log,
         mask=partial(mask_fields, Source.LOGGED_EVENT),
     )
-    failures = PartFailures(events, lambda: life.stopping)
+    failures = ComponentFailures(events, lambda: life.stopping)
     AgentLog(events, failures.report_logged).install(settings.log_level)
     run_files = RunFiles(settings, home, life)
     stack.add(run_files)
@@ -181,7 +181,7 @@ async def open_base(
     for problem in folder.journal.problems:
         events.emit("journal.damaged", reason=problem)
 
-    return Base(
+    return NodeResources(
         context,
         life,
         Tasks("agent"),

@@ -11,27 +11,27 @@ from typing import TYPE_CHECKING
 
 from textual.widget import Widget
 
-from agent.core.formatting import number
+from agent.core.formatting import finite_number
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import PENDING, Listing, Note, Query, Unread
-from agent.core.lists.problem import Rank, place, worst
+from agent.core.lists.listing import PENDING, Listing, Note, Query, UnreadSource
+from agent.core.lists.problem import Rank, subject_on_node, worst
 from agent.core.lists.services import SERVICES, gaps_of, with_services
 from agent.core.unanswered import mesh_source
 from agent.views.alerts import Alerts
 from agent.views.daemons import Daemons
-from agent.views.fleet_answers import SILENT_KEPT_S, ReportedRow
 from agent.views.node_row import NodeRow
 from agent.views.overview import (
-    TroubleLine,
+    ProblemLine,
     affects_overview,
     name_list,
     overview,
     recovered,
     without_lasting_notes,
 )
+from agent.views.polled_rows import SILENT_KEPT_S, ReportedRow
 from agent.views.registry import LIST_VIEWS
 from agent.views.status_lines import out_of_reach, ranked_notices
 from discovery.error_log import log_and_continue, log_error
@@ -88,7 +88,7 @@ class ServicePoll(Poll):
 
     def unread(self) -> list[str]:
         """Returns the sources that gave no answer, as `systemd on web-1`, and the hosts that gave none."""
-        lost = (place(each.source, each.node) for each in self._gaps.unread if not each.is_absent)
+        lost = (subject_on_node(each.source, each.node) for each in self._gaps.unread if not each.is_absent)
         return [*lost, *sorted(self._gaps.missing.silent)]
 
     def is_known(self, host: NodeRow) -> bool:
@@ -115,7 +115,7 @@ class ServicePoll(Poll):
     def _with_services(self, daemons: Listing) -> Listing:
         now = self.ctx.now()
         services = [
-            {**row, "ago_ms": (now - at) * 1000 + (number(row.get("ago_ms")) or 0)}
+            {**row, "ago_ms": (now - at) * 1000 + (finite_number(row.get("ago_ms")) or 0)}
             for at, row in self._rows or ()
         ]
         return Listing.join(with_services(daemons, services), self._gaps)
@@ -131,7 +131,7 @@ class ServicePoll(Poll):
             self._gaps = Listing(notes=[Note(client.name, f"units and containers are not listed: {error}")])
             self._unanswered = None
             self._gaps.unread = (
-                [] if isinstance(error, Refused) else [Unread("units and containers", str(error))]
+                [] if isinstance(error, Refused) else [UnreadSource("units and containers", str(error))]
             )
             self._replace_rows([], lambda row: True, is_partial=False)
 
@@ -170,7 +170,7 @@ class ServicePoll(Poll):
         self.stop()
 
 
-class TroublePoll:
+class ProblemPoll:
     """Polls every list that can report a problem. Calls `on_update` after each response."""
 
     def __init__(self, ctx: ConsoleContext, view: Widget, on_update: Callable[[], None]) -> None:
@@ -265,7 +265,7 @@ class TroublePoll:
         fleet = self.ctx.fleet
         return bool(fleet.firing) or any(row.data.get("listed") for row in fleet.directory.rows.values())
 
-    def problems(self, nodes: Iterable[NodeRow], mesh: str | None) -> list[TroubleLine]:
+    def problems(self, nodes: Iterable[NodeRow], mesh: str | None) -> list[ProblemLine]:
         """Returns the problems of one mesh or of all, the worst first, and then the recent recoveries."""
         ctx = self.ctx
         fleet = ctx.fleet
@@ -289,7 +289,7 @@ class TroublePoll:
                 problems.append(recovery)
         return problems
 
-    def mark_hosts(self, problems: Iterable[TroubleLine]) -> bool:
+    def mark_hosts(self, problems: Iterable[ProblemLine]) -> bool:
         """Marks the hosts of these problems, and counts their failing services. Returns True after a change."""
         if not self._view.display:
             return False  # the visible view owns the marks

@@ -5,18 +5,18 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.core.lists.listing import Listing, Unread
+from agent.core.lists.listing import Listing, UnreadSource
 from agent.core.unanswered import Unanswered
 from discovery.errors import Unreachable
 from tests.tui.console.fake_client import delta, mesh
 from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.sample_fleet import SampleClient, on_host
-from tui.console.trouble_poll import (
+from tui.console.problem_poll import (
     PENDING,
     RETRY_INTERVAL_S,
     SILENT_KEPT_S,
+    ProblemPoll,
     ServicePoll,
-    TroublePoll,
     mesh_source,
 )
 
@@ -42,7 +42,7 @@ async def load_services(poll, response):
 
 
 async def loaded_poll(ctx):
-    poll = TroublePoll(ctx, ctx.view, Mock())
+    poll = ProblemPoll(ctx, ctx.view, Mock())
     await tick(poll.beat)
     return poll
 
@@ -80,9 +80,9 @@ async def test_recovered_service_disappears_although_another_host_is_silent():
 @pytest.mark.parametrize(
     ("response", "is_known"),
     [
-        (Listing(unread=[Unread("systemd", "timed out", node="web-1")]), False),
-        (Listing(unread=[Unread("systemd", "timed out", node="nas")]), True),
-        (Listing(unread=[Unread("docker", "stopped", is_absent=True, node="web-1")]), True),
+        (Listing(unread=[UnreadSource("systemd", "timed out", node="web-1")]), False),
+        (Listing(unread=[UnreadSource("systemd", "timed out", node="nas")]), True),
+        (Listing(unread=[UnreadSource("docker", "stopped", is_absent=True, node="web-1")]), True),
         (Listing(more={PENDING: ["edge"]}), False),
     ],
 )

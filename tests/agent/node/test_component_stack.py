@@ -7,7 +7,7 @@ import io
 
 import pytest
 
-from agent.node.part_stack import PartStack
+from agent.node.component_stack import ComponentStack
 from agent.process.event_log import EventLog, LineWriter
 
 
@@ -38,7 +38,7 @@ def test_part_that_fails_to_close_is_an_event_and_all_others_are_closed() -> Non
     events = EventLog("web1", 1, "lab", writer=(writer := LineWriter(stderr)))
 
     async def run() -> None:
-        async with PartStack() as stack:
+        async with ComponentStack() as stack:
             stack.add_log(events, writer)
             stack.add(Recorder(closed, "journal"))
             stack.add(Broken())
@@ -55,7 +55,7 @@ def test_part_that_outlives_the_event_log_is_reported_on_stderr(capsys: pytest.C
     events = EventLog("web1", 1, "lab")
 
     async def run() -> None:
-        async with PartStack() as stack:
+        async with ComponentStack() as stack:
             stack.add(Broken())
             stack.add_log(events, LineWriter(io.BytesIO()))
 
@@ -68,7 +68,7 @@ def test_error_of_the_start_is_raised_after_all_parts_are_closed() -> None:
     closed: list[str] = []
 
     async def run() -> None:
-        async with PartStack() as stack:
+        async with ComponentStack() as stack:
             stack.add(Recorder(closed, "journal"))
             stack.add(Broken())
             raise LookupError("port in use")

@@ -19,8 +19,8 @@ from agent.mesh.federation.known_meshes import PINS_KEY
 from agent.mesh.inventory.inventory import NAME_FACT_PREFIX
 from agent.programs.restore import SPEC as SPEC_FACT
 from agent.programs.spec_trial import TRIAL
-from tests.fleet import broken_parts
-from tests.fleet.broken_parts import BROKEN, BROKEN_ONCE, NOT_REPEATED, WORKING, short_name
+from tests.fleet import broken_components
+from tests.fleet.broken_components import BROKEN, BROKEN_ONCE, NOT_REPEATED, WORKING, short_name
 from tests.fleet.harness import Fleet
 from tests.waiting import wait_until
 
@@ -52,7 +52,7 @@ def test_agent_with_an_error_in_each_part_goes_on_shows_them_and_starts_them_aga
     pids.touch()
     spec.write_text(SPEC.format(pids=pids))
     a, b = fleet.agent("a"), fleet.agent("b", "--metrics", "0")
-    b.argv = [sys.executable, "-P", broken_parts.__file__, str(folder), *b.argv[1:]]
+    b.argv = [sys.executable, "-P", broken_components.__file__, str(folder), *b.argv[1:]]
     fleet.converged([a.start(), b.start()])
 
     applied = fleet.qd("apply", str(spec), "--yes", "--via", "a")
@@ -109,7 +109,7 @@ def test_agent_with_odd_stored_data_and_chains_that_fail_to_load_keeps_its_daemo
         db.executemany("REPLACE INTO facts VALUES (?, '1.5')", [(key,) for key in odd])
     shutil.rmtree(journal.with_name("artifacts"))
     journal.with_name("artifacts").touch()
-    b.argv = [sys.executable, "-P", broken_parts.__file__, str(tmp_path), *b.argv[1:]]
+    b.argv = [sys.executable, "-P", broken_components.__file__, str(tmp_path), *b.argv[1:]]
     b.start().wait("spec.kept")
     b.wait("daemons.adopted", reason="web")
     (tmp_path / "mended").touch()

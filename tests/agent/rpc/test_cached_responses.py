@@ -8,7 +8,7 @@ import pytest
 
 from agent.core.lists.listing import UNREAD
 from agent.core.lists.services import SERVICES
-from agent.rpc.kept_answers import KEPT_S, NEWS_S, KeptAnswers
+from agent.rpc.cached_responses import KEPT_S, NEWS_S, KeptAnswers
 
 UNIT = {"name": "a.service", "kind": "unit", "state": "running", "since_ms": 1000}
 WELL = {"rows": [UNIT]}

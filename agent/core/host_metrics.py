@@ -1,5 +1,5 @@
 """Declares the figures of a host beyond processor, memory and disk, once. Keys of `qd nodes`, columns, plots, the history
-and metrics follow from `FIGURES`. Pure.
+and metrics follow from `HOST_METRICS`. Pure.
 
 Nodes send and store whole numbers: a figure times its `scale`.
 """
@@ -18,7 +18,7 @@ _SCALES: dict[Unit, int] = {"load": 100, "share": 1000, "celsius": 10, "bytes_s"
 UNKNOWN_BYTE = 255
 
 
-class Figure(NamedTuple):
+class HostMetric(NamedTuple):
     """`key` is that of JSON, with a dot for a key in an object. With `_` for the dot it is the field of `Vitals`."""
 
     key: str
@@ -65,30 +65,31 @@ _STEPS = {"share": 5, "celsius": 10}
 _STEPS_TO_DOUBLE = {"load": 14, "bytes_s": 7}
 _WAITED = "share of the last 10 s in which a process waited for"
 
-FIGURES = (
-    Figure("load", "load", "load", "load average of the last minute", "load1"),
-    Figure("swap", "share", "swap", "swap space in use", "swap_ratio"),
-    Figure("pressure.cpu", "share", "CPU pressure", f"{_WAITED} a processor", "pressure_cpu_ratio"),
-    Figure("pressure.mem", "share", "memory pressure", f"{_WAITED} memory", "pressure_memory_ratio"),
-    Figure("pressure.io", "share", "disk pressure", f"{_WAITED} a disk", "pressure_io_ratio"),
-    Figure("temperature", "celsius", "temperature", "temperature of the processor in °C", "temperature_celsius"),
-    Figure("net_in_bytes_s", "bytes_s", "network in", "bytes received per second", "network_in_bytes_per_second"),
-    Figure("net_out_bytes_s", "bytes_s", "network out", "bytes sent per second", "network_out_bytes_per_second"),
-    Figure("read_bytes_s", "bytes_s", "disk read", "bytes per second read from disk", "disk_read_bytes_per_second"),
-    Figure("write_bytes_s", "bytes_s", "disk written", "bytes per second written to disk", "disk_written_bytes_per_second"),
+HOST_METRICS = (
+    HostMetric("load", "load", "load", "load average of the last minute", "load1"),
+    HostMetric("swap", "share", "swap", "swap space in use", "swap_ratio"),
+    HostMetric("pressure.cpu", "share", "CPU pressure", f"{_WAITED} a processor", "pressure_cpu_ratio"),
+    HostMetric("pressure.mem", "share", "memory pressure", f"{_WAITED} memory", "pressure_memory_ratio"),
+    HostMetric("pressure.io", "share", "disk pressure", f"{_WAITED} a disk", "pressure_io_ratio"),
+    HostMetric("temperature", "celsius", "temperature", "temperature of the processor in °C", "temperature_celsius"),
+    HostMetric("net_in_bytes_s", "bytes_s", "network in", "bytes received per second", "network_in_bytes_per_second"),
+    HostMetric("net_out_bytes_s", "bytes_s", "network out", "bytes sent per second", "network_out_bytes_per_second"),
+    HostMetric("read_bytes_s", "bytes_s", "disk read", "bytes per second read from disk", "disk_read_bytes_per_second"),
+    HostMetric("write_bytes_s", "bytes_s", "disk written", "bytes per second written to disk",
+               "disk_written_bytes_per_second"),
 )  # fmt: skip
 """Records of the history have them in this order, so only append."""
-FIELDS = tuple(figure.field for figure in FIGURES)
-_KEYS = tuple((*figure.key.partition(".")[::2], figure.scale) for figure in FIGURES)
+FIELDS = tuple(figure.field for figure in HOST_METRICS)
+_KEYS = tuple((*figure.key.partition(".")[::2], figure.scale) for figure in HOST_METRICS)
 _NOTHING_KNOWN = dict.fromkeys(outer for outer, _, _ in _KEYS)
 
 
-def figures_of(vitals: Vitals) -> list[int | None]:
-    """Returns the figures of a sample, in the order of `FIGURES`."""
+def metrics_of(vitals: Vitals) -> list[int | None]:
+    """Returns the figures of a sample, in the order of `HOST_METRICS`."""
     return [getattr(vitals, field) for field in FIELDS]
 
 
-def figure_keys(values: Sequence[float | None] = ()) -> HostMetrics:
+def metric_keys(values: Sequence[float | None] = ()) -> HostMetrics:
     """Returns the keys of JSON for figures as nodes send them. An object of which nothing is known is null."""
     row: dict[str, object] = _NOTHING_KNOWN.copy()
     objects: dict[str, dict[str, float | None]] = {}
@@ -98,7 +99,7 @@ def figure_keys(values: Sequence[float | None] = ()) -> HostMetrics:
             objects.setdefault(outer, {})[inner] = figure
         if figure is not None:
             row[outer] = objects[outer] if inner else figure
-    return cast(HostMetrics, row)  # The keys come from `FIGURES`.
+    return cast(HostMetrics, row)  # The keys come from `HOST_METRICS`.
 
 
 def shown_disk(vitals: Vitals) -> int | None:
