@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterable, Iterator
+from types import TracebackType
 
 import msgspec
 
@@ -58,3 +59,23 @@ def log_and_continue(logger: logging.Logger, activity: str) -> Iterator[None]:
         yield
     except Exception as error:
         log_error(logger, activity, error)
+
+
+class log_and_ignore(contextlib.suppress):
+    """Works like `contextlib.suppress`, and logs the type of each ignored error as a debug line."""
+
+    def __init__(self, logger: logging.Logger, activity: str, *error_types: type[BaseException]) -> None:
+        super().__init__(*error_types)
+        self._logger = logger
+        self._activity = activity
+
+    def __exit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        is_ignored = super().__exit__(error_type, error, traceback)
+        if is_ignored:
+            self._logger.debug("%s failed: %s", self._activity, type(error).__name__)
+        return is_ignored
