@@ -11,6 +11,7 @@ import msgspec
 
 from agent.checks.history import History
 from agent.checks.reports import CommandResult, HostView, NodeId, Probed, Runs, UnixMs
+from discovery.backoff import Backoff
 
 Item = tuple[Literal["view", "result", "command", "runs", "history"], str, str]
 """Key of a queued value: its kind, the check name, and for runs the host id. The value is read when it is sent."""
@@ -19,8 +20,7 @@ WEIGHTS = {"view": 400, "result": 1, "command": 2, "runs": 20, "history": 30}
 """Relative worst-case size of each kind of item in an update."""
 WEIGHT_MAX = 500
 """Maximum total of the items' relative sizes in one update, so that the update always fits into a network frame."""
-RETRY_S = 0.5
-RETRY_MAX_S = 5.0
+RETRY_BACKOFF_S = Backoff(0.5, 5.0)
 
 
 class Update(msgspec.Struct, omit_defaults=True):
@@ -80,6 +80,6 @@ class Outbox:
         if has_arrived:
             self._backoff_s = 0.0
             return
-        self._backoff_s = min(RETRY_MAX_S, max(RETRY_S, 2 * self._backoff_s))
+        self._backoff_s = RETRY_BACKOFF_S.next_delay(self._backoff_s)
         self._waiting.update(items)
         self._due_s = now_s + self._backoff_s

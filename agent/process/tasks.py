@@ -16,12 +16,12 @@ from typing import Any, ParamSpec
 
 from agent.process.event_log import without_controls
 from agent.process.masking import mask_message
+from discovery.backoff import Backoff
 from discovery.errors import QuarterdeckError
 
 P = ParamSpec("P")
 
-FIRST_PAUSE_S = 1.0
-LONGEST_PAUSE_S = 300.0
+RESTART_BACKOFF_S = Backoff(1.0, 300.0)
 HEALTHY_S = 900.0
 """Time without a failure after which the pause is the shortest again. It is longer than the round of any part."""
 CAUSE_MAX = 500
@@ -53,9 +53,9 @@ def report_errors(part: str) -> Iterator[None]:
 
 def next_pause_s(last_pause_s: float, ran_s: float) -> float:
     """Returns the pause after a failure: twice the last one, or the first if there was none for long."""
-    if not last_pause_s or ran_s >= HEALTHY_S:
-        return FIRST_PAUSE_S
-    return min(2 * last_pause_s, LONGEST_PAUSE_S)
+    if ran_s >= HEALTHY_S:
+        return RESTART_BACKOFF_S.initial
+    return RESTART_BACKOFF_S.next_delay(last_pause_s)
 
 
 async def run_with_restarts(part: str, work: Callable[[], Awaitable[object]]) -> None:
@@ -151,8 +151,8 @@ class Tasks:
                 if self._closed or (repeating is not None and not repeating.done()):
                     report_failure(self._part, error)
                 else:
-                    report_failure(self._part, error, FIRST_PAUSE_S)
-                    repeating = self.spawn(repeat(FIRST_PAUSE_S), self._part)
+                    report_failure(self._part, error, RESTART_BACKOFF_S.initial)
+                    repeating = self.spawn(repeat(RESTART_BACKOFF_S.initial), self._part)
 
         return guarded
 

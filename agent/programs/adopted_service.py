@@ -41,13 +41,14 @@ from agent.programs.supervisor.launch import environment
 from agent.programs.supervisor.reported_health import HealthState
 from agent.programs.supervisor.run_files import fingerprint_of
 from agent.spec.spec_file import DaemonSpec
+from discovery.backoff import Backoff
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 
 START_WAIT_S = 20.0
 """Time that the engine waits for the start of a service. A longer start continues."""
 FIRST_LOOK_S = 5.0
 """Time that a start waits for the first observation."""
-RETRY_MS = (5_000, 40_000)
+RETRY_BACKOFF_MS = Backoff(5_000, 40_000)
 """First and longest delay of a start after one for which the manager gave no answer."""
 UNKNOWN_AFTER = 2
 """Number of questions in a row without an answer after which the state of a service is reported as unknown."""
@@ -100,7 +101,7 @@ class AdoptedService:
         )
         """True if the service may still end by an earlier request of this node whose end nobody saw."""
         self._start_task: asyncio.Task[None] | None = None
-        self._retry_ms = RETRY_MS[0]
+        self._retry_ms = RETRY_BACKOFF_MS.initial
         self._process_seen = False
         """True if this process can see the main process of the service. In a container it can't."""
         self._unanswered = 0
@@ -239,7 +240,8 @@ class AdoptedService:
             await self._manager.start(self._name, self._triggers)
         except Unreachable as error:
             self._requested = ""
-            delay_ms, self._retry_ms = self._retry_ms, min(RETRY_MS[1], self._retry_ms * 2)
+            delay_ms = self._retry_ms
+            self._retry_ms = RETRY_BACKOFF_MS.next_delay(delay_ms)
             raise DispatchError(f"{self._id}: {error}", delay_ms) from error
         except QuarterdeckError as error:
             self._requested = ""
@@ -332,7 +334,7 @@ class AdoptedService:
                 if self.observed is None or self.observed.exists:  # its manager may only be busy
                     asyncio.get_running_loop().call_later(RECHECK_S, self._changed.set)
                 continue
-            self._unanswered, self._retry_ms, self.unknown_reason = 0, RETRY_MS[0], ""
+            self._unanswered, self._retry_ms, self.unknown_reason = 0, RETRY_BACKOFF_MS.initial, ""
             self._process_seen = _process_exists(observed.pid)
             self._apply_observation(observed)
             self._check_when_overdue(observed.job)

@@ -22,6 +22,7 @@ from agent.core.api.copies import (
 )
 from agent.mesh.federation.fanout import Fanout
 from agent.secrets.secret_store import may_hold_secrets
+from discovery.backoff import Backoff
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 from discovery.levels import SECRETS, supports
@@ -34,7 +35,7 @@ GIVEN_TO = 8
 ASKED = 3
 """Number of hosts that are asked in one round."""
 CALL_S = 3.0
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0
+RETRY_BACKOFF_S = Backoff(0.5, 30.0)
 
 
 class SecretSync:
@@ -46,7 +47,7 @@ class SecretSync:
         self._changed = context.topics.secrets_changed
         self._fanout = fanout
         self._news = asyncio.Event()
-        self._pause_s = FIRST_PAUSE_S
+        self._pause_s = RETRY_BACKOFF_S.initial
 
     def admin_changed(self, state: AdminState) -> None:
         """Deletes the values that are no longer in force, and has the new ones fetched."""
@@ -63,7 +64,7 @@ class SecretSync:
     def members_changed(self) -> None:
         """Asks for lacking values at once, because a host that has them may have come."""
         if self._store.lacking():
-            self._pause_s = FIRST_PAUSE_S
+            self._pause_s = RETRY_BACKOFF_S.initial
             self._news.set()
 
     async def run(self) -> None:
@@ -72,11 +73,11 @@ class SecretSync:
             self._news.clear()
             if self._store.lacking():
                 await self._fetch()
-                await asyncio.sleep(FIRST_PAUSE_S)
+                await asyncio.sleep(RETRY_BACKOFF_S.initial)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._pause_s if self._store.lacking() else None):
                     await self._news.wait()
-            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+            self._pause_s = RETRY_BACKOFF_S.next_delay(self._pause_s)
 
     async def _fetch(self) -> None:
         for member in self._holders(ASKED):
@@ -89,7 +90,7 @@ class SecretSync:
                     with contextlib.suppress(RemoteError, Refused):
                         self._store.put(envelope if isinstance(envelope, bytes) else b"")
             if len(self._store.lacking()) < len(lacking):
-                self._pause_s = FIRST_PAUSE_S
+                self._pause_s = RETRY_BACKOFF_S.initial
                 self._changed.publish()
 
     async def spread(self, digest: str) -> bool:

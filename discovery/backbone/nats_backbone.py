@@ -53,6 +53,7 @@ from discovery.backbone.buckets import (
     parse_servers,
 )
 from discovery.backbone.nats_login import NatsLogin
+from discovery.backoff import Backoff
 from discovery.errors import LocalError, RemoteError
 from discovery.identity import MESH_NAME, check_mesh
 from discovery.member import U64
@@ -76,15 +77,15 @@ _MESH_KEY = re.compile(rf"{MESH_NAME.pattern}_[0-9a-f]{{{2 * PUB_BYTES}}}")
 CHECK_S = 1.0
 """Interval at which the buckets are checked, if nothing else proves that they answer. An answer may take a second, so a
 server that hangs is noticed within 2 s."""
-RETRY_BUCKETS_S = 0.25
-"""First interval of checks while the buckets are unusable; it doubles up to `CHECK_S` if the errors come at once."""
+BUCKETS_BACKOFF_S = Backoff(0.25, CHECK_S)
+"""Interval of checks while the buckets are unusable; it doubles up to `CHECK_S` if the errors come at once."""
 SWITCH_SERVER_S = 3.0
 """Time without usable buckets after which another server is tried, because this one may be cut off from the rest."""
 REASON_SPACING_S = 5.0
 """Least time between two reports of different reasons while the buckets are unusable."""
 GRACE_S = 0.5
 """Time after a lost connection in which another server may replace it without a report."""
-RETRY_FIRST_S, RETRY_MOST_S = 0.1, 1.0
+RETRY_BACKOFF_S = Backoff(0.1, 1.0)
 """First and longest pause after a round in which no server answered; the pause doubles."""
 MAX_SERVERS = 32
 MAX_SEEN = 4096
@@ -312,21 +313,21 @@ class NatsBackbone:
 
     async def _connect_forever(self) -> None:
         """Connects to one server after the other, for ever; `_use_server` stays with one while it works."""
-        failed, pause_s = 0, RETRY_FIRST_S
+        failed, pause_s = 0, RETRY_BACKOFF_S.initial
         while not self._closing:
             began = time.monotonic()
             good = await self._use_server(self._servers[0])
             self._servers.rotate(-1)
             if good:
-                pause_s = RETRY_FIRST_S
-                if time.monotonic() - began >= RETRY_MOST_S:
+                pause_s = RETRY_BACKOFF_S.initial
+                if time.monotonic() - began >= RETRY_BACKOFF_S.maximum:
                     failed = 0
                     continue
             failed += 1
             if failed >= len(self._servers):
                 self._report_status(False, self._failure_reason())
                 await asyncio.sleep(pause_s)
-                failed, pause_s = 0, min(2 * pause_s, RETRY_MOST_S)
+                failed, pause_s = 0, RETRY_BACKOFF_S.next_delay(pause_s)
 
     async def _use_server(self, server: ServerAddress) -> bool:
         """Opens one connection and uses it until it ends. Returns True if the buckets were usable through it."""
@@ -361,14 +362,14 @@ class NatsBackbone:
     async def _monitor(self, connection: Connection) -> None:
         """Prepares the buckets and checks them until the connection ends. Raises NatsUnavailable if another server
         should be tried: this one hangs, or has had no usable buckets for `SWITCH_SERVER_S`."""
-        failing_since, again_s = None, RETRY_BUCKETS_S
+        failing_since, again_s = None, BUCKETS_BACKOFF_S.initial
         while not connection.closed.is_set():
             now = time.monotonic()
             self._recheck.clear()
             try:
                 if not self._usable:
                     await self._prepare_buckets(connection)
-                    failing_since, again_s = None, RETRY_BUCKETS_S
+                    failing_since, again_s = None, BUCKETS_BACKOFF_S.initial
                 elif now - connection.answered_at >= CHECK_S:
                     await self._read(connection)
             except NatsUnavailable as error:
@@ -377,8 +378,8 @@ class NatsBackbone:
                 hopeless = now - failing_since >= SWITCH_SERVER_S and len(self._servers) > 1
                 if hopeless or not await connection.responds():
                     raise
-                await self._pause(max(RETRY_BUCKETS_S, now + again_s - time.monotonic()))
-                again_s = min(2 * again_s, CHECK_S)
+                await self._pause(max(BUCKETS_BACKOFF_S.initial, now + again_s - time.monotonic()))
+                again_s = BUCKETS_BACKOFF_S.next_delay(again_s)
             else:
                 await self._pause(connection.answered_at + CHECK_S - time.monotonic())
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from discovery import wire
+from discovery.backoff import Backoff
 from discovery.bounded_dict import BoundedDict
 from discovery.member import Addr, Record
 from discovery.swim import effects as fx
@@ -76,7 +77,8 @@ class Joiner:
         if known and self._retry_s >= view.config.join_retry_max_s:
             return
         view.timers.set("join", view.now + self._retry_s * (0.75 + view.rng.random() / 2))
-        self._retry_s = min(self._retry_s * 2, view.config.join_retry_max_s)
+        backoff = Backoff(view.config.join_retry_min_s, view.config.join_retry_max_s)
+        self._retry_s = backoff.next_delay(self._retry_s)
 
     def restart_join(self) -> None:
         """Starts again with the seeds, because the last member is gone."""

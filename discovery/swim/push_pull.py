@@ -6,6 +6,7 @@ from __future__ import annotations
 from math import inf
 
 from discovery import wire
+from discovery.backoff import Backoff
 from discovery.errors import RemoteError
 from discovery.lifecycle import Evidence, State
 from discovery.swim import effects as fx
@@ -66,7 +67,8 @@ class StateSync:
         ):
             return
         self._compared_at = view.now
-        self._spacing_s = min(self._spacing_s * 2, view.config.push_pull_interval_s)
+        backoff = Backoff(_COMPARE_SPACING_S, view.config.push_pull_interval_s)
+        self._spacing_s = backoff.next_delay(self._spacing_s)
         if view.slow and view.sentinels:
             # In an overloaded pool most views differ, because gossip is late. A login would add to the load.
             node = view.rng.choice(view.sentinels)

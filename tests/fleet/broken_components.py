@@ -87,7 +87,7 @@ if __name__ == "__main__":
     from agent.cli import main
     from agent.process import tasks
 
-    tasks.LONGEST_PAUSE_S = 2.0
+    tasks.RESTART_BACKOFF_S.maximum = 2.0
     place = Path(sys.argv.pop(1))
     for one in (*BROKEN, *BROKEN_ONCE, WORKING):
         _break(one, place)

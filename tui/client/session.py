@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Literal
 
 from agent.core.safe_text import clean
+from discovery.backoff import Backoff
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.all_nodes import watch
 
@@ -20,8 +21,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-RETRY_FIRST_S = 1.0
-RETRY_MAX_S = 10.0
+RETRY_BACKOFF_S = Backoff(1.0, 10.0)
 SILENT_AFTER_S = 3.0
 """Time without an update after which the console marks its agent as silent. Agents send an update at least every
 second."""
@@ -114,20 +114,20 @@ class Session:
 
     async def run(self) -> None:
         """Connects, and reconnects with exponential backoff after each failure, until cancelled."""
-        delay = RETRY_FIRST_S
+        delay = RETRY_BACKOFF_S.initial
         while True:
             self._enter("lost" if self.tries else "joining", None)
             self.tries += 1
             was_live = await self._connect_and_watch()
             if was_live:
-                delay = RETRY_FIRST_S
+                delay = RETRY_BACKOFF_S.initial
                 self.tries = 1
             self._enter("lost", self._clock() + delay)
             logger.debug("console disconnected; reconnecting in %g s", delay)
             self._retry_requested.clear()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._retry_requested.wait(), delay)
-            delay = min(RETRY_MAX_S, delay * 2)
+            delay = RETRY_BACKOFF_S.next_delay(delay)
 
     async def close(self) -> None:
         """Closes the connection."""

@@ -29,12 +29,12 @@ from agent.alerts.track.tracker import AlertTracker
 from agent.core.lists.alerts import Upcoming
 from agent.core.lists.problem import DEAD, MESH_LOST
 from agent.spec.alert_rules import AlertRule, reminder_ms
+from discovery.backoff import Backoff
 
 logger = logging.getLogger(__name__)
 
 
-RETRY_FIRST_S = 1.0
-RETRY_MAX_S = 30.0
+RETRY_BACKOFF_S = Backoff(1.0, 30.0)
 BUSY_S = 20.0
 """Time after which a slow receiver gets its backlog as one digest instead of separate messages."""
 DIGEST_MAX = 30
@@ -324,8 +324,8 @@ class Delivery:
             self._schedule_partial_retry(message, failure, now)
             return changed
         queue = self._queues[message.queue]
-        backoff_s = min(RETRY_MAX_S, RETRY_FIRST_S * 2 ** min(queue.tries, 20))
-        min_pause_s = max(RETRY_FIRST_S, failure.retry_after_s or 0.0)
+        backoff_s = RETRY_BACKOFF_S.nth_delay(queue.tries)
+        min_pause_s = max(RETRY_BACKOFF_S.initial, failure.retry_after_s or 0.0)
         queue.sending = None
         queue.failure = failure
         queue.has_waited = True
@@ -350,7 +350,7 @@ class Delivery:
         queue.sending = None
         _log_outcome(message, "cancelled, because a node or mesh reported as down has responded")
         # The pause gives the other missing nodes time to respond too.
-        queue.again_s = now.s + RETRY_FIRST_S
+        queue.again_s = now.s + RETRY_BACKOFF_S.initial
         queue.tries = max(queue.tries, 1)
 
     def _put(self, alerts: Iterable[Alert]) -> list[Alert]:

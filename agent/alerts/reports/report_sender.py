@@ -30,13 +30,13 @@ from agent.chain.replication.feed_server import ALERTS
 from agent.chain.replication.replicator import Replicator
 from agent.core.ops.secret_args import ReportTimes
 from agent.process.event_log import wall_ms
+from discovery.backoff import Backoff
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
 
-RETRY_S = 2.0
-RETRY_MAX_S = 300.0
+RETRY_BACKOFF_S = Backoff(2.0, 300.0)
 DOUBT_AGAIN_S = 5.0
 CARRY_EVERY_S = 3600.0
 """Interval for checking whether the stored alert counts must be rewritten before they expire."""
@@ -123,7 +123,7 @@ class ReportSender:
             await self._send(due_ms, make_report(fleet, found, tally, self._times.timezone))
         except ReceiverProblem as error:  # `qd contacts` shows it
             now_s = time.monotonic()
-            self._retry_s = min(2 * self._retry_s or RETRY_S, RETRY_MAX_S)
+            self._retry_s = RETRY_BACKOFF_S.next_delay(self._retry_s)
             self._next_s = now_s + max(self._retry_s, error.retry_after_s or 0.0)
             self._failed_s = min(self._failed_s, now_s)
             logger.debug("report to %s: failed (HTTP status %s)", self._name, error.status)

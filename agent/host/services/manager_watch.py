@@ -10,11 +10,12 @@ from typing import Protocol
 
 from agent.host.services.adoption_rules import ObservedState
 from agent.process.tasks import run_with_restarts
+from discovery.backoff import Backoff
 from discovery.errors import QuarterdeckError
 
 logger = logging.getLogger(__name__)
 
-RETRY_S = (2.0, 60.0)
+RETRY_BACKOFF_S = Backoff(2.0, 60.0)
 """Initial and maximum delay before reconnecting to systemd or a container engine."""
 
 
@@ -68,18 +69,18 @@ class ManagerWatch:
             callback()
 
     async def _keep_connected(self) -> None:
-        wait_s = RETRY_S[0]
+        wait_s = RETRY_BACKOFF_S.initial
         while True:
             started_at = time.monotonic()
             try:
                 await self._receive_changes()
             except (QuarterdeckError, OSError) as error:
                 logger.debug("%s: connection failed: %s", type(self).__name__, error)
-            if time.monotonic() - started_at > RETRY_S[1]:
-                wait_s = RETRY_S[0]
+            if time.monotonic() - started_at > RETRY_BACKOFF_S.maximum:
+                wait_s = RETRY_BACKOFF_S.initial
             self._notify_all()
             await asyncio.sleep(wait_s)
-            wait_s = min(RETRY_S[1], wait_s * 2)
+            wait_s = RETRY_BACKOFF_S.next_delay(wait_s)
 
     async def _receive_changes(self) -> None:
         """Receives changes until the connection is lost."""

@@ -30,6 +30,7 @@ from agent.mesh.network.router import Router
 from agent.process.home import RunEntry
 from agent.process.system.addresses import host_fingerprint
 from agent.process.tasks import Tasks
+from discovery.backoff import Backoff
 from discovery.directory import Directory, NodeEntry, decode_entries
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
@@ -38,9 +39,8 @@ from discovery.member import Addr, Member, placeholder_member
 from discovery.rpc import Empty
 from discovery.summary import SignedSummary, Summary, unpack_summary
 
-RETRY_FIRST_S = 0.3
-RETRY_MAX_S = 10.0
-UNLISTED_RETRY_S = 30.0
+RETRY_BACKOFF_S = Backoff(0.3, 10.0)
+UNLISTED_BACKOFF_S = Backoff(RETRY_BACKOFF_S.initial, 30.0)
 HOME_CHECK_S = 1.0
 RTT_EVERY_S = 15.0
 HELLO_TIMEOUT_S = 3.0
@@ -169,7 +169,7 @@ class DirectoryClient:
             self.unfollow(mesh)
 
     async def _run_subscription(self, subscription: Subscription) -> None:
-        retry_s = RETRY_FIRST_S
+        retry_s = RETRY_BACKOFF_S.initial
         while True:
             started_at = time.monotonic()
             try:
@@ -185,10 +185,11 @@ class DirectoryClient:
                 subscription.problem = str(error)
             subscription.route = subscription.rtt_s = None
             self._federation.mark_changed()
-            if time.monotonic() - started_at > RETRY_MAX_S:
-                retry_s = RETRY_FIRST_S
+            if time.monotonic() - started_at > RETRY_BACKOFF_S.maximum:
+                retry_s = RETRY_BACKOFF_S.initial
             await self._pause(subscription, retry_s * random.uniform(0.75, 1.25))
-            retry_s = min(UNLISTED_RETRY_S if subscription.listed is False else RETRY_MAX_S, retry_s * 2)
+            backoff = UNLISTED_BACKOFF_S if subscription.listed is False else RETRY_BACKOFF_S
+            retry_s = backoff.next_delay(retry_s)
 
     async def _pause(self, subscription: Subscription, pause_s: float) -> None:
         """Waits before the next try. While the publisher refuses this mesh, that ends as soon as a node of the other mesh

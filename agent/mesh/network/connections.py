@@ -21,6 +21,7 @@ from agent.mesh.network.happy_eyeballs import AllFailed, dial_any, first_success
 from agent.mesh.network.open_links import IDLE_CLOSE_S, OpenLinks
 from agent.process.system.addresses import is_loopback
 from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.backoff import Backoff
 from discovery.error_log import log_gathered_errors
 from discovery.errors import QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
@@ -36,8 +37,7 @@ logger = logging.getLogger(__name__)
 DIAL_TIMEOUT_S = 3.0
 PUSH_PULL_TIMEOUT_S = 10.0
 SENTINEL_JITTER_S = 0.5
-RETRY_FIRST_S = 1.0
-RETRY_MAX_S = 30.0
+RETRY_BACKOFF_S = Backoff(1.0, 30.0)
 QUEUED_DIALS_MAX = 2
 """Links that are opened at the same time when no caller waits for them. Without this limit, many nodes that start
 together on one host slow each other down until every login times out and is tried again, for ever."""
@@ -331,7 +331,7 @@ class ConnectionPool:
 
     async def _keep_link(self, node: int) -> None:
         await asyncio.sleep(random.uniform(0, SENTINEL_JITTER_S))
-        retry_s = RETRY_FIRST_S
+        retry_s = RETRY_BACKOFF_S.initial
         while True:
             member = self._pool.swim.members.get(node)
             if member is None:
@@ -340,15 +340,15 @@ class ConnectionPool:
                 link = await self._queued_link(member)
             except QuarterdeckError:
                 await asyncio.sleep(retry_s * random.uniform(0.75, 1.25))
-                retry_s = min(RETRY_MAX_S, retry_s * 2)
+                retry_s = RETRY_BACKOFF_S.next_delay(retry_s)
                 continue
-            retry_s = RETRY_FIRST_S
+            retry_s = RETRY_BACKOFF_S.initial
             await link.wait_closed()
             await asyncio.sleep(random.uniform(0.2, 1.0))
 
     async def _run_gateway_link(self) -> None:
         """Keeps one gateway link at a time. The new link is open before the old one may close as idle."""
-        retry_s = RETRY_FIRST_S
+        retry_s = RETRY_BACKOFF_S.initial
         while True:
             await asyncio.sleep(random.uniform(0, SENTINEL_JITTER_S))
             self._gateways_changed.clear()
@@ -356,9 +356,9 @@ class ConnectionPool:
             if link is None:
                 self.gateway = None
                 wait_s = retry_s * random.uniform(0.75, 1.25) if self._gateways else None
-                retry_s = min(RETRY_MAX_S, retry_s * 2)
+                retry_s = RETRY_BACKOFF_S.next_delay(retry_s)
             else:
-                retry_s, wait_s = RETRY_FIRST_S, None
+                retry_s, wait_s = RETRY_BACKOFF_S.initial, None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._wait_gateway_change(link)

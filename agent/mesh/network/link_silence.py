@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 
 from agent.core.api.nodes import HELLO
+from discovery.backoff import Backoff
 from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.links import Link
 from discovery.rpc import Empty
@@ -27,11 +28,12 @@ async def is_silent(link: Link, timeout_s: float) -> bool:
 
 async def wait_until_silent(link: Link, first_probe_s: float, timeout_s: float) -> None:
     """Returns when a probe fails. Probes at growing intervals, and only while no data arrives."""
-    interval_s = first_probe_s
+    backoff = Backoff(first_probe_s, PROBE_INTERVAL_MAX_S)
+    interval_s = backoff.initial
     while True:
         received_bytes = link.received_bytes
         await asyncio.sleep(interval_s)
         is_quiet = link.received_bytes == received_bytes
         if is_quiet and await is_silent(link, timeout_s):
             return
-        interval_s = min(2 * interval_s, PROBE_INTERVAL_MAX_S)
+        interval_s = backoff.next_delay(interval_s)

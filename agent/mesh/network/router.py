@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import socket
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -31,6 +32,7 @@ from agent.mesh.network.link_silence import is_silent
 from agent.mesh.network.open_links import OpenLinks
 from agent.mesh.network.relay_choice import further_relays
 from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.backoff import Backoff
 from discovery.error_log import log_gathered_errors
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity, id_text
@@ -592,7 +594,8 @@ async def _silent_since(
 ) -> float | None:
     """Waits for a call over this link. Returns None when the call is done, or the time since when the link is silent as
     soon as it fails to answer a probe."""
-    wait_s = stretched(PROBE_AFTER_S)
+    backoff = Backoff(stretched(PROBE_AFTER_S), math.inf)
+    wait_s = backoff.initial
     while True:
         await asyncio.wait({call}, timeout=wait_s)
         if call.done():
@@ -607,7 +610,7 @@ async def _silent_since(
             log_gathered_errors(logger, "probing a connection", results)
         if not call.done() and link.last_answer_at < probed_at:
             return probed_at
-        wait_s *= 2
+        wait_s = backoff.next_delay(wait_s)
 
 
 class _RoutePlan(NamedTuple):

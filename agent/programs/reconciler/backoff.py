@@ -14,9 +14,10 @@ from collections.abc import Iterable
 import msgspec
 
 from agent.programs.reconciler.tuning import EngineConfig
+from discovery.backoff import Backoff
 
 
-class Backoff(msgspec.Struct):
+class CrashBackoff(msgspec.Struct):
     """Backoff of one daemon. `until_ms`: the loop time from which it may start; None: at once."""
 
     until_ms: int | None = None
@@ -44,8 +45,8 @@ class Backoff(msgspec.Struct):
             self.looping, self.delay_ms = True, 0
             self._extend(now_ms + config.crash_loop_ms)
             return
-        doubled = 2 * self.delay_ms or config.backoff_initial_ms
-        self.delay_ms = min(doubled, config.backoff_max_ms)
+        backoff = Backoff(config.backoff_initial_ms, config.backoff_max_ms)
+        self.delay_ms = backoff.next_delay(self.delay_ms)
         self._extend(now_ms + self.delay_ms)
 
     def restore(

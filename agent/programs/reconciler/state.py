@@ -17,7 +17,7 @@ from agent.core.failure_record import FailureRecord
 from agent.core.maintenance_state import MaintenanceState
 from agent.daemons.daemon_controls import DaemonControl
 from agent.programs.reconciler.actions import CHAIN_KINDS, DAEMON_KINDS, Action, Key
-from agent.programs.reconciler.backoff import Backoff
+from agent.programs.reconciler.backoff import CrashBackoff
 from agent.programs.reconciler.desired import Desired
 from agent.programs.reconciler.inputs import Health, Id
 from agent.programs.reconciler.maintenance import DRAINING, Maintenance
@@ -74,7 +74,7 @@ class Daemon:
         self.saturation: float | None = None
         self.restarts = 0
         """Count of starts after a crash."""
-        self.backoff = Backoff()
+        self.backoff = CrashBackoff()
         self.applied_until_ms: int | None = None
         """End of the backoff in the last ApplyBackoff."""
         self.version: str | None = None
@@ -92,7 +92,7 @@ class Daemon:
 
     def reset_backoff(self) -> None:
         """Ends the backoff and forgets the crashes behind it."""
-        self.backoff, self.applied_until_ms, self.crashed_version = Backoff(), None, None
+        self.backoff, self.applied_until_ms, self.crashed_version = CrashBackoff(), None, None
         if not self.running:
             self.reason = ""
 

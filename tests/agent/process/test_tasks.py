@@ -17,7 +17,7 @@ Report = tuple[str, str, float | None]
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks_module, "FIRST_PAUSE_S", 0.001)
+    monkeypatch.setattr(tasks_module.RESTART_BACKOFF_S, "initial", 0.001)
 
 
 def collect_reports() -> list[Report]:

@@ -25,6 +25,7 @@ from agent.programs.adoption import LEAVING_FILE, NOTE_FILE, ServiceAdoption, Se
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.reconciler.inputs import DaemonLifecycle
 from agent.spec.spec_file import DaemonSpec
+from discovery.backoff import Backoff
 from discovery.errors import Refused
 from tests.agent.host.services.fake_systemd import FakeSystemd, systemd
 from tests.needs import needs
@@ -196,7 +197,7 @@ def test_bus_that_hangs_is_named_by_adopted_unit_and_failed_reboot(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unit_manager, "PING_EVERY_S", 0.05)
-    monkeypatch.setattr(manager_watch, "RETRY_S", (0.05, 0.05))
+    monkeypatch.setattr(manager_watch, "RETRY_BACKOFF_S", Backoff(0.05, 0.05))
 
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX, MainPID=0)

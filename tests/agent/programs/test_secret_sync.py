@@ -8,7 +8,7 @@ import pytest
 
 from agent.chain.admin.admin_state import AdminState
 from agent.chain.admin.secrets import Secret
-from agent.programs.secret_sync import LONGEST_PAUSE_S, SecretSync
+from agent.programs.secret_sync import RETRY_BACKOFF_S, SecretSync
 from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import SecretStore
 from discovery.identity import id_text
@@ -103,7 +103,7 @@ def test_lacking_value_is_requested_until_its_holder_is_back(hosts):
         await asyncio.sleep(300)
         assert other.announce.call_count == 1
         holder.is_reachable = True
-        await asyncio.sleep(LONGEST_PAUSE_S + 1)
+        await asyncio.sleep(RETRY_BACKOFF_S.maximum + 1)
         running.cancel()
 
     asyncio.run(scenario())

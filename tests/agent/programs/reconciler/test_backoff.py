@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.programs.reconciler.backoff import Backoff
+from agent.programs.reconciler.backoff import CrashBackoff
 from agent.programs.reconciler.daemon_state import export_backoffs
 from agent.programs.reconciler.inputs import ActionOutcome, DaemonIntent
 from agent.programs.reconciler.tuning import EngineConfig
@@ -25,7 +25,7 @@ def test_backoff_is_published_when_its_end_changes_and_the_daemon_starts_at_its_
 
 
 def test_backoff_doubles_from_half_a_second_to_a_minute() -> None:
-    found, now_ms, tracker = [], 0, Backoff()
+    found, now_ms, tracker = [], 0, CrashBackoff()
     for _ in range(10):
         now_ms += 16_000
         tracker.expire(now_ms)
@@ -94,7 +94,7 @@ def test_crash_after_a_stop_that_was_never_sent_counts() -> None:
 
 
 def test_crash_during_a_backoff_never_shortens_it() -> None:
-    tracker = Backoff()
+    tracker = CrashBackoff()
     for at_ms in range(5):
         tracker.record_crash(at_ms, EngineConfig())
     assert tracker.until_ms == 300_004
@@ -104,7 +104,7 @@ def test_crash_during_a_backoff_never_shortens_it() -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 100_000), st.none() | st.integers(0, 90_000)), max_size=30))
 def test_backoff_of_any_history_never_gets_shorter(history: list[tuple[int, int | None]]) -> None:
-    tracker, now_ms = Backoff(), 0
+    tracker, now_ms = CrashBackoff(), 0
     for step_ms, run_ms in history:
         now_ms += step_ms
         tracker.expire(now_ms)
