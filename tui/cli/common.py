@@ -11,7 +11,7 @@ import stat
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, TextIO, TypeVar
+from typing import Any, TextIO, TypeVar, cast
 
 import click
 import msgspec
@@ -23,7 +23,7 @@ from agent.process.host_text import with_host_text
 from discovery.error_log import log_gathered_errors
 from tui.cli.text_arguments import require_text_params
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, print_notice, suggest_mesh
+from tui.ops.scope import Scope, SharedOptions, print_notice, suggest_mesh
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable
                 values.get("mesh"),
                 values.get("operator_key"),
                 bool(values.get("json")),
-                {name: values[name] for name in more},
+                cast(SharedOptions, {name: values[name] for name in more}),
             )
             if scope.mesh is not None and len(home.meshes()) > 1:
                 suggest_mesh(scope.mesh)

@@ -61,7 +61,7 @@ async def watch_nodes(scope: Scope, selection: RowSelection) -> None:
     needs_print = False
 
     async def frames(client: Client) -> AsyncIterator[tuple[WatchFrame, str]]:
-        with_away = scope.more["all"] or not scope.json
+        with_away = scope.options["all"] or not scope.json
         stream = watch(client, scope.mesh, 0) if with_away else client.watch(scope.mesh, events=0)
         async for frame in stream:
             yield frame, client.own_id or ""
@@ -90,8 +90,8 @@ async def watch_nodes(scope: Scope, selection: RowSelection) -> None:
         began = time.monotonic()
         if not needs_print or (not frame.get("full") and began - drawn < rest_s):
             continue
-        shown = [row for row in rows.values() if scope.more["all"] or not has_left(row)]
-        table = nodes_table(shown, own_id, scope.more["all"])
+        shown = [row for row in rows.values() if scope.options["all"] or not has_left(row)]
+        table = nodes_table(shown, own_id, scope.options["all"])
         if redraw:
             click.clear()
             print_text(first_lines(table, shutil.get_terminal_size().lines - 1))
@@ -178,6 +178,6 @@ def is_meant(scope: Scope, event: Event) -> bool:
     """Returns True if `qd events` prints this event."""
     from agent.views.events import EventRow
 
-    if not (scope.json or scope.more["all"]) and is_terminal(sys.stdout) and EventRow(event, 0).is_routine:
+    if not (scope.json or scope.options["all"]) and is_terminal(sys.stdout) and EventRow(event, 0).is_routine:
         return False
     return scope.mesh is None or event.get("mesh") in (scope.mesh, None)

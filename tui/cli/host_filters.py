@@ -57,7 +57,7 @@ def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequenc
     if not added:
         return
     notice = f"`{locator.filter_text()}` selects {', '.join(added)}, which it didn't before version 0.6.0"
-    if scope.more.get("dry_run") or needs_confirmation(scope):
+    if scope.options.get("dry_run") or needs_confirmation(scope):
         print_notice(notice)  # The command sends nothing, or asks by itself.
     elif must_confirm(yes=False, as_json=False):
         require_yes(verb, "continue?", notice)

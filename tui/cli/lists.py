@@ -242,7 +242,7 @@ def daemons(scope: Scope, selection: RowSelection) -> int:
     Example:
       qd daemons
     """
-    found = run_async(read_list(scope, DAEMONS, all=scope.more["all"] or not scope.json))
+    found = run_async(read_list(scope, DAEMONS, all=scope.options["all"] or not scope.json))
     return print_list(scope, DAEMONS, found, selection)
 
 
@@ -286,6 +286,6 @@ def failures(scope: Scope, selection: RowSelection) -> int:
     Example:
       qd failures --since 1h
     """
-    with_history = scope.more["all"] or not is_for_script(scope)
+    with_history = scope.options["all"] or not is_for_script(scope)
     found = run_async(read_list(scope, FAILURES, selection.hosts, recovered=with_history))
     return print_list(scope, FAILURES, found, selection)

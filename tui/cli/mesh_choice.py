@@ -34,7 +34,7 @@ def choose_mesh(scope: Scope) -> Scope:
     if not meshes:
         return scope
     is_interactive = is_terminal(sys.stdin) and is_terminal(sys.stderr)
-    if is_interactive and not scope.json and not scope.more.get("yes"):
+    if is_interactive and not scope.json and not scope.options.get("yes"):
         mesh = ask_text("which mesh", choices=meshes)
     else:
         mesh = meshes[0]

@@ -40,7 +40,7 @@ def reason_field(verb: str, reason: str | None) -> dict[str, object]:
 
 def needs_confirmation(scope: Scope) -> bool:
     """Returns True if a person has to agree before something is sent."""
-    return must_confirm(scope.more["yes"], scope.json)
+    return must_confirm(scope.options["yes"], scope.json)
 
 
 def require_yes(command: str, question: str, *lines: str) -> None:
@@ -85,7 +85,9 @@ async def wait_after(
 ) -> int:
     """Waits for the state of `--wait`, stores the outcome in each result, returns the exit status. `reach(target, left_s)`
     returns None once the target has that state, else what to add to the error; it raises Refused if it never will."""
-    began, wanted = time.monotonic(), scope.more["wait"]
+    began = time.monotonic()
+    wanted = scope.options["wait"]
+    assert wanted is not None
 
     async def wait(target: Target, result: OpResult) -> int:
         try:

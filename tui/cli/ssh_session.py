@@ -166,7 +166,7 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
     from tui.cli.commands.interactive.plain import converse, drawable
 
     locator = " ".join(view)
-    if scope.more["plain"] or not drawable():
+    if scope.options["plain"] or not drawable():
         return converse(scope, locator, run)
     return asyncio.run(_console(scope, locator))
 
@@ -184,7 +184,7 @@ async def _console(scope: Scope, locator: str) -> int:
         locator=locator,
         mesh=scope.mesh,
         visiting=True,
-        read_only=scope.more["read_only"] or not keys,
+        read_only=scope.options["read_only"] or not keys,
         unlocked_by=ConsoleOptions.unlocked_by
         if keys
         else "connect with `ssh -A`, so that your ssh-agent can sign commands",

@@ -81,7 +81,7 @@ class ConsoleKeys:
             )
             return
         has_identity_option = any(
-            option.lower().startswith("identityfile") for option in self._scope.more["ssh_option"]
+            option.lower().startswith("identityfile") for option in self._scope.options["ssh_option"]
         )
         arguments = f"-i {shown(key.private)} {place}" if has_identity_option and key.private else place
         print_notice(f"ssh key {key.label} has the role {ROLE} now; open the console with `ssh {arguments}`")

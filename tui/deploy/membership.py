@@ -508,7 +508,7 @@ class MeshMembership:
         login = SshLogin(
             to=host.task.to,
             user=host.facts["user"],
-            options=tuple(map(with_absolute_path, self._scope.more["ssh_option"])),
+            options=tuple(map(with_absolute_path, self._scope.options["ssh_option"])),
             python=f"{host.place.code}/current/bin/python3",
             agent=host_port(local) if local else None,
         )

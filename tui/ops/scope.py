@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
@@ -21,6 +21,37 @@ if TYPE_CHECKING:
 SUGGESTED_MESH = "tui.ops.suggested_mesh"
 
 
+class SharedOptions(TypedDict, total=False):
+    """The parsed values of the options that several commands share. Durations are in milliseconds.
+
+    A command has only the keys that it names in `scoped`. `agent.core.settings.options` declares the options.
+    """
+
+    all: bool
+    at_once: bool
+    attach: str | None
+    deadline: int | None
+    dry_run: bool
+    follow: bool
+    kind: str
+    limit: int | None
+    name: str | None
+    plain: bool
+    read_only: bool
+    retire: int
+    show: bool
+    ssh_option: tuple[str, ...]
+    sudo_password_file: str | None
+    tag: tuple[tuple[str, str], ...]
+    timeout: int
+    ttl: int
+    user_service: bool
+    wait: str | None
+    watch: bool
+    wheels: Path | None
+    yes: bool
+
+
 @dataclass(frozen=True)
 class Scope:
     """The options that every command takes: home, agent to ask, and output format."""
@@ -30,13 +61,12 @@ class Scope:
     mesh: str | None
     operator_key: Path | None
     json: bool
-    more: dict[str, Any]
-    """Further shared options of this command, by name."""
+    options: SharedOptions
     _signers: list[Signer] = field(default_factory=list)
 
     @property
     def timeout_s(self) -> float:
-        return int(self.more.get("timeout") or 30_000) / 1000
+        return (self.options.get("timeout") or 30_000) / 1000
 
     async def signer(self) -> Signer:
         """Returns the operator's key. It is loaded once, because that may ask for a passphrase."""

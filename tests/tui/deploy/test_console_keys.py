@@ -46,7 +46,7 @@ def offer(
         return key
 
     async def run() -> None:
-        scope: Any = SimpleNamespace(home=Home.open(folder), more={"ssh_option": ()})
+        scope: Any = SimpleNamespace(home=Home.open(folder), options={"ssh_option": ()})
         mesh: Any = membership
         keys = ConsoleKeys(scope, mesh)
         sshs: list[Any] = [SimpleNamespace(login_key=lambda key=key: login_key(key)) for key in logins]
@@ -131,7 +131,7 @@ def test_key_is_granted_with_a_comment_unless_listed_meanwhile(
     mesh = AsyncMock()
     mesh.operators.side_effect = [set(), set(), {key.fingerprint}]
     mesh.grant.return_value = ""
-    scope: Any = SimpleNamespace(more={"ssh_option": [option]})
+    scope: Any = SimpleNamespace(options={"ssh_option": [option]})
     keys = ConsoleKeys(scope, mesh)
     asyncio.run(keys.find([AsyncMock(login_key=AsyncMock(return_value=key))]))
     answers.append(True)

@@ -114,7 +114,10 @@ class Lab:
         self.known = KnownHosts(self.home)
         self.known.add(host(1))
         scope: Any = SimpleNamespace(
-            home=self.home, operator_key="key", signer=AsyncMock(), more={"ssh_option": ["IdentityFile=id"]}
+            home=self.home,
+            operator_key="key",
+            signer=AsyncMock(),
+            options={"ssh_option": ["IdentityFile=id"]},
         )
         self.mesh = membership.MeshMembership(scope, "lab")
 

@@ -63,7 +63,7 @@ async def _invite(scope: Scope) -> None:
     from agent.mesh.admission.invitations import TTL_MAX_MS, TTL_MIN_MS
     from tui.ops.mesh_keys import ask_token, pin_first_keys
 
-    ttl_ms = int(scope.more["ttl"])
+    ttl_ms = scope.options["ttl"]
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
         raise Fail(USAGE, "invite: a token's lifetime must be from 1 s to 24 h; change --ttl")
     async with await scope.attach() as client:
@@ -326,7 +326,7 @@ async def _rotate(scope: Scope) -> int:
     from tui.ops.mesh_keys import take_new_key
     from tui.ops.sender import Target
 
-    retire_ms = int(scope.more["retire"])
+    retire_ms = scope.options["retire"]
     _check_retire(retire_ms)
     loop = asyncio.get_running_loop()
     async with await scope.attach() as client:

@@ -63,7 +63,7 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
 
         away, missed = await resolve_targets(resolver, VERB, nodes, resolve)
         names = [node.name for node in away]
-        if scope.more["dry_run"]:
+        if scope.options["dry_run"]:
             if scope.json:
                 planned = [{**blank_result(VERB, name), "dry_run": True} for name in names]
                 print_json([*(row for _, _, row in missed), *planned])

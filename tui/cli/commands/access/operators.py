@@ -63,7 +63,7 @@ def operators(ctx: click.Context, scope: Scope, selection: RowSelection) -> None
       qd operators --all
     """
     if ctx.invoked_subcommand is None:
-        listing = run_async(read_list(scope, OPERATORS, all=bool(scope.more["all"])))
+        listing = run_async(read_list(scope, OPERATORS, all=scope.options["all"]))
         listing.rows.sort(key=lambda row: str(row.get("node") or ""))  # the mesh's operators come first
         print_list(scope, OPERATORS, listing, selection)
 
@@ -145,7 +145,7 @@ async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
         key, keys = await _find_key(client, who)
         made = await made_by(client, key.fingerprint)
         granted = granted_keys(keys, {key.fingerprint})
-        if scope.more["dry_run"]:
+        if scope.options["dry_run"]:
             result = blank_result("revoke_operator", client.name)
         elif key.revoked:
             result = blank_result("revoke_operator", client.name, "done", "the key was already revoked")

@@ -87,7 +87,7 @@ async def lock_out_hosts(scope: Scope, names: Sequence[str], keep: Sequence[str]
             stored = keys_stored_on(host_id, name, view)
             # The keys of a host that is locked out already were revoked first.
             is_known = host_id in view.own_keys or host_id in view.locked_out
-            if not is_known and needs_confirmation(scope) and not scope.more["dry_run"]:
+            if not is_known and needs_confirmation(scope) and not scope.options["dry_run"]:
                 stored = _ask_for_keys(name, stored, view.keys)
             elif not is_known:
                 problems.append(
@@ -186,7 +186,7 @@ async def _lock_out(
         )
     report = LockOutReport(
         mesh=mesh,
-        dry_run=bool(scope.more["dry_run"]),
+        dry_run=scope.options["dry_run"],
         stolen=sorted(set(theft.hosts.values())),
         new_key=None,
         revoked=[key.fingerprint for key in plan.revoke],

@@ -62,7 +62,7 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
     Example:
       qd console fleet state:degraded sort:-cpu
     """
-    if not scope.json and (scope.more["plain"] or os.environ.get("TERM") == "dumb"):
+    if not scope.json and (scope.options["plain"] or os.environ.get("TERM") == "dumb"):
         from tui.cli.commands.interactive.plain import run_here
 
         return run_here(scope, " ".join(view))
@@ -70,7 +70,7 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
         other = f"`qd view {shlex.quote(' '.join(view))}`" if view else "`qd status`, `qd nodes` or `qd view`"
         raise Fail(USAGE, f"console: needs a terminal; without one use {other}")
     os.environ.setdefault("ESCDELAY", "25")
-    if scope.more["attach"] is None and scope.via is None:
+    if scope.options["attach"] is None and scope.via is None:
         return _on_own_node(scope, " ".join(view))
     return run_console(_attached(scope, " ".join(view)))
 
@@ -116,7 +116,7 @@ async def _on_another(scope: Scope, locator: str, tell: Callable[[str], None]) -
     from tui.client.attach import attach
 
     first: Client | None = await attach(
-        scope.home, scope.via, scope.mesh, scope.operator_key, host=scope.more["attach"], print_line=tell
+        scope.home, scope.via, scope.mesh, scope.operator_key, host=scope.options["attach"], print_line=tell
     )
 
     async def connect() -> Client:
@@ -129,7 +129,7 @@ async def _on_another(scope: Scope, locator: str, tell: Callable[[str], None]) -
             scope.via,
             scope.mesh,
             scope.operator_key,
-            host=scope.more["attach"],
+            host=scope.options["attach"],
             print_line=lambda line: None,
         )
 
@@ -160,7 +160,7 @@ async def run_app(
         options = ConsoleOptions(
             locator=locator,
             mesh=scope.mesh,
-            read_only=scope.more["read_only"],
+            read_only=scope.options["read_only"],
             theme=written["theme"],
             glyphs=written["glyphs"],
             bell=written["bell"],

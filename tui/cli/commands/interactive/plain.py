@@ -64,7 +64,7 @@ def run_here(scope: Scope, first: str) -> int:
     from tui.client.console_node import start_console_nodes, stop_console_nodes
     from tui.keys.known_hosts import KnownHosts
 
-    scope = replace(scope, via=scope.via or scope.more["attach"])
+    scope = replace(scope, via=scope.via or scope.options["attach"])
     for name in ("via", "mesh", "operator_key"):
         if (value := getattr(scope, name)) is not None:
             os.environ[f"QD_{name.upper()}"] = str(value)

@@ -37,7 +37,7 @@ def du(scope: Scope, place: str) -> int:
     node, colon, rest = place.partition(":/")
     if not node or not colon:
         raise Fail(USAGE, f"du {place!r}: specify a node and an absolute path, such as web-1:/var")
-    most = min(ENTRIES_MAX, scope.more["limit"] or ENTRIES)
+    most = min(ENTRIES_MAX, scope.options["limit"] or ENTRIES)
     found = run_async(read_list(scope, DU, [node], path=host_text(f"/{rest}"), limit=most))
     _raise_refusal(found)
     sort_rows(found, lambda entry: -(entry.size_bytes or 0))

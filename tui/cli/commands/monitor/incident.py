@@ -69,7 +69,7 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
         found = await IncidentCollector(client, scope.mesh, from_ms).collect()
     for line in summary(found):
         print_notice(line)
-    if must_confirm(scope.more["yes"], scope.json) and not ask_yes(f"write {path}?"):
+    if must_confirm(scope.options["yes"], scope.json) and not ask_yes(f"write {path}?"):
         raise Fail(FAILED, "incident: not confirmed; nothing was written")
     data = await pack(found, signer)
     try:

@@ -82,14 +82,14 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     if since is not None and until is not None and since > until:
         raise Fail(USAGE, "logs: --since is later than --until; swap them")
     selects = bool(grep) or since is not None or until is not None
-    limit = scope.more["limit"]
+    limit = scope.options["limit"]
     if limit is None and not selects:
         limit = LINES_SHOWN
-    query = LogQuery(limit, scope.more["follow"], since, until, grep)
+    query = LogQuery(limit, scope.options["follow"], since, until, grep)
     node, slash, name = _split(source or "")
     if source is not None and (not node or (slash and not name)):
         raise Fail(USAGE, f"logs {source}: not a log; use NODE/NAME as `qd services` lists them, or NODE")
-    if source is None or selects_group(node) or (scope.more["all"] and not name):
+    if source is None or selects_group(node) or (scope.options["all"] and not name):
         return run_async(_many(scope, node, name, query))
     if name:
         return run_async(_service_or_project(scope, node, name, query))
@@ -287,7 +287,7 @@ class _NodeEvents:
         from agent.views.event_dedup import SeenEvents
 
         self._scope, self._printed, self._query = scope, SeenEvents(), query
-        self._limit = EVENTS_KEPT if scope.more["limit"] is None else scope.more["limit"]
+        self._limit = EVENTS_KEPT if scope.options["limit"] is None else scope.options["limit"]
         self._last_ms = 0
 
     async def items(self, target: Target) -> AsyncGenerator[tuple[Target, Event], None]:
@@ -373,13 +373,13 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
     found = []
     for client in {id(target.client): target.client for target in targets}.values():
         ids = [target.id for target in targets if target.client is client]
-        query = Query(mesh=scope.mesh, nodes=tuple(ids), all=scope.more["all"])
+        query = Query(mesh=scope.mesh, nodes=tuple(ids), all=scope.options["all"])
         say_missing(gaps_of(listed := await client.fetch(SERVICES, query)))
         for row in listed.typed_rows():
             if row.wanted_as:
                 continue  # the daemon that adopts it has the same log
             target = by_id.get(str(row.node_id))
-            if target is not None and (row.state != "stopped" or not scope.more["all"]):
+            if target is not None and (row.state != "stopped" or not scope.options["all"]):
                 kind = "" if row.kind == "daemon" else f"{row.kind}:"
                 found.append(Program(target, f"{kind}{row.name}"))
     return found

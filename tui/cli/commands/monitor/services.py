@@ -57,7 +57,7 @@ async def _services(scope: Scope, selection: RowSelection) -> int:
     nodes = [word for word in selection.hosts if word not in names]
     try:
         found = await read_list(
-            scope, SERVICES, nodes, all=scope.more["all"] or bool(names) or selection.is_filtered
+            scope, SERVICES, nodes, all=scope.options["all"] or bool(names) or selection.is_filtered
         )
     except Refused as error:
         if error.code != "unknown":
@@ -136,7 +136,7 @@ def top(scope: Scope, selection: RowSelection, by: str, at: int | None) -> int:
       qd top web-1 --by mem
       qd top web-1 --at 03:12
     """
-    limit = LIMIT if scope.more["limit"] is None else scope.more["limit"]
+    limit = LIMIT if scope.options["limit"] is None else scope.options["limit"]
     if at is not None:
         return _top_at(scope, selection, at, by, limit)
     wants_all = selection.is_filtered or limit > LIMIT_MAX

@@ -66,7 +66,7 @@ def nodes(scope: Scope, selection: RowSelection) -> None:
     Example:
       qd nodes
     """
-    run_async(watch_nodes(scope, selection) if scope.more["watch"] else _nodes(scope, selection))
+    run_async(watch_nodes(scope, selection) if scope.options["watch"] else _nodes(scope, selection))
 
 
 @retry_on_lost_link
@@ -75,10 +75,10 @@ async def _nodes(scope: Scope, selection: RowSelection) -> None:
     from tui.cli.text_table import nodes_table
 
     async with await scope.attach() as client:
-        response = await all_nodes(client, scope.mesh, away=scope.more["all"] or not scope.json)
+        response = await all_nodes(client, scope.mesh, away=scope.options["all"] or not scope.json)
         rows = response["rows"]
         away = response.get("away")
-        if not scope.json and not scope.more["all"]:
+        if not scope.json and not scope.options["all"]:
             left = [row for row in rows if has_left(row) and is_host(row)]
             rows = [row for row in rows if not has_left(row)]
             away = {
@@ -92,8 +92,8 @@ async def _nodes(scope: Scope, selection: RowSelection) -> None:
             if scope.json:
                 print_json(rows)
             else:
-                print_text(nodes_table(rows, client.own_id, scope.more["all"] or selection.is_filtered))
-    if not scope.more["all"]:
+                print_text(nodes_table(rows, client.own_id, scope.options["all"] or selection.is_filtered))
+    if not scope.options["all"]:
         tell_away(away)
 
 
@@ -140,8 +140,9 @@ async def _node(scope: Scope, text: str) -> None:
     async with TargetResolver(
         scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
     ) as resolver:
-        if scope.more["wait"] is not None:
-            await _wait(scope, resolver, text)
+        wanted = scope.options["wait"]
+        if wanted is not None:
+            await _wait(scope, resolver, text, wanted)
         try:
             target = await resolver.near(await resolver.resolve(text))
             for _ in range(PAGE_TRIES):
@@ -168,7 +169,7 @@ async def _node(scope: Scope, text: str) -> None:
             lists = dict(zip(names, found, strict=True), patches=await _patches(resolver, page["node"]))
             print_text(
                 node_page(
-                    with_lists(page, lists), with_agent=scope.more["all"] or not is_terminal(sys.stdout)
+                    with_lists(page, lists), with_agent=scope.options["all"] or not is_terminal(sys.stdout)
                 )
             )
 
@@ -194,11 +195,11 @@ async def _rows_of(resolver: TargetResolver, spec: ListSpec, node: NodeInfo) -> 
     return []
 
 
-async def _wait(scope: Scope, resolver: TargetResolver, text: str) -> None:
+async def _wait(scope: Scope, resolver: TargetResolver, text: str, wanted: str) -> None:
     """Waits for a state of a node that may be away. Raises if it isn't reached in time, or if no node has that name."""
     from tui.ops.sender import wait_for_node
 
-    wanted, timeout_s = scope.more["wait"], scope.more["timeout"] / 1000
+    timeout_s = scope.options["timeout"] / 1000
     try:
         target = await resolver.resolve(text)
         client, name = target.client, target.name
@@ -227,9 +228,11 @@ def events(scope: Scope, selection: RowSelection) -> None:
     Example:
       qd events --limit 50
     """
-    limit = scope.more["limit"]
+    limit = scope.options["limit"]
     run_async(
-        follow_events(scope, selection, limit) if scope.more["follow"] else _events(scope, selection, limit)
+        follow_events(scope, selection, limit)
+        if scope.options["follow"]
+        else _events(scope, selection, limit)
     )
 
 

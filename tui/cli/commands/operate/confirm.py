@@ -142,7 +142,7 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
                 print_notice(f"{note.node}: {note.text}")
         if missing.old:
             print_notice(too_old(*missing.old, to="roll back a change automatically"))
-        if scope.more["dry_run"]:
+        if scope.options["dry_run"]:
             return _list(scope, waiting)
         signer = await scope.signer()
         unreached = missing.without(missing.old).names
@@ -150,7 +150,7 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
         if not chosen:
             for line in _undone_lately((await client.audit())["rows"], wall_ms()):
                 print_notice(line)
-        if chosen and must_confirm(scope.more["yes"], scope.json):
+        if chosen and must_confirm(scope.options["yes"], scope.json):
             for line in _lines(chosen):
                 print_notice(line)
             if not ask_yes("keep these changes?"):

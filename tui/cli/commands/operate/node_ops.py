@@ -104,7 +104,7 @@ def _planned_args(scope: Scope, verb: str, reason: str | None, lasting: str | No
     from agent.core.quantities import duration_ms
 
     fields = reason_field(verb, reason)
-    if (deadline := scope.more.get("deadline")) is not None:
+    if (deadline := scope.options.get("deadline")) is not None:
         fields["deadline_ms"] = deadline
     if lasting is not None:
         try:
@@ -308,7 +308,7 @@ async def act_on_nodes(
     from agent.core.ops.message import VERBS
     from tui.ops.sender import wait_for
 
-    wanted: str | None = scope.more["wait"]
+    wanted: str | None = scope.options["wait"]
     if wanted in OF_A_DAEMON:
         raise Fail(
             USAGE,
@@ -342,9 +342,9 @@ async def act_on_nodes(
             named_ids = {target.id for target in away}
             away += [each for each in targets if each.state in GONE_STATES and each.id not in named_ids]
             targets = [target for target in targets if target.state not in GONE_STATES]
-        in_turns = VERBS[verb].rolling and len(targets) > 1 and not scope.more["at_once"]
+        in_turns = VERBS[verb].rolling and len(targets) > 1 and not scope.options["at_once"]
         absent = ", ".join(target.name for target in away)
-        if scope.more["dry_run"]:
+        if scope.options["dry_run"]:
             if away:
                 print_notice(f"{absent}: away; {words} would wait for the host")
             forecast = await _forecast(resolver, verb, targets, fields, in_turns, selection)

@@ -120,7 +120,7 @@ def patch(
       qd patch all --dry-run
     """
     options = Rolling(batch or "1", apart, True, reboot, settle)
-    preview = partial(_preview, scope, security, reboot) if scope.more["dry_run"] else None
+    preview = partial(_preview, scope, security, reboot) if scope.options["dry_run"] else None
     return run_async(run_rolling(scope, selectors, {"patch": {"security": security}}, options, preview))
 
 

@@ -123,7 +123,7 @@ async def run_rolling(
     from tui.ops.prepare import JobOperation
     from tui.ops.prepare.jobs import ONE_MESH
 
-    if preview is None and scope.more.get("dry_run"):
+    if preview is None and scope.options.get("dry_run"):
         preview = partial(_print_plan, scope)
     operation = JobOperation(fields, options, ())
     verb = operation.verb

@@ -163,7 +163,7 @@ def run_(
                 "run --rolling: --confirm can't be used with it, because the first hosts would undo CMD before the last "
                 "ones have run it; first try CMD on one host with --confirm, then run it on all with --rolling",
             )
-        if scope.more["wait"] is not None:
+        if scope.options["wait"] is not None:
             raise Fail(USAGE, "run --rolling: already waits for each host; omit --wait")
         return run_async(
             run_rolling(
@@ -172,7 +172,7 @@ def run_(
         )
     if batch or apart or drain or reboot or settle is not None:
         raise Fail(USAGE, "run: --batch, --apart, --settle, --drain and --reboot require --rolling")
-    if scope.more["dry_run"]:
+    if scope.options["dry_run"]:
         raise Fail(USAGE, "run: --dry-run requires --rolling; nothing was started")
     if undo is not None:
         fields["undo"] = undo
@@ -225,7 +225,7 @@ async def _run(
                     print_notice(f"interrupted: the command continues on {names}")
                     say_unconfirmed(condition, True)
             raise
-        if (wanted := scope.more["wait"]) is not None:
+        if (wanted := scope.options["wait"]) is not None:
             await _wait(scope, wanted, targets, ended)
     return max([_status(each) for each in ended] + [status for _, status, _ in missed], default=OK)
 

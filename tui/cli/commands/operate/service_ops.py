@@ -184,7 +184,7 @@ async def _send_stages(
 async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
     from tui.model.services.compose_projects import operation_stages
 
-    wanted: str | None = scope.more["wait"]
+    wanted: str | None = scope.options["wait"]
     if wanted is not None and wanted not in OF_A_DAEMON:
         raise Fail(USAGE, f"{verb}: --wait {wanted}: this is a node state; use {' or '.join(OF_A_DAEMON)}")
     async with scope.resolver() as resolver:
@@ -196,7 +196,7 @@ async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
             verb, services.expand(named), lambda target: services.start_orders.get(target.name)
         )
         targets = [target for stage in stages for target in stage]
-        if scope.more["dry_run"]:
+        if scope.options["dry_run"]:
             return show_forecast(
                 verb, scope, targets, missed, await _forecast(resolver, verb, targets, op_names)
             )

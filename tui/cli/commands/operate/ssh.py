@@ -79,7 +79,7 @@ def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
     if slash and not container:
         raise Fail(USAGE, f"ssh {node}: no container name; use NODE/CONTAINER, or NODE for the host")
     route, container, engine = run_async(_find_destination(scope, name, container))
-    options = list(scope.more["ssh_option"])
+    options = list(scope.options["ssh_option"])
     if container:
         if not words and os.isatty(0):
             options.append("RequestTTY=yes")

@@ -148,7 +148,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
     tasks = host_tasks(hosts)
     if given["name"] and len(tasks) > 1:
         raise Fail(USAGE, "deploy: --name works for one host only; without it each node gets its hostname")
-    wheels = scope.more["wheels"]
+    wheels = scope.options["wheels"]
     if wheels is not None and not wheels.is_dir():
         raise Fail(USAGE, f"--wheels {wheels}: not a folder; specify one that contains wheels (*.whl)")
     async with AsyncExitStack() as stack:
@@ -164,13 +164,13 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in named)
         plans = [replace(plan, key_source=survey.key_source(plan.host)) for plan in plans]
         await check_access(scope, membership.mesh, plans, survey)
-        if scope.more["dry_run"]:
+        if scope.options["dry_run"]:
             for plan in plans:
                 preview(plan)
             return print_results(scope, tasks)
         console_keys = ConsoleKeys(scope, membership)
         await console_keys.find([plan.host.ssh for plan in plans])
-        asks = bool(plans) and must_confirm(scope.more["yes"], scope.json)
+        asks = bool(plans) and must_confirm(scope.options["yes"], scope.json)
         for plan in plans:
             host = plan.host
             if asks or (host.is_new and (host.sudo_obstacle or host.other_nodes() or plan.former)):

@@ -100,7 +100,7 @@ async def _doctor(scope: Scope, self_test: bool) -> int:
     wrong = any(check["ok"] is False for check in checks)
     if scope.json:
         print_json({"ok": not wrong, "build": build, "checks": checks})
-    elif self_test or scope.more["all"] or not is_terminal(sys.stdout):
+    elif self_test or scope.options["all"] or not is_terminal(sys.stdout):
         print_text("\n".join(map(_line, checks)))
     else:
         print_text("\n".join(brief_lines(checks)))

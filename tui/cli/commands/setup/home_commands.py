@@ -116,7 +116,9 @@ async def _spawn(scope: Scope) -> None:
     if mesh is None:
         raise Fail(USAGE, f"spawn: which mesh? {mesh_choices(known)}")
     try:
-        kind, name, tags = (scope.more[key] for key in ("kind", "name", "tag"))
+        kind = scope.options["kind"]
+        name = scope.options["name"]
+        tags = scope.options["tag"]
         seat = None
         if name:
             given_kind = click.get_current_context().params["kind"]

@@ -33,15 +33,15 @@ async def inspect_hosts(
     from tui.deploy.service_choice import Request
     from tui.deploy.ssh_login import login
 
-    passwords = SudoPasswords(scope.more["sudo_password_file"])
+    passwords = SudoPasswords(scope.options["sudo_password_file"])
     meshes = [scope.mesh] if scope.mesh else scope.home.meshes()
-    request = Request(meshes, removes, bool(scope.more.get("user_service")), passwords.available)
+    request = Request(meshes, removes, bool(scope.options.get("user_service")), passwords.available)
     turn = asyncio.Lock()
 
     async def log_in(task: HostTask) -> ConnectedHost:
         detour = () if removes else _detour(scope, task.row["host"])  # it would end with the agent
         ssh = await stack.enter_async_context(
-            login(task.to, (*scope.more["ssh_option"], *task.ssh_options), task.report, turn, detour)
+            login(task.to, (*scope.options["ssh_option"], *task.ssh_options), task.report, turn, detour)
         )
         return await probe_host(task, ssh, request)
 

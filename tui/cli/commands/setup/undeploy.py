@@ -75,17 +75,19 @@ async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
             print_notice(
                 f"no other node can take over what only these hosts store. This will be lost: {', '.join(lost)}"
             )
-        for host in there if scope.more["dry_run"] or must_confirm(scope.more["yes"], scope.json) else ():
+        for host in (
+            there if scope.options["dry_run"] or must_confirm(scope.options["yes"], scope.json) else ()
+        ):
             plan = f"will drain {host.task.row['node'] or 'its node'}, then delete its service, code, state and keys"
             host.task.report(plan)
-            if scope.more["dry_run"]:
+            if scope.options["dry_run"]:
                 host.task.row |= {"dry_run": True, "plan": plan}
-        if scope.more["dry_run"]:
+        if scope.options["dry_run"]:
             return print_results(scope, tasks)
-        if there and must_confirm(scope.more["yes"], scope.json):
+        if there and must_confirm(scope.options["yes"], scope.json):
             if not ask_yes("continue?"):
                 raise Fail(FAILED, "undeploy: not confirmed; nothing was changed")
-        elif lost and not scope.more["yes"]:
+        elif lost and not scope.options["yes"]:
             raise Fail(
                 FAILED,
                 "undeploy: nothing was changed; save a copy with `qd get NAME`, then run it again with --yes",
@@ -190,7 +192,7 @@ async def _drain(
         row = await membership.row(host.node)
         if row is not None and host.installed["row"] is not None:
             host.task.report("draining")
-            deadline_ms = scope.more["deadline"] or DRAIN_MS
+            deadline_ms = scope.options["deadline"] or DRAIN_MS
             await host.leave(True)
             await membership.announce_end(host.node)
             if left := await membership.drain(host.node, leaving, deadline_ms):

@@ -105,12 +105,12 @@ def apply(
       qd apply fleet.toml --dry-run
     """
     if check or schema:
-        if (check and schema) or scope.more["show"] or restore is not None:
+        if (check and schema) or scope.options["show"] or restore is not None:
             raise Fail(USAGE, "apply: use only one of --check, --schema, --show and --restore")
         if base is not None:
             raise Fail(USAGE, "apply: --base needs a mesh; use it with --dry-run instead")
         return _check(scope, spec) if check else _print_schema(spec)
-    if scope.more["show"]:
+    if scope.options["show"]:
         if spec is not None:
             raise Fail(USAGE, "apply: --show prints the active spec; omit SPEC.toml")
         if restore is not None:
@@ -183,7 +183,7 @@ async def review_and_send(
 
     if proposal.base is not None and not await is_active(goal, now, proposal.base):
         return _refused(goal, now, "superseded", _superseded_reason(scope, now, proposal))
-    if now.unconfirmed is not None and not scope.more["dry_run"]:
+    if now.unconfirmed is not None and not scope.options["dry_run"]:
         return _refused(goal, now, "unconfirmed", _unconfirmed_reason(now.unconfirmed))
     refusal = "" if proposal.is_earlier else why_refused(proposal.spec, now)
     # A route to a contact that was removed since must not block a rollback or an unrelated edit. Those get a warning.
@@ -197,7 +197,7 @@ async def review_and_send(
     has_known_base = proposal.base is not None or proposal.is_edit
     if not has_known_base:
         warnings += await revert_warnings(goal, now, proposal.spec, scope.signer)
-    if scope.more["dry_run"]:
+    if scope.options["dry_run"]:
         _show_difference(scope, goal, now, diff, warnings)
         return None
 
@@ -262,7 +262,7 @@ async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
 async def _show(scope: Scope) -> int:
     async with scope.resolver() as resolver:
         goal = await _goal(resolver, scope.mesh)
-        now = await read_current(goal, scope.more["timeout"] / 1000)
+        now = await read_current(goal, scope.options["timeout"] / 1000)
         say_omitted(scope, goal.mesh)
         await tell_split(scope, goal.client, goal.mesh)
     if now.unread is not None and now.text is None:

@@ -98,7 +98,7 @@ def _print_unchanged(
         return OK
     diff = None if current.spec is None else diff_with_current(current, current.spec, target.rows)
     row = {**blank_apply(target, current), "diff": None if diff is None else diff.document()}
-    if scope.more["dry_run"]:
+    if scope.options["dry_run"]:
         print_json([{**row, "dry_run": True}])
     else:
         print_json([{**row, "result": "done", "reason": message, "took_ms": 0.0}])
@@ -184,7 +184,7 @@ def _edit_until_valid(
                 raise Fail(USAGE, f"{path}: {refusal}")
         except Fail as error:
             is_interactive = is_terminal(sys.stdin) and is_terminal(sys.stderr)
-            if not is_interactive or scope.json or scope.more["yes"]:
+            if not is_interactive or scope.json or scope.options["yes"]:
                 raise
             print_notice(str(error).removeprefix(f"{path}: "))
             if not ask_yes("edit again?", default=True):

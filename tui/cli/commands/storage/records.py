@@ -125,8 +125,8 @@ def tail(scope: Scope, chain: str) -> None:
 async def _tail(scope: Scope, chain: str) -> None:
     from agent.views.event_dedup import SeenLines
 
-    limit = RECORDS_SHOWN if scope.more["limit"] is None else scope.more["limit"]
-    follow, printed = scope.more["follow"], SeenLines()
+    limit = RECORDS_SHOWN if scope.options["limit"] is None else scope.options["limit"]
+    follow, printed = scope.options["follow"], SeenLines()
 
     @contextlib.asynccontextmanager
     async def connect() -> AsyncIterator[Client]:
