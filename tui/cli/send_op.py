@@ -87,7 +87,8 @@ async def wait_after(
     returns None once the target has that state, else what to add to the error; it raises Refused if it never will."""
     began = time.monotonic()
     wanted = scope.options["wait"]
-    assert wanted is not None
+    if wanted is None:
+        return OK
 
     async def wait(target: Target, result: OpResult) -> int:
         try:
