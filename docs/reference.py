@@ -19,9 +19,9 @@ from agent.spec import spec_file  # noqa: E402
 from agent.spec.json_schema import field_descriptions  # noqa: E402
 from agent.spec.parser import ADOPTED_KEYS, TABLES  # noqa: E402
 from agent.views.registry import VIEWS  # noqa: E402
+from docs.json_keys import ANSWERS  # noqa: E402
 from tui import exit_codes  # noqa: E402
 from tui.cli import program  # noqa: E402
-from tui.cli.json_keys import ANSWERS  # noqa: E402
 from tui.console.keymap import GROUPS, Keymap, key_sign  # noqa: E402
 
 COMMON = ("home", "via", "mesh", "operator_key", "json")

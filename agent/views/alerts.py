@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 from agent.core import formatting
 from agent.core.lists.alerts import ALERTS, ListedAlert
+from agent.core.lists.typed_row import typed_row
 from agent.core.safe_text import clean, elide, shorten, shorten_reason, width
 from agent.views.list_view import Fields, States, list_view
 from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, text_column
-from agent.views.typed_row import typed_row
 from agent.views.view_spec import PolledView
 
 STATES = States(

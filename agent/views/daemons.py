@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from agent.core import formatting
 from agent.core.formatting import finite_number
 from agent.core.lists.daemons import DAEMONS, PAUSED_REASON, WAITING_STATES, AnyService
+from agent.core.lists.typed_row import typed_row
 from agent.core.quantities import cores_text, size_text
 from agent.views.polled_rows import PolledRows, ReportedRow
-from agent.views.typed_row import typed_row
 
 STATES = (
     "crash_looping",

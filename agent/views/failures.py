@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from agent.core import formatting
 from agent.core.formatting import finite_number
 from agent.core.lists.failures import EVENT_SOURCES, FAILURES, ListedFailure
+from agent.core.lists.typed_row import typed_row
 from agent.core.safe_text import shorten_reason
 from agent.views.list_view import Fields, list_view
 from agent.views.locator import Locator, Term
 from agent.views.polled_rows import PolledRows, PollResponse, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, text_column, time_column
-from agent.views.typed_row import typed_row
 from agent.views.view_spec import PolledView
 
 

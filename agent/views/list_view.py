@@ -11,12 +11,12 @@ from typing import Any, Generic, TypedDict, TypeVar, Unpack
 from agent.core import formatting
 from agent.core.lists.list_spec import NAMES, FieldKind, Listed, ListField, ListSpec
 from agent.core.lists.problem import Rank
+from agent.core.lists.typed_row import typed_row
 from agent.core.safe_text import clean, elide
 from agent.views.locator import Kind, Value
 from agent.views.polled_rows import PolledRows, ReportedRow
 from agent.views.spans import Line
 from agent.views.table import CellContext, Column, ColumnOptions, hidden_column, text_column
-from agent.views.typed_row import typed_row
 from agent.views.view_spec import PolledView
 
 FIGURES: dict[FieldKind, tuple[Kind, int, Callable[[float | None], str]]] = {

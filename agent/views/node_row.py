@@ -10,12 +10,12 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Literal
 
 from agent.core.formatting import age, countdown, finite_number, minute
+from agent.core.lists.typed_row import typed_row
 from agent.core.safe_text import clean
 from agent.views.glyphs import PROBLEM, RANK, UNICODE, UNSEEN
 from agent.views.node_causes import ailments, causes_of, only_busy
 from agent.views.node_fields import Evidence, NodeFields
 from agent.views.node_kinds import is_host
-from agent.views.typed_row import typed_row
 from discovery.lifecycle import CauseCode
 
 if TYPE_CHECKING:

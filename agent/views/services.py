@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from agent.core import formatting
 from agent.core.lists.list_spec import Row
 from agent.core.lists.services import KINDS, SERVICES, STATES, ListedService, once_per_host
+from agent.core.lists.typed_row import typed_row
 from agent.views.glyphs import UNICODE
 from agent.views.list_view import Fields, ListRow, list_view, or_blank
 from agent.views.table import text_cell, text_column
-from agent.views.typed_row import typed_row
 from agent.views.view_spec import PolledView
 
 ServiceRow = ListRow[ListedService]

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from docs.json_keys import keys_of
 from tests.fleet.harness import Agent, Fleet
 from tests.waiting import wait_until
-from tui.cli.json_keys import keys_of
 
 pytestmark = pytest.mark.fleet
 

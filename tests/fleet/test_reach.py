@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
+from docs.json_keys import keys_of
 from tests.fleet.harness import Fleet
-from tui.cli.json_keys import keys_of
 
 pytestmark = pytest.mark.fleet
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from docs.json_keys import keys_of
 from tests.fleet.harness import Fleet
 from tests.fleet.test_chains import apply_spec_bytes
 from tests.waiting import wait_until
-from tui.cli.json_keys import keys_of
 
 pytestmark = pytest.mark.fleet
 

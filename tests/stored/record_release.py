@@ -400,7 +400,8 @@ def main(version: str) -> None:
     to = HERE / version
     to.mkdir(exist_ok=True)
     try:
-        qd = ReleasedBuild(code_of(version, folder / "code"), folder / "home")
+        surface_files = ["docs/json_keys.py"] if is_since(version, "0.7.0") else []
+        qd = ReleasedBuild(code_of(version, folder / "code", *surface_files), folder / "home")
         qd.home.mkdir()
         output = fill_home(qd, folder, version)
         shutil.rmtree(qd.home / "run")

@@ -11,6 +11,7 @@ import importlib
 import inspect
 import json
 import pkgutil
+import runpy
 import sys
 import warnings
 from pathlib import Path
@@ -135,11 +136,18 @@ def offered() -> dict[str, Any]:
 
 def offered_since_0_5() -> dict[str, Any]:
     """Returns the parts of the surface that are recorded since 0.5.0."""
-    from tui.cli.json_keys import ANSWERS, keys_of
+    import agent
+
+    # The table is loaded by path, because `docs` isn't installed, and must come from the same version as the code.
+    root = Path(agent.__file__).parent.parent
+    path = root / "tui/cli/json_keys.py"  # up to 0.6.0
+    if not path.exists():
+        path = root / "docs/json_keys.py"
+    json_keys = runpy.run_path(str(path))
 
     return {
         "columns": declared_columns(),
-        "json_keys": {name: list(keys_of(name)) for name in ANSWERS},
+        "json_keys": {name: list(json_keys["keys_of"](name)) for name in json_keys["ANSWERS"]},
         "python_api": python_api(),
     }
 

@@ -21,6 +21,7 @@ import pytest
 from agent.core.lists import LISTS
 from agent.process.home import read_identity
 from discovery.identity import id_text
+from docs.json_keys import ANSWERS, keys_of
 from tests.fleet.harness import Agent, Fleet
 from tests.needs import wrong_clock
 from tests.stored.record_release import (
@@ -47,7 +48,6 @@ from tests.stored.surface import (
     shape,
 )
 from tests.waiting import wait_until
-from tui.cli.json_keys import ANSWERS, keys_of
 
 pytestmark = pytest.mark.main_path
 
@@ -243,7 +243,7 @@ def test_manual_tells_every_key_of_real_answers_and_no_other(answers: dict[str, 
         held = {(path, key) for path in given for key in reported if f"{path}.".startswith(f"{key}.")}
         if wrongs := (given - {path for path, _ in held}) | (reported - {key for _, key in held}):
             wrong[name] = sorted(wrongs)
-    assert wrong == {}, "tui/cli/json_keys.py says otherwise"
+    assert wrong == {}, "docs/json_keys.py says otherwise"
 
 
 def key_paths(shaped: Any) -> set[str]:

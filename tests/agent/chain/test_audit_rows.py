@@ -35,6 +35,7 @@ from discovery import sshsig
 from discovery.errors import LocalError
 from discovery.identity import Identity, id_text
 from discovery.rpc import Method
+from docs.json_keys import keys_of
 from tests.agent.chain.chain_records import (
     GENESIS,
     MESH,
@@ -53,7 +54,6 @@ from tests.agent.chain.chain_records import (
     ulid,
 )
 from tests.needs import need
-from tui.cli.json_keys import keys_of
 from tui.client.client import Client
 
 A, B, C = NODES[:3]

@@ -8,12 +8,12 @@ from typing import NamedTuple
 from agent.core import formatting
 from agent.core.lists.listing import Query
 from agent.core.lists.processes import ListedUsage
+from agent.core.lists.typed_row import typed_row
 from agent.core.quantities import size_text
 from agent.core.safe_text import elide
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
-from agent.views.typed_row import typed_row
 
 STEPS = 60
 """Points in a plot; in that of an hour each is a minute."""

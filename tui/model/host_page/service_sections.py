@@ -8,6 +8,7 @@ from agent.core import formatting
 from agent.core.lists.listing import Listing
 from agent.core.lists.processes import PROCESSES, ListedProcess
 from agent.core.lists.services import SERVICES, with_services
+from agent.core.lists.typed_row import typed_row
 from agent.core.quantities import size_text
 from agent.core.safe_text import elide, pad, shorten, width, wrap
 from agent.views import daemon_columns
@@ -16,7 +17,6 @@ from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.plumbing import is_plumbing
 from agent.views.spans import Line
-from agent.views.typed_row import typed_row
 from tui.model.ops.service_ref import as_last_known
 from tui.model.page_data import PageData, PageLists, rows_of
 

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 import msgspec
 
 from agent.core import formatting
+from agent.core.lists.typed_row import typed_row
 from agent.core.ops.message import VERBS
 from agent.core.safe_text import elide, width, wrap
 from agent.views.fleet import Fleet
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
-from agent.views.typed_row import typed_row
 
 RESULTS = ("done", "accepted", "failed", "refused", "unreachable", "unknown")
 """All possible results. Agents report `failed` as a refusal with that code."""

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from agent.core.lists.checks import ListedCheck
 from agent.core.lists.daemons import AnyService
+from agent.core.lists.typed_row import typed_row
 from agent.core.safe_text import clean
 from agent.views.node_fields import NodeFields
-from agent.views.typed_row import typed_row
 
 JUNK = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary(),
