@@ -11,7 +11,7 @@ from math import inf
 
 from agent.core.lists import LISTS
 
-EVERY_S = {"meshes": 1.0} | dict.fromkeys(LISTS, 5.0) | {"disks": 10.0, "hardware": 20.0}
+EVERY_S = {"meshes": 1.0} | {name: spec.alert_poll_s for name, spec in LISTS.items()}
 """Seconds between two fetches of each view, while an alert uses it."""
 BUILTIN_EVERY_S = EVERY_S | {"meshes": 5.0}
 """Polling interval of each view while only built-in rules use the view."""

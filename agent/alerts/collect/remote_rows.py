@@ -15,7 +15,6 @@ from agent.alerts.records.alert_record import Alert
 from agent.core.lists import LISTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
-from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Query
 from agent.core.lists.problem import Problem
@@ -72,8 +71,8 @@ class RemoteRows:
         """
         if view == "meshes":
             return self.is_brief(view) and self.meshes.is_idle
-        if view == JOBS.name and not is_node_idle():
-            return False  # Job steps aren't announced, but no job runs in an idle mesh.
+        if view in LISTS and not LISTS[view].announces_changes and not is_node_idle():
+            return False
         return bool(self._conditions(view)) and self.is_brief(view)
 
     def is_brief(self, view: str) -> bool:

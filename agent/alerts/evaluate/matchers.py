@@ -16,6 +16,7 @@ from agent.alerts.evaluate.row_matches import end_text, lasted_text, make_match,
 from agent.alerts.records.alert_record import FUTURE_MS, Alert
 from agent.alerts.records.moment import Now
 from agent.core import formatting
+from agent.core.lists import LISTS
 from agent.core.lists.disks import DISKS, FULL
 from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem, Rank, same_row_key
 from agent.host.disks.space import FULL_FROM
@@ -64,7 +65,7 @@ FLEET_RANK = 0
 DEFAULT_RANK = 1
 FAILURES_RANK = 2
 FLEET_VIEWS = frozenset({"fleet", "map"})
-NULL_IS_UNKNOWN = frozenset({"fleet", "disks", "hardware", "patches"})
+NULL_IS_UNKNOWN = frozenset({"fleet", *(name for name, spec in LISTS.items() if spec.null_is_unknown)})
 """Views in which a null metric means a failed reading. In other views, null means not applicable."""
 
 
@@ -80,6 +81,14 @@ def can_never_fire(alert: AlertRule) -> str:
     except LocatorError as error:
         return f"`when`: {error.text}, at character {error.pos + 1}; see `qd view --help`"
     return ""
+
+
+def _view_rank(view: str) -> int:
+    if view == "fleet":
+        return FLEET_RANK
+    if view in LISTS and not LISTS[view].reports_recovery:
+        return FAILURES_RANK
+    return DEFAULT_RANK
 
 
 def _with_margin(term: Term, schema: Schema) -> Term:
@@ -154,7 +163,7 @@ class RuleMatcher:
         self._readings_needed_to_resolve = [
             table.schema[column] for column in compared if self.view in NULL_IS_UNKNOWN
         ]
-        self.rank = {"fleet": FLEET_RANK, "failures": FAILURES_RANK}.get(self.view, DEFAULT_RANK)
+        self.rank = _view_rank(self.view)
         """Priority among rules that match the same cause, lowest first.
 
         Rules on failures rank last: they report no recovery.
@@ -226,7 +235,8 @@ class RuleMatcher:
         match = make_match(row, self.problem_of(row, now), now)
         match = self._with_causes(match, row, now)
         match = match._replace(text=self._match_text(match, row, now))
-        if self._tests_load and self.view != DISKS.name:
+        state_follows_load = self.view in LISTS and LISTS[self.view].state_follows_load
+        if self._tests_load and not state_follows_load:
             # An alert on load doesn't worsen when the row's state does.
             match = match._replace(rank=Rank.HEALTHY, worse=())
         has_failed = (

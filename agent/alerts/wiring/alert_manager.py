@@ -36,9 +36,8 @@ from agent.core.api.alerts import AlertTestResponse
 from agent.core.api.doctor import DoctorCheck
 from agent.core.api.lists import Row
 from agent.core.api.watch import AckedAlert, ActiveSilence
+from agent.core.lists import LISTS
 from agent.core.lists.contacts import AlertGap
-from agent.core.lists.failures import FAILURES
-from agent.core.lists.jobs import JOBS
 from agent.core.ops.secret_args import ReportTimes
 from agent.core.restrictions import Effect, refusal_reason
 from agent.core.rights import ADMIN
@@ -61,6 +60,8 @@ if TYPE_CHECKING:
     from agent.alerts.track.tracker import AlertTracker
 
 logger = logging.getLogger(__name__)
+
+QUOTING_VIEWS = frozenset(name for name, spec in LISTS.items() if spec.may_quote_commands)
 
 
 COMMIT_WAIT_S = 0.5
@@ -532,7 +533,7 @@ class AlertManager:
     def may_quote(self, name: str, alert: Alert | None) -> bool:
         """Returns True if an alert's text may quote a command or its output, as alerts about jobs and failures can."""
         rule = self.spec.get(name)
-        has_quoting_view = rule is None or rule.when.split()[:1] in ([JOBS.name], [FAILURES.name])
+        has_quoting_view = rule is None or not QUOTING_VIEWS.isdisjoint(rule.when.split()[:1])
         return has_quoting_view and not (alert and alert.state)
 
     def _public_subject(self, alert: Alert) -> str:

@@ -129,6 +129,9 @@ DISKS = ListSpec(
     identity=("node_id", "mount"),
     other_meshes="observe",
     for_alerts=True,
+    alert_poll_s=10.0,
+    null_is_unknown=True,
+    state_follows_load=True,
     watch=Watch(
         disk_problems,
         (BuiltinAlert("disk full", f"disks state:{','.join(_FAILING)}", "1m"),),

@@ -160,6 +160,8 @@ FAILURES = ListSpec(
     redact=_hide_exception_message,
     timeout_s=1.0,
     for_alerts=True,
+    reports_recovery=False,
+    may_quote_commands=True,
     watch=Watch(
         failure_problems,
         (

@@ -79,6 +79,8 @@ HARDWARE = ListSpec(
     other_meshes="observe",
     refresh_s=READ_LIMIT_S,
     for_alerts=True,
+    alert_poll_s=20.0,
+    null_is_unknown=True,
     watch=Watch(
         device_problems,
         (BuiltinAlert("hardware failing", "hardware state:failing", "1m"),),

@@ -302,6 +302,8 @@ JOBS = ListSpec(
     asks="nobody",
     other_meshes=None,
     for_alerts=True,
+    announces_changes=False,  # Job steps aren't announced, but no job runs in an idle mesh.
+    may_quote_commands=True,
     watch=Watch(
         job_problems,
         (

@@ -108,6 +108,18 @@ class ListSpec(Generic[R]):
     """Further time for a node's answer with `Query.refresh`."""
     for_alerts: bool = False
     """True if `when` of an alert may name it: its rows are states that last, or events that are reported once."""
+    alert_poll_s: float = 5.0
+    """Interval at which the list is polled while an alert rule uses it."""
+    announces_changes: bool = True
+    """False if rows change without an announcement, so that polling for alerts may slow down only in an idle mesh."""
+    null_is_unknown: bool = False
+    """True if a null metric is a failed reading, which must not resolve an alert. Otherwise it means not applicable."""
+    reports_recovery: bool = True
+    """False if the rows are past events. Rules on other lists then take priority for the same cause."""
+    state_follows_load: bool = False
+    """True if a row's state derives from its load, so that an alert on load worsens when the state does."""
+    may_quote_commands: bool = False
+    """True if alerts about the rows may quote a command or its output, which not every role may read."""
     watch: Watch | None = None
     """What counts as a problem in it, and its built-in alerts."""
     rest: str = ""

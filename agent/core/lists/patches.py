@@ -95,5 +95,6 @@ PATCHES = ListSpec(
     "pending upgrades of each host, and whether it needs a reboot",
     identity=("node_id",),
     for_alerts=True,
+    null_is_unknown=True,
     refresh_s=610,
 )
