@@ -371,7 +371,7 @@ class Aggregator:
 
         if status.results:
             results_by_host = [(hosts[timed.host].name, timed.result) for timed in status.results]
-            by_name = target.is_name and target.endpoint.scheme != "dns"
+            by_name = target.is_name and not target.endpoint.is_dns_query
             # `history.failed` has the hosts that saw the current outage, and is cleared once recovery is confirmed.
             was_down = history.state == DOWN or bool(history.failed)
             verdict = evaluate_results(results_by_host, was_down=was_down, by_name=by_name)

@@ -31,10 +31,15 @@ from agent.mesh.network.clock_skew import has_wrong_clock
 from agent.process.event_log import wall_ms
 from agent.process.system.interfaces import interface_networks
 from agent.process.tasks import Tasks
-from agent.spec.check_rules import NEWER_KEYS, REDIRECTS, given_keys, http_statuses, needs_0_6, timeout_ms
+from agent.spec.check_rules import (
+    REDIRECTS,
+    http_statuses,
+    required_level,
+    timeout_ms,
+)
 from agent.spec.spec_file import CheckSpec
 from discovery.identity import id_text
-from discovery.levels import CHECK_HISTORY, CHECKS, NEWER_CONDITIONS, SPEC_0_6, supports
+from discovery.levels import CHECK_HISTORY, CHECKS, supports
 from discovery.lifecycle import State
 from discovery.member import Member, Record
 from discovery.nat import is_public, public_hosts
@@ -105,9 +110,7 @@ class CheckLoop:
 
     def set_checks(self, checks: Sequence[CheckSpec]) -> None:
         self.node.set_checks(checks, now())
-        level = NEWER_CONDITIONS if any(given_keys(check, NEWER_KEYS) for check in checks) else CHECKS
-        if any(map(needs_0_6, checks)):
-            level = SPEC_0_6
+        level = max(map(required_level, checks), default=CHECKS)
         if level != self._spec_level:
             self._spec_level = level
             self._present = {}

@@ -222,7 +222,7 @@ def _place(status: CheckStatus) -> Place | None:
     # A hostname with several addresses may resolve to a different address for each probe.
     host = addresses.pop() if len(addresses) == 1 else target.host
     on = status.check.on.strip()
-    if target.endpoint.scheme == "ping":
+    if target.endpoint.check_kind.transport == "icmp":
         return host, on
     if ":" in host:
         host = f"[{host}]"

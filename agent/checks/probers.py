@@ -81,7 +81,7 @@ class Target(NamedTuple):
     @classmethod
     def of(cls, check: CheckSpec) -> Target:
         endpoint = parse_check_url(check.url or "")
-        host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
+        host = endpoint.connect_host
         keys = check.url, check.contains, check.status, check.secrets, check.verify
         newer = check.method, check.body, check.headers or None, check.absent, check.redirects, check.failures
         # Without the newer keys the checksum must equal that of 0.4.0, whose hosts may probe or aggregate the check.

@@ -138,7 +138,7 @@ def checked_here(
     if check.url is None:
         return
     endpoint = parse_check_url(check.url)
-    host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
+    host = endpoint.connect_host
     if not host:
         return
     may_probe = read_selector(check.on).matches(me)

@@ -11,7 +11,7 @@ from agent.spec.spec_file import CheckSpec
 
 
 def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[SelectableNode] = ()) -> Iterator[str]:
-    """Yields a sentence for each warning. `nodes`: those of the mesh, if they are known."""
+    """Yields a warning for each likely mistake in the checks. `nodes` are the mesh's nodes, or empty if unknown."""
     hosts = sorted(node.name for node in filter(read_selector("").matches, nodes))
     for check in checks:
         if nodes and check.on.strip() and not any(map(read_selector(check.on).matches, nodes)):
@@ -19,11 +19,11 @@ def check_warnings(checks: Iterable[CheckSpec], nodes: Collection[SelectableNode
         if check.pause is not None and not (check.pause.timezone or check.timezone):
             yield f'check {check.name}: its `pause` is read in UTC; add a time zone, such as timezone = "Europe/Berlin"'
         if check.url is not None:
-            yield from (f"check {check.name}: {why}" for why in _of_url(check, hosts))
+            yield from (f"check {check.name}: {warning}" for warning in _url_warnings(check, hosts))
 
 
 def host_name_warnings(checks: Iterable[CheckSpec], nodes: Iterable[SelectableNode]) -> Iterator[str]:
-    """Yields a sentence for each check whose URL has a node's short name, which DNS may not know."""
+    """Yields a warning for each check whose URL uses a node's short name, which may not resolve in DNS."""
     names = {node.name.lower() for node in nodes if "." not in node.name} - {"localhost"}
     for check in checks:
         host = parse_check_url(check.url).host.lower() if check.url else ""
@@ -34,12 +34,13 @@ def host_name_warnings(checks: Iterable[CheckSpec], nodes: Iterable[SelectableNo
             )
 
 
-def _of_url(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
+def _url_warnings(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
     endpoint = parse_check_url(check.url or "")
-    host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
-    if (means_own_host(host) or host in ("0.0.0.0", "::")) and not check.on.strip():
-        line = f'on = "node={hosts[0] if hosts else "NAME"}"'
-        yield f"{host} is a different machine on each probing host; select one host, as in {line}"
+    host = endpoint.connect_host
+    is_local = means_own_host(host) or host in ("0.0.0.0", "::")
+    if is_local and not check.on.strip():
+        example = f'on = "node={hosts[0] if hosts else "NAME"}"'
+        yield f"{host} is a different machine on each probing host; select one host, as in {example}"
     if check.url and mask(Source.CHECK_URL, check.url) != check.url:
         yield "its URL seems to contain a key, which every role can read in the spec; send it as a header with `secrets`"
     if check.body and check.method is None:

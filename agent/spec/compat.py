@@ -1,4 +1,7 @@
-"""Finds the spec keys that older versions can't read. Nodes of version 0.1.0 can't be asked. Pure."""
+"""Finds the parts of a spec that older versions can't read. Pure.
+
+The keys of version 0.1.0 are listed here, because its nodes have no method that validates a spec.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from agent.core.ops.check_kinds import kind_of_url
 from agent.core.quantities import with_short_unit
 from agent.spec.selector import ALL_HOSTS, read_selector
 from discovery.levels import SPEC_0_6, SPEC_0_7
@@ -38,21 +42,24 @@ TABLES: Mapping[str, frozenset[str]] = {
     "chain": frozenset(["name", "replicas", "keep_bytes", "keep_for"]),
     "artifact": frozenset({"name", "replicas"}),
 }
+"""The keys of each table in version 0.1.0."""
 INNER: Mapping[str, frozenset[str]] = {
     "health": frozenset(["exec", "tcp", "http", "interval_s", "timeout_s"]),
     "control": frozenset(["drain_start", "drain_finish", "backpressure_on", "backpressure_off"]),
     "resources": frozenset({"cpu", "memory"}),
 }
+"""The keys of a daemon's nested tables in version 0.1.0."""
 
 TABLES_SINCE_0_6 = ("host", "route", "silence")
 KEYS_SINCE_0_6 = {"alert": ("severity",), "check": ("command", "user", "enabled", "severity", "tls_name")}
 ROUTE_URL_CHARS_0_6 = 64
 
 OLD_AGE = re.compile(r"[0-9]{1,15}(ms|s|m|h|d)")
+"""The format of a chain's `keep_for` in version 0.1.0."""
 
 
 def unsupported_keys(text: str) -> str | None:
-    """Returns the first part of a valid spec that version 0.1.0 can't read, in a few words; None if it can read all."""
+    """Returns a short description of the first part of a valid spec that version 0.1.0 can't read, or None."""
     try:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError:
@@ -69,14 +76,29 @@ def needed_levels(text: str) -> Iterator[tuple[int, str]]:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError:
         return  # validating the spec reports this
+    yield from _newer_check_kinds(tables)
     yield from ((SPEC_0_7, key) for key in _keys_since_0_7(tables))
     yield from ((SPEC_0_6, key) for key in _keys_since_0_6(tables))
 
 
+def _values_of(tables: Mapping[str, Any], table: str, key: str) -> Iterator[Any]:
+    """Yields the value of `key` in each entry of a table. Like the parser, ignores the case of names."""
+    for written_name, entries in tables.items():
+        if written_name.lower() == table:
+            for entry in entries:
+                yield from (value for name, value in entry.items() if name.lower() == key)
+
+
+def _newer_check_kinds(tables: Mapping[str, Any]) -> Iterator[tuple[int, str]]:
+    """Yields (level, description) for each check whose URL scheme needs version 0.6.0 or later."""
+    for url in _values_of(tables, "check", "url"):
+        kind = kind_of_url(str(url))
+        if kind is not None and kind.level >= SPEC_0_6:
+            yield kind.level, f"{kind.url_form} in [[check]]"
+
+
 def _keys_since_0_7(tables: Mapping[str, Any]) -> Iterator[str]:
-    routes = (route for table, entries in tables.items() if table.lower() == "route" for route in entries)
-    for route in routes:
-        receivers = next((value for key, value in route.items() if key.lower() == "to"), ())
+    for receivers in _values_of(tables, "route", "to"):
         if any(len(to) > ROUTE_URL_CHARS_0_6 for to in receivers):
             yield f"a URL of more than {ROUTE_URL_CHARS_0_6} characters in [[route]]"
     for table, entries in tables.items():
@@ -107,33 +129,55 @@ def _has_status_range(check: Mapping[str, Any]) -> bool:
 
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
+    """Yields the parts that version 0.1.0 can't read, newest first, so that the first also applies to later versions."""
+    yield from (description for _, description in _newer_check_kinds(tables))
     yield from _keys_since_0_7(tables)
     yield from _keys_since_0_6(tables)
-    yield from (f"[[{table}]]" for table in ("patch", "check") if table in tables)
-    for alert in tables.get("alert", ()):  # early, because 0.3.0 reads other alerts
-        keys = {key.lower() for key in alert}
-        yield from ["`enabled` of an alert"] * ("enabled" in keys) + ["an alert without `when`"] * (
-            "when" not in keys
-        )
-    for daemon in tables.get("daemon", ()):
-        if str((daemon.get("health") or {}).get("http")).lower().startswith("https:"):
-            yield "https in `health.http` of a daemon"
+    yield from _keys_since_0_4(tables)
     for table, entries in tables.items():
         if table not in TABLES:
             yield f"[[{table}]]"
             continue
         for entry in entries:
-            yield from (f"`{key}` of a {table}" for key in entry if key not in TABLES[table])
-            for outer, known in INNER.items():
-                inner = entry.get(outer)
-                if table == "daemon" and isinstance(inner, dict):
-                    yield from (f"`{outer}.{key}` of a daemon" for key in inner if key not in known)
-            lists = [entry.get("command"), *(entry.get("health") or {}).values()]
-            if any("" in words for words in lists if isinstance(words, list)):
-                yield "an empty argument"
-            if table == "chain" and not OLD_AGE.fullmatch(str(entry.get("keep_for", "1d"))):
-                yield "`keep_for` of a chain in this form"
-            for size in map(str, (entry.get("keep_bytes"), (entry.get("resources") or {}).get("memory"))):
-                yield from [f"the size {size}"] * (with_short_unit(size) != size)
-            if any("=" not in term for term in str(entry.get("on") or "=").split(",")):
-                yield "several values of one term in `on`"
+            yield from _unsupported_entry_keys(table, entry)
+            yield from _unsupported_entry_values(table, entry)
+
+
+def _keys_since_0_4(tables: Mapping[str, Any]) -> Iterator[str]:
+    yield from (f"[[{table}]]" for table in ("patch", "check") if table in tables)
+    for alert in tables.get("alert", ()):
+        keys = {key.lower() for key in alert}
+        if "enabled" in keys:
+            yield "`enabled` of an alert"
+        if "when" not in keys:
+            yield "an alert without `when`"
+    for daemon in tables.get("daemon", ()):
+        health = daemon.get("health") or {}
+        if str(health.get("http")).lower().startswith("https:"):
+            yield "https in `health.http` of a daemon"
+
+
+def _unsupported_entry_keys(table: str, entry: Mapping[str, Any]) -> Iterator[str]:
+    yield from (f"`{key}` of a {table}" for key in entry if key not in TABLES[table])
+    for name, supported_keys in INNER.items():
+        nested = entry.get(name)
+        if table == "daemon" and isinstance(nested, dict):
+            yield from (f"`{name}.{key}` of a daemon" for key in nested if key not in supported_keys)
+
+
+def _unsupported_entry_values(table: str, entry: Mapping[str, Any]) -> Iterator[str]:
+    health = entry.get("health") or {}
+    for argv in (entry.get("command"), *health.values()):
+        if isinstance(argv, list) and "" in argv:
+            yield "an empty argument"
+    if table == "chain" and not OLD_AGE.fullmatch(str(entry.get("keep_for", "1d"))):
+        yield "`keep_for` of a chain in this form"
+
+    resources = entry.get("resources") or {}
+    for size in (str(entry.get("keep_bytes")), str(resources.get("memory"))):
+        if with_short_unit(size) != size:
+            yield f"the size {size}"
+
+    selector = entry.get("on")
+    if selector and any("=" not in term for term in str(selector).split(",")):
+        yield "several values of one term in `on`"

@@ -1,15 +1,17 @@
-"""Conditions, schedules and keys that version 0.4.0 reads. It takes some newer conditions for words to search for, so its
-hosts can't be asked. Pure."""
+"""Finds the alert conditions, schedules and keys that version 0.4.0 doesn't support. Pure.
+
+Having those nodes validate the spec isn't enough, because they silently treat some newer conditions as search words.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from agent.core.quantities import with_short_unit
-from agent.spec.check_rules import NEWER_KEYS, given_keys
+from agent.spec.check_rules import KEYS_SINCE_0_5, non_default_keys
 from agent.spec.schedule import as_in_crontab
 from agent.spec.spec_file import FleetSpec
-from agent.views.locator import split_values
+from agent.views.locator import Term, split_values
 from agent.views.registry import VIEWS, parse_locator
 
 COLUMNS = {
@@ -52,7 +54,7 @@ COLUMNS = {
         "uptime"
     ),
 }
-"""The views that its alerts can use, with their columns."""
+"""The views that alerts can use in version 0.4.0, with their columns."""
 VALUES = {
     ("fleet", "state"): "dead degraded draining updating leaving unseen joining alive",
     (
@@ -70,16 +72,17 @@ VALUES = {
     ("checks", "kind"): "http tcp tls dns ping heartbeat",
     ("checks", "state"): "down partial unknown pending up",
 }
-"""All values that some of these columns have there."""
+"""The possible values of enumerated columns in version 0.4.0, by (view, column)."""
 
 
 def newer_parts(spec: FleetSpec) -> Iterator[str]:
-    """Yields, in a few words, each part of a valid spec that version 0.4.0 reads otherwise or not at all."""
-    for schedule in (*(each.schedule for each in spec.patch), *(str(each.heartbeat) for each in spec.check)):
+    """Yields a short description of each part of a valid spec that version 0.4.0 misreads or rejects."""
+    schedules = [patch.schedule for patch in spec.patch] + [str(check.heartbeat) for check in spec.check]
+    for schedule in schedules:
         if as_in_crontab(schedule) != schedule.strip().lower():
             yield f'the schedule "{" ".join(schedule.split())}"'
     for check in spec.check:
-        yield from (f"`{key}` of a check" for key in given_keys(check, NEWER_KEYS))
+        yield from (f"`{key}` of a check" for key in non_default_keys(check, KEYS_SINCE_0_5))
     for alert in spec.alert:
         yield from (f"{part} in `when`" for part in _newer_in_when(alert.when or "fleet"))
 
@@ -90,18 +93,25 @@ def _newer_in_when(when: str) -> Iterator[str]:
     if view not in COLUMNS:
         yield f"the view {view}"
         return
+
     terms = [term for term in locator.terms if term.kind in ("match", "compare")]
-    for column in (*(term.column for term in terms), *(column for column, _ in locator.sort)):
+    columns = [term.column for term in terms] + [column for column, _ in locator.sort]
+    for column in columns:
         if column not in COLUMNS[view].split():
             yield f"the column {column}"
     for term in terms:
-        if term.column not in VIEWS[view].schema:
-            continue  # the kind of the rows' hosts
-        known = VALUES.get((view, term.column), "").split()
-        added = [word for word in VIEWS[view].values.get(term.column, ()) if known and word not in known]
-        for value in split_values(term.value):
-            is_added = any(word.startswith(value.lower()) for word in added)
-            if is_added and not any(word.startswith(value.lower()) for word in known):
-                yield f"{term.column}:{value}"
-            elif VIEWS[view].schema[term.column].kind == "number" and with_short_unit(value) != value:
-                yield f"the size {value}"
+        # A column outside the schema filters by the kind of the row's host.
+        if term.column in VIEWS[view].schema:
+            yield from _newer_values(view, term)
+
+
+def _newer_values(view: str, term: Term) -> Iterator[str]:
+    """Yields a description of each value in a filter term that version 0.4.0 doesn't support."""
+    old_choices = VALUES.get((view, term.column), "").split()
+    choices = VIEWS[view].values.get(term.column, ())
+    for value in split_values(term.value):
+        matching = {choice for choice in (*old_choices, *choices) if choice.startswith(value.lower())}
+        if old_choices and matching and matching.isdisjoint(old_choices):
+            yield f"{term.column}:{value}"
+        elif VIEWS[view].schema[term.column].kind == "number" and with_short_unit(value) != value:
+            yield f"the size {value}"

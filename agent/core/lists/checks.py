@@ -23,6 +23,7 @@ from agent.core.lists.problem import (
     same_row_key,
     with_reason,
 )
+from agent.core.ops.check_kinds import CHECK_KINDS
 from agent.core.ops.endpoint import parse_check_url
 from agent.core.safe_text import shorten
 from discovery.errors import QuarterdeckError
@@ -32,7 +33,8 @@ STATES = ("down", "partial", "unknown", "warning", "pending", "up", "disabled")
 """The states of a check, worst first."""
 DOWN, PARTIAL, UNKNOWN, WARNING, PENDING, UP, DISABLED = STATES
 COMMAND = "command"
-KINDS = ("http", "tcp", "tls", "dns", "ping", "heartbeat", COMMAND)
+KINDS = (*dict.fromkeys(kind.name for kind in CHECK_KINDS.values()), "heartbeat", COMMAND)
+_TCP_KINDS = frozenset(kind.name for kind in CHECK_KINDS.values() if kind.transport == "tcp")
 # The steps at which a probe can fail before it sends a request. NAME is the DNS lookup.
 CONNECT = "connect"
 TLS = "tls"
@@ -501,7 +503,7 @@ def _reachable_ms(check: ListedCheck) -> float | None:
 def ports_of(check: ListedCheck) -> tuple[str, ...]:
     """Returns a key for each port of a mesh host that a check connects to. If the check has an `on` selector, a
     loopback address refers to the probing hosts."""
-    if check.kind in ("heartbeat", "ping", "dns", COMMAND, LINE) or check.state == DISABLED:
+    if check.kind not in _TCP_KINDS or check.state == DISABLED:
         return ()
     hosts = [host.node_id for host in check.hosts]
     if check.on:

@@ -1,55 +1,68 @@
-"""The address of a probe: `HOST:PORT` or a URL, as `qd reach`, checks and the health of daemons name it. Pure."""
+"""Parses the target of a probe, `HOST:PORT` or a URL, for `qd reach`, checks and daemon health checks. Pure."""
 
 from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Container
 from urllib.parse import SplitResult, quote, urljoin, urlsplit
 
 import msgspec
 
+from agent.core.ops.check_kinds import CHECK_KINDS, CheckKind
 from discovery.errors import LocalError
 
 TEXT_MAX = 2048
 HOST_MAX = 253
-PORTS = {"http": 80, "https": 443, "dns": 53}
-"""Default port of each scheme that has one."""
 REACH_SCHEMES = ("http", "https", "tls", "tcp")
 REACH_FORMS = "write HOST:PORT, https://HOST/PATH, http://HOST/PATH or tls://HOST:PORT"
-CHECK_SCHEMES = (*REACH_SCHEMES, "dns", "ping")
-CHECK_FORMS = "write https://HOST/PATH, http://HOST/PATH, tcp://HOST:PORT, tls://HOST:PORT, dns://[SERVER/]NAME or ping://HOST"
+_URL_FORMS = [kind.url_form for kind in CHECK_KINDS.values()]
+CHECK_FORMS = f"write {', '.join(_URL_FORMS[:-1])} or {_URL_FORMS[-1]}"
 PATH_SAFE = "/%:@!$&'()*+,;=~"
 OWN_HEADERS = ("host", "connection", "content-length", "transfer-encoding", "upgrade", "expect")
-"""Headers that decide how a request and its answer are sent."""
-_NAME = r"(?:[a-z0-9_][a-z0-9_-]{0,62}\.)*[a-z0-9_][a-z0-9_-]{0,62}\.?"
+"""Headers that control the HTTP transfer. The probe sets them, so a check may not."""
+_HOST_NAME = r"(?:[a-z0-9_][a-z0-9_-]{0,62}\.)*[a-z0-9_][a-z0-9_-]{0,62}\.?"
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """The place that a probe connects to, and the protocol that it tries there."""
+    """The host, port and protocol that a probe tests."""
 
     host: str
-    """A name in ASCII, or an address; a link-local one ends with `%INTERFACE`. For `dns` the name that is looked up."""
+    """An ASCII host name or an IP address; for `dns`, the name to resolve. Link-local addresses end with `%INTERFACE`."""
     port: int
     """For `dns` the port of the server; 0 for `ping`."""
     scheme: str = "tcp"
-    """One of CHECK_SCHEMES."""
+    """A key of CHECK_KINDS."""
     path: str = ""
     """Path and query of a URL, as they are sent."""
     server: str = ""
-    """For `dns` the server that is asked; without one, the host looks the name up as its programs do."""
+    """For `dns`, the name server to query. Empty to use the system's resolver."""
+
+    @property
+    def check_kind(self) -> CheckKind:
+        return CHECK_KINDS[self.scheme]
 
     @property
     def kind(self) -> str:
-        """The scheme, with `http` for `https`."""
-        return "http" if self.uses_http else self.scheme
+        """The name of the check's kind, such as `http` for an https:// URL."""
+        return self.check_kind.name
+
+    @property
+    def is_dns_query(self) -> bool:
+        return self.check_kind.path == "dns_name"
+
+    @property
+    def connect_host(self) -> str:
+        """The host that the probe sends packets to. Empty for a DNS query through the system's resolver."""
+        return self.server if self.is_dns_query else self.host
 
     @property
     def uses_tls(self) -> bool:
-        return self.scheme in ("tls", "https")
+        return self.check_kind.uses_tls
 
     @property
     def uses_http(self) -> bool:
-        return self.scheme in ("http", "https")
+        return self.kind == "http"
 
     @property
     def origin(self) -> tuple[str, str, int]:
@@ -58,19 +71,19 @@ class Endpoint(msgspec.Struct, frozen=True):
     @property
     def host_header(self) -> str:
         host = f"[{self.host.partition('%')[0]}]" if ":" in self.host else self.host
-        return host if self.port == PORTS.get(self.scheme) else f"{host}:{self.port}"
+        return host if self.port == self.check_kind.default_port else f"{host}:{self.port}"
 
 
 def parse_endpoint(text: str) -> Endpoint:
-    """Returns the endpoint that `HOST:PORT` or a URL of `qd reach` names. Raises LocalError with one line for people."""
+    """Parses `HOST:PORT` or a URL that `qd reach` supports. Raises LocalError if the text is invalid."""
     return _parse(text, REACH_SCHEMES, REACH_FORMS)
 
 
 def parse_check_url(text: str) -> Endpoint:
-    """Returns the endpoint that the `url` of a check names. Raises LocalError with one line for people."""
+    """Parses the `url` of a check. Raises LocalError if the URL is invalid."""
     if "://" not in text:
         raise LocalError(f"{_without_login(text)[:60]!a}: not a URL; {CHECK_FORMS}")
-    return _parse(text, CHECK_SCHEMES, CHECK_FORMS)
+    return _parse(text, CHECK_KINDS, CHECK_FORMS)
 
 
 def redirect_target(source: Endpoint, location: bytes) -> Endpoint | None:
@@ -96,7 +109,7 @@ def check_header_name(name: str) -> None:
 
 
 def means_own_host(host: str) -> bool:
-    """Returns True for a name or address by which each machine reaches itself, and no other."""
+    """Returns True if `host` is a loopback address or a name for one, such as `localhost`."""
     name = host.lower().rstrip(".")
     if _is_address(name):
         return ipaddress.ip_address(name).is_loopback
@@ -104,78 +117,99 @@ def means_own_host(host: str) -> bool:
 
 
 def is_header_value(value: bytes) -> bool:
-    """Returns True for one line without control characters. Blanks and line breaks around it are not sent."""
+    """Returns True if a value has no control characters. Ignores surrounding whitespace, which isn't sent."""
     return not re.search(rb"[\x00-\x08\x0a-\x1f\x7f]", value.strip())
 
 
-def _parse(text: str, schemes: tuple[str, ...], forms: str, text_max: int = TEXT_MAX) -> Endpoint:
-    shown = _without_login(text)
-    if not text or len(text) > text_max or not text.isprintable() or " " in text:
-        raise LocalError(f"{shown[:40]!a}: not an address; {forms}")
-    scheme, mark, _ = text.partition("://")
-    scheme = scheme.lower() if mark else "tcp"
+def _parse(text: str, schemes: Container[str], syntax_hint: str, max_chars: int = TEXT_MAX) -> Endpoint:
+    safe_text = _without_login(text)
+    if not text or len(text) > max_chars or not text.isprintable() or " " in text:
+        raise LocalError(f"{safe_text[:40]!a}: not an address; {syntax_hint}")
+    scheme, separator, _ = text.partition("://")
+    scheme = scheme.lower() if separator else "tcp"
     try:
         if scheme not in schemes:
-            raise LocalError(f"can't check {shown.partition('://')[0]}; {forms}")
-        parts, port = _split(text if mark else f"//{text}", forms)
-        if not mark and (parts.path or parts.query or parts.fragment):
-            raise LocalError(f"a path needs a URL; write https://{shown} or http://{shown}")
-        return _endpoint(scheme, parts, port, forms)
+            raise LocalError(f"can't check {safe_text.partition('://')[0]}; {syntax_hint}")
+        parts, port = _split_url(text if separator else f"//{text}", syntax_hint)
+        if not separator and (parts.path or parts.query or parts.fragment):
+            raise LocalError(f"a path needs a URL; write https://{safe_text} or http://{safe_text}")
+        return _build_endpoint(scheme, parts, port, syntax_hint)
     except LocalError as error:
-        raise LocalError(f"{shown}: {error}") from None
+        raise LocalError(f"{safe_text}: {error}") from None
 
 
 def _without_login(text: str) -> str:
-    """Returns the text without user and password, which no message repeats."""
+    """Replaces the user and password in an address with `…`, so that an error message can quote the address."""
     return re.sub(r"^((?:\w+://)?)(?:[^/]*|[^/]*:.*)@", r"\1…@", text[: 4 * TEXT_MAX], count=1)
 
 
-def _split(url: str, forms: str) -> tuple[SplitResult, int | None]:
-    """Returns the parts of a URL, and its port if it names one."""
-    place = re.split(r"[/?#]", url.partition("//")[2], maxsplit=1)[0]
-    if "@" in place:
+def _split_url(url: str, syntax_hint: str) -> tuple[SplitResult, int | None]:
+    """Returns (parts, port), where port is None if the URL has none. Raises LocalError for a login or a bad port."""
+    authority = re.split(r"[/?#]", url.partition("//")[2], maxsplit=1)[0]
+    if "@" in authority:
         raise LocalError("leave out user and password; they would be visible to others")
     try:
         parts = urlsplit(url)
-        if parts.port == 0 or not re.fullmatch(r"(\[[^]]*:[^]]*\]|[^][:]*)(:\d*)?", place):
-            raise ValueError(place)
+        if parts.port == 0 or not re.fullmatch(r"(\[[^]]*:[^]]*\]|[^][:]*)(:\d*)?", authority):
+            raise ValueError(authority)
     except ValueError:
-        bare = place.count(":") > 1 and "[" not in place
-        hint = "put an IPv6 address in brackets, as in [::1]:443" if bare else forms
+        is_bare_ipv6 = authority.count(":") > 1 and "[" not in authority
+        hint = "put an IPv6 address in brackets, as in [::1]:443" if is_bare_ipv6 else syntax_hint
         raise LocalError(f"expected a host and a port from 1 to 65535; {hint}") from None
     return parts, parts.port
 
 
-def _endpoint(scheme: str, parts: SplitResult, port: int | None, forms: str) -> Endpoint:
-    host, rest = parts.hostname or "", parts.path.removeprefix("/")
-    if scheme in ("http", "https"):
+def _build_endpoint(scheme: str, parts: SplitResult, port: int | None, syntax_hint: str) -> Endpoint:
+    kind = CHECK_KINDS[scheme]
+    has_forbidden_path = kind.path == "forbidden" and parts.path not in ("", "/")
+    path = ""
+    if kind.path == "request":
         path = quote(parts.path or "/", safe=PATH_SAFE)
         if parts.query:
             path += "?" + quote(parts.query, safe=f"{PATH_SAFE}?")
-        return Endpoint(_ascii_host(host, forms), port or PORTS[scheme], scheme, path)
-    if parts.query or parts.fragment or (rest and scheme != "dns"):
-        raise LocalError(f"{scheme}:// takes no path or query; {forms}")
-    if scheme == "dns":
-        name, server = _ascii_host(rest.lower() or host, forms), host if rest else ""
-        if _is_address(name) or (port and not server):
-            raise LocalError("no name to look up; write dns://NAME or dns://SERVER/NAME")
-        return Endpoint(name, port or PORTS[scheme], scheme, server=server and _ascii_host(server, forms))
-    if scheme == "ping" and port:
-        raise LocalError("ping takes no port; write ping://HOST or tcp://HOST:PORT")
-    if scheme != "ping" and not port:
-        raise LocalError(f"no port; {forms}")
-    return Endpoint(_ascii_host(host, forms), port or 0, scheme)
+    elif parts.query or parts.fragment or has_forbidden_path:
+        raise LocalError(f"{scheme}:// takes no path or query; {syntax_hint}")
+
+    port = _effective_port(kind, port, syntax_hint)
+    if kind.path == "dns_name":
+        return _build_dns_endpoint(scheme, parts, port, syntax_hint)
+    return Endpoint(_ascii_host(parts.hostname or "", syntax_hint), port, scheme, path)
 
 
-def _ascii_host(host: str, forms: str) -> str:
-    """Returns the name as it is looked up. Other letters than ASCII are encoded as browsers and curl do it (IDNA 2008)."""
+def _effective_port(kind: CheckKind, port: int | None, syntax_hint: str) -> int:
+    """Returns the URL's port or the default; 0 for ICMP. Raises LocalError if a port is missing or not allowed."""
+    if kind.transport == "icmp":
+        if port:
+            raise LocalError(f"{kind.name} takes no port; write {kind.url_form} or tcp://HOST:PORT")
+        return 0
+    port = port or kind.default_port
+    if not port:
+        raise LocalError(f"no port; {syntax_hint}")
+    return port
+
+
+def _build_dns_endpoint(scheme: str, parts: SplitResult, port: int, syntax_hint: str) -> Endpoint:
+    """Returns the endpoint for `dns://NAME` or `dns://SERVER/NAME`."""
+    host = parts.hostname or ""
+    path = parts.path.removeprefix("/")
+    name = _ascii_host(path.lower() or host, syntax_hint)
+    server = host if path else ""
+    if _is_address(name) or (parts.port and not server):
+        raise LocalError(f"no name to look up; write {scheme}://NAME or {scheme}://SERVER/NAME")
+    if server:
+        server = _ascii_host(server, syntax_hint)
+    return Endpoint(name, port, scheme, server=server)
+
+
+def _ascii_host(host: str, syntax_hint: str) -> str:
+    """Validates a host name or address, and returns its ASCII form (IDNA 2008, as in browsers and curl)."""
     if not host:
-        raise LocalError(f"no host; {forms}")
+        raise LocalError(f"no host; {syntax_hint}")
     if ":" in host:
-        address, mark, interface = host.partition("%")
+        address, separator, interface = host.partition("%")
         interface = interface.removeprefix("25") or interface  # a URL writes % as %25
-        if _is_address(address) and (not mark or re.fullmatch(r"[\w.-]{1,15}", interface, re.ASCII)):
-            return address + mark + interface
+        if _is_address(address) and (not separator or re.fullmatch(r"[\w.-]{1,15}", interface, re.ASCII)):
+            return address + separator + interface
     encoded = host
     if not host.isascii():
         import idna  # late: its tables are large
@@ -183,9 +217,9 @@ def _ascii_host(host: str, forms: str) -> str:
         try:
             encoded = idna.encode(host, uts46=True).decode()
         except UnicodeError:
-            pass
-    if len(encoded.rstrip(".")) > HOST_MAX or not re.fullmatch(_NAME, encoded):
-        raise LocalError(f"invalid host name {host}; {forms}")
+            pass  # The name stays non-ASCII, and is rejected below.
+    if len(encoded.rstrip(".")) > HOST_MAX or not re.fullmatch(_HOST_NAME, encoded):
+        raise LocalError(f"invalid host name {host}; {syntax_hint}")
     if re.fullmatch(r"(\d+\.){3}\d+", encoded) and not _is_address(encoded):
         raise LocalError(
             f"invalid IP address {host}; write four numbers from 0 to 255, without leading zeros"

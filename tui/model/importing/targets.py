@@ -34,7 +34,7 @@ def adapt_target(monitor: Monitor, keys: dict[str, Value], mesh: MeshTargets) ->
         endpoint = parse_check_url(str(keys["url"]))
     except LocalError:
         return  # validating the entry reports this
-    host = endpoint.server if endpoint.scheme == "dns" else endpoint.host
+    host = endpoint.connect_host
     if host and _is_inner(host.removesuffix(".")):
         _translate(monitor, keys, endpoint, host.lower(), mesh)
     if endpoint.scheme == "tcp" and endpoint.port == MYSQL_PORT and "on" not in keys:
@@ -68,7 +68,7 @@ def _translate(
 def _point_at_container(
     monitor: Monitor, keys: dict[str, Value], endpoint: Endpoint, container: ListedService
 ) -> None:
-    protocol = "udp" if endpoint.scheme == "dns" else "tcp"
+    protocol = "udp" if endpoint.check_kind.transport == "udp" else "tcp"
     published = (container.published or {}).get(f"{endpoint.port}/{protocol}")
     subject = f"the container {container.node}/{container.name}"
     if published is None:

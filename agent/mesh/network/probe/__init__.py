@@ -1,4 +1,7 @@
-"""Probes an address from this host, for checks, `qd reach` and the health of daemons. Import it only when there is work."""
+"""Probes an address from this host, for checks, `qd reach` and daemon health checks.
+
+Import this package lazily, because many agents never probe.
+"""
 
 from agent.core.ops.probe_result import Expectation, ProbeResult
 from agent.mesh.network.probe.failure import ProbeFailed

@@ -1,4 +1,4 @@
-"""The names and the end of certificates. Pure."""
+"""Matches certificates against host names, and computes when they are about to expire. Pure."""
 
 from __future__ import annotations
 
@@ -13,10 +13,14 @@ EXPIRING_SHARE = 6
 
 
 class Lifetime(NamedTuple):
+    """The validity period of one certificate."""
+
     starts_at_ms: int
     ends_at_ms: int
     name: str = ""
-    """Tells a certificate from that of the checked site: `the intermediate certificate "R11"`. Empty for that one."""
+    """The label in messages, such as `the intermediate certificate "R11"`. Empty for the checked site's own
+    certificate.
+    """
 
     @property
     def expiring_at_ms(self) -> int:
@@ -26,29 +30,43 @@ class Lifetime(NamedTuple):
 
 
 def certificate_name(common_name: str, *, is_first: bool, is_root: bool, is_redirected: bool) -> str:
-    """Returns `Lifetime.name` for a certificate of a chain."""
+    """Returns the label that identifies a certificate of a chain in messages; empty for the checked site's own."""
     if is_first and not is_redirected:
         return ""
-    kind = "" if is_first else "root " if is_root else "intermediate "
-    name = f' "{common_name[:NAME_CHARS]}"' * bool(common_name)
-    return f"the {kind}certificate{name}" + " behind its redirect" * is_redirected
+    if is_first:
+        name = "the certificate"
+    elif is_root:
+        name = "the root certificate"
+    else:
+        name = "the intermediate certificate"
+    if common_name:
+        name += f' "{common_name[:NAME_CHARS]}"'
+    if is_redirected:
+        name += " behind its redirect"
+    return name
 
 
-def names_host(host: str, alternative_names: Iterable[tuple[str, str]], common_names: Sequence[str]) -> bool:
-    """Returns True if a certificate is for this host, by curl's rules: the last common name counts if there is no
-    alternative name, also for an address, and `*` stands for one label. OpenSSL's own rules refuse both an address as the
-    common name and a `_` in the place of `*`."""
+def matches_host(
+    host: str, alternative_names: Iterable[tuple[str, str]], common_names: Sequence[str]
+) -> bool:
+    """Returns True if a certificate with these names is valid for `host`, by curl's rules.
+
+    Without alternative names, the last common name is used, even for an IP address. `*` matches one label. OpenSSL
+    is stricter: it rejects an address as the common name, and its `*` doesn't match a label with `_`.
+    """
     names = [(kind, name) for kind, name in alternative_names if kind in ("DNS", "IP Address")]
-    host, address = host.rstrip(".").lower(), _address(host)
+    address = _parse_address(host)
+    host = host.rstrip(".").lower()
     if address is not None and names:
-        return any(kind == "IP Address" and _address(name) == address for kind, name in names)
+        return any(kind == "IP Address" and _parse_address(name) == address for kind, name in names)
+
     patterns = [name for kind, name in names if kind == "DNS"] if names else common_names[-1:]
     domain = host.partition(".")[2]
     wildcard = f"*.{domain}" if address is None and "." in domain else host
     return any(pattern.isascii() and pattern.rstrip(".").lower() in (host, wildcard) for pattern in patterns)
 
 
-def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     try:
         return ipaddress.ip_address(text.strip().partition("%")[0])
     except ValueError:

@@ -1,7 +1,7 @@
-"""The socket of a probe.
+"""Non-blocking sockets for probes.
 
-It is read directly: asyncio's streams read ahead, take 256 KiB for each TLS connection, and drop the certificates of a
-handshake that failed.
+Probes avoid asyncio's streams, which read ahead, use 256 KiB per TLS connection, and discard the certificates of a
+failed handshake.
 """
 
 from __future__ import annotations
@@ -21,31 +21,33 @@ from agent.mesh.network.probe.failure import ProbeFailed, socket_failure
 T = TypeVar("T")
 
 ADDRESSES_MAX = 8
-"""Addresses of one name that are tried."""
+"""Maximum number of addresses that are tried for one host name."""
 READ_BYTES = 16384
 
 
 class Connection:
     """A socket that never blocks. Its methods raise OSError."""
 
-    def __init__(self, address: str, kind: int = socket.SOCK_STREAM, protocol: int = 0) -> None:
+    def __init__(self, address: str, socket_type: int = socket.SOCK_STREAM, protocol: int = 0) -> None:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         self.address = address
-        self.socket = socket.socket(family, kind, protocol)
+        self.socket = socket.socket(family, socket_type, protocol)
         self.socket.setblocking(False)
         self.wants_read: type[OSError] = BlockingIOError
         self.wants_write: type[OSError] = BlockingIOError
-        """With `wants_read`, the errors by which the socket asks to be called again. TLS has its own."""
+        """Like `wants_read`, the exception type that means a call would block. TLS sockets use other types."""
 
     async def connect(self, port: int) -> None:
-        place: tuple[Any, ...] = (self.address, port)
-        if "%" in self.address:
+        socket_address: tuple[Any, ...] = (self.address, port)
+        if "%" in self.address:  # A link-local address needs its interface as a numeric scope id.
             try:
-                place = socket.getaddrinfo(self.address.encode(), port, flags=socket.AI_NUMERICHOST)[0][4]
+                socket_address = socket.getaddrinfo(self.address.encode(), port, flags=socket.AI_NUMERICHOST)[
+                    0
+                ][4]
             except socket.gaierror as error:
                 interface = self.address.partition("%")[2]
                 raise ProbeFailed("unreachable", f"this host has no interface {interface}") from error
-        error_number = self.socket.connect_ex(place)
+        error_number = self.socket.connect_ex(socket_address)
         if error_number == errno.EINPROGRESS:
             await self._until_ready(write=True)
             error_number = self.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -54,10 +56,11 @@ class Connection:
 
     async def send(self, data: bytes) -> None:
         while data:
-            data = data[await self.when_ready(partial(self.socket.send, data), write=True) :]
+            sent_bytes = await self.when_ready(partial(self.socket.send, data), write=True)
+            data = data[sent_bytes:]
 
     async def receive(self) -> bytes:
-        """Returns the next bytes; none at the end. Other tasks run first, however fast the bytes come."""
+        """Returns the next bytes, or none at end of stream. Yields first, so a fast sender can't starve other tasks."""
         await asyncio.sleep(0)
         return await self.when_ready(partial(self.socket.recv, READ_BYTES))
 
@@ -76,24 +79,27 @@ class Connection:
         self.socket.close()
 
     async def _until_ready(self, *, write: bool) -> None:
-        loop, descriptor = asyncio.get_running_loop(), self.socket.fileno()
+        loop = asyncio.get_running_loop()
+        descriptor = self.socket.fileno()
+        watch = loop.add_writer if write else loop.add_reader
+        unwatch = loop.remove_writer if write else loop.remove_reader
         ready: asyncio.Future[None] = loop.create_future()
 
         def wake() -> None:
             if not ready.done():
                 ready.set_result(None)
 
-        (loop.add_writer if write else loop.add_reader)(descriptor, wake)
+        watch(descriptor, wake)
         try:
             await ready
         finally:
-            (loop.remove_writer if write else loop.remove_reader)(descriptor)
+            unwatch(descriptor)
 
 
-async def connect(address: str, port: int, kind: int = socket.SOCK_STREAM) -> Connection:
+async def connect(address: str, port: int, socket_type: int = socket.SOCK_STREAM) -> Connection:
     """Returns a connection, or raises ProbeFailed."""
     try:
-        connection = Connection(address, kind)
+        connection = Connection(address, socket_type)
         try:
             await connection.connect(port)
         except BaseException:
@@ -104,21 +110,22 @@ async def connect(address: str, port: int, kind: int = socket.SOCK_STREAM) -> Co
     return connection
 
 
-async def at_any(
+async def try_addresses(
     addresses: Sequence[str],
     attempt: Callable[[str], Awaitable[T]],
     dispose: Callable[[T], object] = lambda result: None,
 ) -> tuple[T, str, list[str]]:
-    """Returns the result of the first attempt that succeeds, its address, and a note on each address that was passed over.
-    IPv6 and IPv4 take turns. If all fail, raises the failure that got furthest."""
+    """Runs `attempt` on the addresses, with staggered starts, until one succeeds (Happy Eyeballs).
+
+    Returns (result, address, errors), where `errors` describes each address that was tried earlier. If all attempts
+    fail, raises the first ProbeFailed, preferring any other result to `unreachable`.
+    """
     if len(addresses) == 1:
         return await attempt(addresses[0]), addresses[0], []
-    first = [each for each in addresses if (":" in each) == (":" in addresses[0])]
-    turns = zip_longest(first, [each for each in addresses if each not in first], fillvalue="")
-    tried = [each for each in chain.from_iterable(turns) if each][:ADDRESSES_MAX]
+    candidates = _interleave_families(addresses)[:ADDRESSES_MAX]
     failures: dict[str, ProbeFailed] = {}
 
-    async def one(address: str) -> tuple[T, str]:
+    async def try_address(address: str) -> tuple[T, str]:
         try:
             return await attempt(address), address
         except ProbeFailed as error:
@@ -127,11 +134,20 @@ async def at_any(
 
     try:
         result, address = await first_success(
-            [partial(one, each) for each in tried],
+            [partial(try_address, each) for each in candidates],
             head_start_s=ADDR_HEAD_START_S,
-            dispose=lambda made: dispose(made[0]),
+            dispose=lambda outcome: dispose(outcome[0]),
         )
     except AllFailed:
-        raise min(map(failures.__getitem__, tried), key=lambda why: why.result == "unreachable") from None
-    passed = tried[: tried.index(address)]
-    return result, address, [f"{each}: {failures.get(each, 'no response')}" for each in passed]
+        errors = [failures[each] for each in candidates]
+        raise min(errors, key=lambda error: error.result == "unreachable") from None
+    earlier = candidates[: candidates.index(address)]
+    return result, address, [f"{each}: {failures.get(each, 'no response')}" for each in earlier]
+
+
+def _interleave_families(addresses: Sequence[str]) -> list[str]:
+    """Orders addresses so that IPv6 and IPv4 alternate, starting with the family of the first address."""
+    ipv6 = [address for address in addresses if ":" in address]
+    ipv4 = [address for address in addresses if ":" not in address]
+    families = (ipv6, ipv4) if ":" in addresses[0] else (ipv4, ipv6)
+    return [address for address in chain.from_iterable(zip_longest(*families)) if address]

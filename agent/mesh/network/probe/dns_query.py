@@ -1,6 +1,6 @@
-"""Asks one name server for the addresses of a name (RFC 1035).
+"""The probe for dns:// checks, with a minimal DNS client for A and AAAA records (RFC 1035).
 
-Two kinds of record need no library, and dnspython would take most of the memory that checks may use.
+dnspython isn't used because it would take most of the memory budget of checks.
 """
 
 from __future__ import annotations
@@ -8,17 +8,31 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import logging
 import os
 import socket
 import struct
+from functools import partial
 
-from agent.mesh.network.probe.connection import connect
+from agent.mesh.network.probe.connection import connect, try_addresses
 from agent.mesh.network.probe.failure import ProbeFailed, socket_failure
+from agent.mesh.network.probe.prober import Probe
 
-A, AAAA = 1, 28
+logger = logging.getLogger(__name__)
+
+A = 1
+AAAA = 28
+CLASS_INTERNET = 1
 ADDRESS_BYTES = {A: 4, AAAA: 16}
 HEADER_BYTES = 12
-ANSWER, TRUNCATED, RECURSIVE = 0x8000, 0x0200, 0x0100
+QUESTION_FIELDS_BYTES = 4
+RECORD_FIELDS_BYTES = 10
+COMPRESSION_POINTER = 0xC0
+RESPONSE_FLAG = 0x8000
+TRUNCATED_FLAG = 0x0200
+RECURSION_FLAG = 0x0100
+ERROR_CODE_MASK = 0xF
+ADDRESSES_IN_DETAIL = 3
 REPEAT_S = 1.0
 ERRORS = {
     2: "the server failed (SERVFAIL)",
@@ -27,70 +41,111 @@ ERRORS = {
 }
 
 
-async def ask_server(server: str, port: int, name: str, kind: int) -> tuple[str, ...]:
-    """Returns the addresses of one kind, A or AAAA; raises ProbeFailed. Waits until the caller gives up."""
+async def probe_dns(probe: Probe) -> str:
+    """Resolves the endpoint's name, and returns its first addresses as text.
+
+    Raises ProbeFailed if the name has no address, or lacks the expected address.
+    """
+    expected_address = probe.expected.contains
+    with contextlib.suppress(ValueError):
+        expected_address = str(ipaddress.ip_address(expected_address))
+    if probe.endpoint.server:
+        addresses = await _resolve_with_server(probe, prefer_ipv6=":" in expected_address)
+    else:
+        addresses = await probe.look_up(probe.endpoint.host)
+    if not addresses:
+        raise ProbeFailed("no_name", "the name has no address")
+
+    detail = ", ".join(addresses[:ADDRESSES_IN_DETAIL])
+    if len(addresses) > ADDRESSES_IN_DETAIL:
+        detail += ", …"
+    if expected_address and expected_address not in addresses:
+        raise ProbeFailed("content", f"the name resolves to a different address: {detail}")
+    return detail
+
+
+async def _resolve_with_server(probe: Probe, *, prefer_ipv6: bool) -> tuple[str, ...]:
+    """Returns the name's addresses of the preferred family, or else of the other. Sets `probe.address` to the server."""
+    endpoint = probe.endpoint
+    servers = await probe.look_up(endpoint.server)
+    probe.addresses = ()  # The lookup recorded the server's addresses, not the name's.
+    record_types = (AAAA, A) if prefer_ipv6 else (A, AAAA)
+    for record_type in record_types:
+        query = partial(_query_server, port=endpoint.port, name=endpoint.host, record_type=record_type)
+        probe.addresses, probe.address, _ = await try_addresses(servers, query)
+        if probe.addresses:
+            break
+    return probe.addresses
+
+
+async def _query_server(server: str, port: int, name: str, record_type: int) -> tuple[str, ...]:
+    """Returns a name's A or AAAA addresses from one server, or raises ProbeFailed. Retries until cancelled."""
+    query_id = os.urandom(2)
+    header = query_id + struct.pack("!5H", RECURSION_FLAG, 1, 0, 0, 0)  # one question, no records
     labels = b"".join(bytes([len(label)]) + label for label in name.rstrip(".").encode().split(b"."))
-    query = (
-        os.urandom(2) + struct.pack("!5H", RECURSIVE, 1, 0, 0, 0) + labels + struct.pack("!BHH", 0, kind, 1)
-    )
+    query = header + labels + struct.pack("!BHH", 0, record_type, CLASS_INTERNET)
     try:
-        answer = await _over_udp(server, port, query)
-        if _flags(answer) & TRUNCATED:
-            answer = await _over_tcp(server, port, query)
+        response = await _query_over_udp(server, port, query)
+        if _flags(response) & TRUNCATED_FLAG:
+            logger.debug("DNS response is truncated; repeating the query over TCP")
+            response = await _query_over_tcp(server, port, query)
     except OSError as error:
         raise socket_failure(error) from error
-    return addresses_in(answer, kind)
+    return addresses_in(response, record_type)
 
 
-def addresses_in(answer: bytes, kind: int) -> tuple[str, ...]:
-    """Returns the addresses of an answer; those behind a CNAME stand in it too. Raises ProbeFailed."""
-    if code := _flags(answer) & 0xF:
+def addresses_in(response: bytes, record_type: int) -> tuple[str, ...]:
+    """Returns the addresses in a DNS response, including a CNAME target's. Raises ProbeFailed for an error response."""
+    code = _flags(response) & ERROR_CODE_MASK
+    if code:
         raise ProbeFailed("no_name", ERRORS.get(code, f"the server returned error {code}"))
-    found: list[str] = []
+    addresses: list[str] = []
     try:
-        questions, records = struct.unpack_from("!HH", answer, 4)
-        at = HEADER_BYTES
+        questions, records = struct.unpack_from("!HH", response, 4)
+        offset = HEADER_BYTES
         for _ in range(questions):
-            at = _after_name(answer, at) + 4
+            offset = _skip_name(response, offset) + QUESTION_FIELDS_BYTES
         for _ in range(records):
-            at = _after_name(answer, at) + 10
-            record_kind, _, _, length = struct.unpack_from("!HHIH", answer, at - 10)
-            (data,) = struct.unpack_from(f"{length}s", answer, at)
-            if record_kind == kind and length == ADDRESS_BYTES[kind]:
-                found.append(str(ipaddress.ip_address(data)))
-            at += length
+            offset = _skip_name(response, offset) + RECORD_FIELDS_BYTES
+            actual_type, _, _, length = struct.unpack_from("!HHIH", response, offset - RECORD_FIELDS_BYTES)
+            (data,) = struct.unpack_from(f"{length}s", response, offset)
+            if actual_type == record_type and length == ADDRESS_BYTES[record_type]:
+                addresses.append(str(ipaddress.ip_address(data)))
+            offset += length
     except (struct.error, IndexError) as error:
         raise ProbeFailed("no_name", "the server's response is malformed") from error
-    return tuple(dict.fromkeys(found))
+    return tuple(dict.fromkeys(addresses))
 
 
-def _flags(answer: bytes) -> int:
-    return int.from_bytes(answer[2:4])
+def _flags(response: bytes) -> int:
+    return int.from_bytes(response[2:4])
 
 
-def _after_name(answer: bytes, at: int) -> int:
-    """Returns the place behind a name. A pointer ends a name, and is never followed."""
-    while 0 < answer[at] < 0xC0:
-        at += answer[at] + 1
-    return at + (2 if answer[at] else 1)
+def _skip_name(response: bytes, offset: int) -> int:
+    """Returns the offset after the name at `offset`. A compression pointer ends a name, and is never followed."""
+    while 0 < response[offset] < COMPRESSION_POINTER:
+        offset += response[offset] + 1
+    return offset + (2 if response[offset] else 1)
 
 
-async def _over_udp(server: str, port: int, query: bytes) -> bytes:
+async def _query_over_udp(server: str, port: int, query: bytes) -> bytes:
     with contextlib.closing(await connect(server, port, socket.SOCK_DGRAM)) as connection:
         while True:
             await connection.send(query)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(REPEAT_S):
-                    answer = await connection.receive()
-                if answer[:2] == query[:2] and _flags(answer) & ANSWER:
-                    return answer
-                await asyncio.sleep(REPEAT_S / 10)  # a server that sends nonsense gets no flood of queries
+                    response = await connection.receive()
+                has_same_id = response[:2] == query[:2]
+                if has_same_id and _flags(response) & RESPONSE_FLAG:
+                    return response
+                await asyncio.sleep(REPEAT_S / 10)  # Don't flood a server that sends invalid responses.
 
 
-async def _over_tcp(server: str, port: int, query: bytes) -> bytes:
+async def _query_over_tcp(server: str, port: int, query: bytes) -> bytes:
+    """Returns the response to a query over TCP, where each message has a two-byte length prefix."""
     with contextlib.closing(await connect(server, port)) as connection:
         await connection.send(len(query).to_bytes(2) + query)
         data = b""
-        while len(data) < 2 + int.from_bytes(data[:2]) and (more := await connection.receive()):
-            data += more
+        while len(data) < 2 + int.from_bytes(data[:2]) and (chunk := await connection.receive()):
+            data += chunk
         return data[2:]

@@ -10,7 +10,7 @@ from discovery.errors import QuarterdeckError
 
 NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, errno.EHOSTDOWN, errno.EADDRNOTAVAIL)
 FORBIDDEN = (errno.EACCES, errno.EPERM, errno.EAFNOSUPPORT, errno.EINVAL)
-"""Errors of a connection that this host doesn't allow, or for which it lacks IPv6 or the name of an interface."""
+"""Socket errors with a local cause: the connection is prohibited, IPv6 is off, or the address needs an interface."""
 EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
@@ -24,16 +24,16 @@ class ProbeFailed(QuarterdeckError):
 
 
 class Untrusted(ProbeFailed):
-    """Raised for a certificate that is signed by no authority which this host trusts, and for TLS that is too old."""
+    """Raised if this host doesn't trust a certificate's issuer, or if the server's TLS is too old."""
 
 
-def socket_failure(why: OSError) -> ProbeFailed:
-    """Returns the failure that an error of a socket stands for."""
-    words = os.strerror(why.errno) if why.errno else str(why)
-    if isinstance(why, ConnectionRefusedError):
+def socket_failure(error: OSError) -> ProbeFailed:
+    """Converts a socket error to the corresponding ProbeFailed."""
+    message = os.strerror(error.errno) if error.errno else str(error)
+    if isinstance(error, ConnectionRefusedError):
         return ProbeFailed("refused", "connection refused")
-    if isinstance(why, TimeoutError):
+    if isinstance(error, TimeoutError):
         return ProbeFailed("timeout", "no response")
-    if why.errno in EXHAUSTED:
-        return ProbeFailed("unable", f"this host can't open a socket: {words}")
-    return ProbeFailed("unreachable" if why.errno in NO_ROUTE + FORBIDDEN else "refused", words)
+    if error.errno in EXHAUSTED:
+        return ProbeFailed("unable", f"this host can't open a socket: {message}")
+    return ProbeFailed("unreachable" if error.errno in NO_ROUTE + FORBIDDEN else "refused", message)

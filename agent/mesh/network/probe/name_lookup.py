@@ -1,13 +1,13 @@
-"""Looks up names as this host's own programs do.
+"""Resolves host names with the system's resolver.
 
-A query can't be interrupted, so it has a thread of its own, which is none of the event loop's executor. Probes of one
-name share a query, so threads don't pile up while a name server is silent.
+`getaddrinfo` can't be interrupted, so each query has its own thread, outside the event loop's executor. Concurrent
+probes of one name share a query, so that threads don't pile up while a name server is down.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import socket
 import threading
 from concurrent.futures import Future
@@ -15,13 +15,16 @@ from typing import Any
 
 from agent.mesh.network.probe.failure import EXHAUSTED, ProbeFailed, socket_failure
 from agent.process.system.addresses import is_numeric
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 _queries: dict[str, Future[tuple[str, ...]]] = {}
 
 
 async def resolve(host: str, timeout_s: float) -> tuple[str, ...]:
-    """Returns the addresses of a name; none if it has none here, or the answer takes longer."""
-    with contextlib.suppress(ProbeFailed, TimeoutError):
+    """Returns the addresses of a host name, or an empty tuple if the lookup fails or times out."""
+    with log_and_ignore(logger, "resolving a name", ProbeFailed, TimeoutError):
         async with asyncio.timeout(timeout_s):
             return await look_up(host)
     return ()
@@ -31,11 +34,12 @@ async def look_up(host: str) -> tuple[str, ...]:
     """Returns at least one address of a name, or raises ProbeFailed."""
     if (host[0].isdigit() or ":" in host) and is_numeric((host, 0)):
         return (host,)
-    if (query := _queries.get(host)) is None:
+    query = _queries.get(host)
+    if query is None:
         query = _queries[host] = Future()
-        query.set_running_or_notify_cancel()  # a probe that gives up leaves the query to the others
+        query.set_running_or_notify_cancel()  # A cancelled probe must not cancel the shared query.
         try:
-            threading.Thread(target=_query, args=(host, query), name="resolve", daemon=True).start()
+            threading.Thread(target=_run_query, args=(host, query), name="resolve", daemon=True).start()
         except RuntimeError as error:
             del _queries[host]
             raise ProbeFailed("unable", "this host can't start a thread") from error
@@ -47,18 +51,20 @@ async def look_up(host: str) -> tuple[str, ...]:
         raise ProbeFailed("no_name", error.strerror or str(error)) from error
 
 
-def _query(host: str, query: Future[tuple[str, ...]]) -> None:
+def _run_query(host: str, query: Future[tuple[str, ...]]) -> None:
     try:
         try:
-            found = socket.getaddrinfo(host.encode(), None, type=socket.SOCK_STREAM)
+            entries = socket.getaddrinfo(host.encode(), None, type=socket.SOCK_STREAM)
         finally:
             del _queries[host]
     except OSError as error:
         query.set_exception(error)
     else:
-        query.set_result(tuple(dict.fromkeys(_text(entry[4]) for entry in found)))
+        query.set_result(tuple(dict.fromkeys(_address_text(address) for *_, address in entries)))
 
 
-def _text(address: tuple[Any, ...]) -> str:
-    """Returns the address with the number of its interface, if it is link-local."""
-    return f"{address[0]}%{address[3]}" if address[3:] and address[3] else str(address[0])
+def _address_text(socket_address: tuple[Any, ...]) -> str:
+    """Returns the IP address of a socket address, followed by `%` and the scope id if it is link-local."""
+    host, _port, *ipv6_fields = socket_address
+    scope_id = ipv6_fields[-1] if ipv6_fields else 0
+    return f"{host}%{scope_id}" if scope_id else str(host)

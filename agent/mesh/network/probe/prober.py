@@ -1,195 +1,164 @@
-"""One probe, step by step: the name, the connection, TLS, the HTTP answer and its redirects; or DNS; or ping.
+"""Runs one probe with a timeout, and provides the steps that protocols share: name lookup, connection and TLS.
 
-Each protocol's module is imported at its first use: the health of a daemon on a TCP port doesn't load h11.
+Each protocol's module is imported at its first use, so that a TCP health check doesn't load h11.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import ipaddress
+import importlib
+import logging
 import time
+from collections.abc import Awaitable, Callable
 from functools import partial
 
-from agent.core.ops.endpoint import Endpoint, redirect_target
-from agent.core.ops.probe_result import GOOD_STATUSES, Expectation, ProbeResult, Result
+from agent.core.ops.endpoint import Endpoint
+from agent.core.ops.probe_result import Expectation, ProbeResult, Result
 from agent.mesh.network.probe.certificates import Lifetime
-from agent.mesh.network.probe.connection import Connection, at_any, connect
+from agent.mesh.network.probe.connection import Connection, connect, try_addresses
 from agent.mesh.network.probe.failure import ProbeFailed, Untrusted
 from agent.mesh.network.probe.name_lookup import look_up
-from agent.mesh.network.probe.visit import Visit
 from agent.process.event_log import without_controls
-from discovery.wording import counted
+
+logger = logging.getLogger(__name__)
 
 DETAIL_MAX = 200
 ADDRESSES_SHOWN = 32
-REDIRECTS = (301, 302, 303, 307, 308)
-FIRST_ANSWER = Expectation()
+DEFAULT_EXPECTATION = Expectation()
 
 
-async def probe(endpoint: Endpoint, timeout_s: float, expected: Expectation = FIRST_ANSWER) -> ProbeResult:
-    """Returns how far this host gets to an endpoint. No answer costs more than `timeout_s` and a MiB, or raises an error."""
-    return await _Probe(endpoint, timeout_s, expected).run()
+async def probe(
+    endpoint: Endpoint, timeout_s: float, expected: Expectation = DEFAULT_EXPECTATION
+) -> ProbeResult:
+    """Probes an endpoint, and returns success or the step that failed.
+
+    Whatever the target sends, the probe takes at most `timeout_s`, reads about one MiB at most, and doesn't raise.
+    """
+    return await Probe(endpoint, timeout_s, expected).run()
 
 
-class _Probe:
-    """Collects the facts of one probe, so that those of the steps before a failure are kept."""
+class Probe:
+    """The state of one running probe, which keeps the findings of earlier steps if a later step fails.
+
+    The probe function of a `CheckKind` takes this object, and returns the detail of a success or raises ProbeFailed.
+    """
 
     def __init__(self, endpoint: Endpoint, timeout_s: float, expected: Expectation) -> None:
-        self._endpoint = endpoint
-        self._timeout_s = timeout_s
-        self._expected = expected
-        self._if_late: tuple[Result, str] = ("timeout", "no response")
-        self._addresses: tuple[str, ...] = ()
-        self._address: str | None = None
-        self._passed_over: list[str] = []
+        self.endpoint = endpoint
+        self.timeout_s = timeout_s
+        self.expected = expected
+        self.on_timeout: tuple[Result, str] = ("timeout", "no response")
+        """The result and detail to report if the timeout expires during the current step."""
+        self.addresses: tuple[str, ...] = ()
+        self.address: str | None = None
+        self.address_errors: list[str] = []
+        """An error message for each address that was tried without success before `address`."""
+        self.redirect_count = 0
+        self.http_status: int | None = None
         self._has_connected = False
-        self._redirects = 0
-        self._visit = Visit(endpoint, expected)
-        self._status: int | None = None
         self._lifetimes: list[Lifetime] = []
 
     async def run(self) -> ProbeResult:
-        began = time.monotonic()
-        steps = {"dns": self._dns, "ping": self._ping}.get(self._endpoint.scheme, self._follow)
-        result: Result
+        started_s = time.monotonic()
+        module_name, _, function_name = self.endpoint.check_kind.probe.partition(":")
+        module = importlib.import_module(f"agent.mesh.network.probe.{module_name}")
+        probe_function: Callable[[Probe], Awaitable[str]] = getattr(module, function_name)
+
+        result: Result = "open"
         try:
-            async with asyncio.timeout(self._timeout_s):
-                result, detail = "open", await steps()
+            async with asyncio.timeout(self.timeout_s):
+                detail = await probe_function(self)
         except TimeoutError:
-            result, detail = self._if_late
+            result, detail = self.on_timeout
         except ProbeFailed as error:
-            result, detail = error.result, error.detail
-            if isinstance(error, Untrusted) and self._expected.if_untrusted:
-                detail = f"{detail}; {self._expected.if_untrusted}"
-        if self._redirects and result not in ("open", "http", "content"):
+            result = error.result
+            detail = error.detail
+            if isinstance(error, Untrusted) and self.expected.if_untrusted:
+                detail = f"{detail}; {self.expected.if_untrusted}"
+
+        if result != "open":
+            logger.debug(
+                "%s probe failed after %s redirects: %s", self.endpoint.scheme, self.redirect_count, result
+            )
+        return self._build_result(result, detail, started_s)
+
+    async def look_up(self, host: str) -> tuple[str, ...]:
+        """Resolves a host name, and records its addresses unless it is a redirect's target. Raises ProbeFailed."""
+        # A redirect's host comes from a response header, and details never quote headers.
+        name = "its name" if self.redirect_count else host
+        self.on_timeout = "no_name", f"no response to the query for {name}"
+        addresses = await look_up(host)
+        self.on_timeout = "timeout", "no response"
+        if not self.redirect_count:
+            self.addresses = addresses
+            self.address = addresses[0]
+        return addresses
+
+    async def connect(self, endpoint: Endpoint) -> Connection:
+        """Opens a TCP connection, with TLS if the endpoint uses it. The caller closes it. Raises ProbeFailed."""
+        addresses = await self.look_up(endpoint.host)
+        connection, address, errors = await try_addresses(
+            addresses, partial(connect, port=endpoint.port), Connection.close
+        )
+        self._has_connected = True
+        if not self.redirect_count:
+            self.address = address
+            self.address_errors = errors
+
+        if endpoint.uses_tls:
+            try:
+                await self._start_tls(connection, endpoint.host)
+            except BaseException:
+                connection.close()
+                raise
+        return connection
+
+    async def _start_tls(self, connection: Connection, host: str) -> None:
+        from agent.mesh.network.probe.tls import start_tls
+
+        # `tls_name` doesn't apply after a redirect to another host.
+        if host == self.endpoint.host and self.expected.tls_name:
+            host = self.expected.tls_name
+        self.on_timeout = "tls", "no response to the TLS handshake"
+        await start_tls(
+            connection, host, self.expected.verify, self._lifetimes, is_redirected=bool(self.redirect_count)
+        )
+        self.on_timeout = "timeout", "no response"
+
+    def _build_result(self, result: Result, detail: str, started_s: float) -> ProbeResult:
+        if self.redirect_count and result not in ("open", "http", "content"):
             detail = f"after a redirect: {detail}"
-        first = min(self._lifetimes, key=lambda each: each.ends_at_ms, default=None)
-        validity = _validity(first) if first is not None and result == "open" else ""
+        details = [detail]
+        first_to_expire = min(self._lifetimes, key=lambda lifetime: lifetime.ends_at_ms, default=None)
+        if first_to_expire is not None and result == "open":
+            details.append(_validity_text(first_to_expire))
+        details += self.address_errors
+        text = without_controls("; ".join(filter(None, details)))
+
         return ProbeResult(
             result=result,
-            detail=without_controls("; ".join(filter(None, [detail, validity, *self._passed_over])))[
-                :DETAIL_MAX
-            ]
-            or None,
-            took_ms=round((time.monotonic() - began) * 1000, 1),
-            address=self._address,
-            addresses=self._addresses[:ADDRESSES_SHOWN],
-            status=self._status,
+            detail=text[:DETAIL_MAX] or None,
+            took_ms=round((time.monotonic() - started_s) * 1000, 1),
+            address=self.address,
+            addresses=self.addresses[:ADDRESSES_SHOWN],
+            status=self.http_status,
             no_connection=result in ("refused", "timeout", "unreachable") and not self._has_connected,
-            cert_expires_at_ms=first and first.ends_at_ms,
-            cert_name=without_controls(first.name) if first else "",
+            cert_expires_at_ms=first_to_expire.ends_at_ms if first_to_expire else None,
+            cert_name=without_controls(first_to_expire.name) if first_to_expire else "",
             cert_expiring_at_ms=min((each.expiring_at_ms for each in self._lifetimes), default=None),
         )
 
-    async def _look_up(self, host: str) -> tuple[str, ...]:
-        """Returns the addresses of a name. That of a redirect comes from a header, so no detail has it."""
-        self._if_late = "no_name", f"no response to the query for {'its name' if self._redirects else host}"
-        addresses = await look_up(host)
-        self._if_late = "timeout", "no response"
-        if not self._redirects:
-            self._addresses, self._address = addresses, addresses[0]
-        return addresses
 
-    async def _follow(self) -> str:
-        endpoint = self._endpoint
-        while True:
-            addresses = await self._look_up(endpoint.host)
-            connection, address, notes = await at_any(
-                addresses, partial(connect, port=endpoint.port), Connection.close
-            )
-            self._has_connected = True
-            if not self._redirects:
-                self._address, self._passed_over = address, notes
-            with contextlib.closing(connection):
-                if endpoint.uses_tls:
-                    from agent.mesh.network.probe.tls import shake_hands
-
-                    self._if_late = "tls", "no response to the TLS handshake"
-                    await shake_hands(
-                        connection,
-                        self._tls_name(endpoint),
-                        self._expected.verify,
-                        self._lifetimes,
-                        is_redirected=bool(self._redirects),
-                    )
-                outcome = await self._http(connection, endpoint) if endpoint.uses_http else ""
-            if isinstance(outcome, str):
-                return outcome
-            endpoint = outcome
-            self._redirects += 1
-
-    def _tls_name(self, endpoint: Endpoint) -> str:
-        is_first_host = endpoint.host == self._endpoint.host
-        if is_first_host and self._expected.tls_name:
-            return self._expected.tls_name
-        return endpoint.host
-
-    async def _http(self, connection: Connection, endpoint: Endpoint) -> str | Endpoint:
-        """Returns the detail of a good answer, or the target of a redirect."""
-        from agent.mesh.network.probe.http_exchange import Exchange, status_text
-
-        expected, exchange = self._expected, Exchange(connection)
-        self._if_late = "timeout", "connected, but no response to the HTTP request"
-        status, location = await exchange.ask(endpoint, self._visit.request(endpoint))
-        self._status, text = status, status_text(status)
-        if expected.redirects and location and status in REDIRECTS and status not in expected.statuses:
-            if self._redirects >= expected.redirects:
-                raise ProbeFailed("http", f"more than {counted(expected.redirects, 'redirect')}")
-            if (target := redirect_target(endpoint, location)) is None:
-                raise ProbeFailed("http", f"{text}, to an address that can't be checked")
-            self._visit.redirected(endpoint, status, exchange.cookies())
-            return target
-        if status not in (expected.statuses or GOOD_STATUSES):
-            wanted = (
-                " or ".join(map(str, expected.statuses)) if len(expected.statuses) < 4 else "one of `status`"
-            )
-            raise ProbeFailed("http", f"{text}, not {wanted}" if status in GOOD_STATUSES else text)
-        awaited = "rest of the response" if expected.absent else "expected text"
-        self._if_late = "timeout", f"{text}, but the {awaited} didn't arrive in time"
-        if fault := await exchange.fault_in_body(expected.contains, expected.absent):
-            raise ProbeFailed("content", f"{text}, but {fault}")
-        return text
-
-    async def _dns(self) -> str:
-        endpoint, wanted = self._endpoint, self._expected.contains
-        with contextlib.suppress(ValueError):
-            wanted = str(ipaddress.ip_address(wanted))
-        found = await (self._ask_server(":" in wanted) if endpoint.server else self._look_up(endpoint.host))
-        if not found:
-            raise ProbeFailed("no_name", "the name has no address")
-        shown = ", ".join(found[:3]) + ", …" * (len(found) > 3)
-        if wanted and wanted not in found:
-            raise ProbeFailed("content", f"the name resolves to a different address: {shown}")
-        return shown
-
-    async def _ask_server(self, ipv6_first: bool) -> tuple[str, ...]:
-        """Returns the name's addresses of one family; those of the other if it has none. `address` is the server's."""
-        from agent.mesh.network.probe.dns_query import AAAA, A, ask_server
-
-        endpoint = self._endpoint
-        servers = await self._look_up(endpoint.server)
-        self._addresses = ()
-        for kind in (AAAA, A) if ipv6_first else (A, AAAA):
-            ask = partial(ask_server, port=endpoint.port, name=endpoint.host, kind=kind)
-            self._addresses, self._address, _ = await at_any(servers, ask)
-            if self._addresses:
-                break
-        return self._addresses
-
-    async def _ping(self) -> str:
-        from agent.mesh.network.probe.ping import ping
-
-        addresses = await self._look_up(self._endpoint.host)
-        _, self._address, self._passed_over = await at_any(
-            addresses, partial(ping, timeout_s=self._timeout_s)
-        )
-        return ""
+async def probe_connection(probe: Probe) -> str:
+    """Probes a tcp:// or tls:// endpoint by opening a connection and closing it again."""
+    connection = await probe.connect(probe.endpoint)
+    connection.close()
+    return ""
 
 
-def _validity(certificate: Lifetime) -> str:
+def _validity_text(certificate: Lifetime) -> str:
     hours = (certificate.ends_at_ms / 1000 - time.time()) / 3600
     if hours < 0:
         return f"{certificate.name or 'the certificate'} has expired"
-    left = f"{hours / 24:.0f} days" if hours >= 48 else f"{hours:.0f} h"
-    return f"{certificate.name or 'certificate'} valid for {left}"
+    remaining = f"{hours / 24:.0f} days" if hours >= 48 else f"{hours:.0f} h"
+    return f"{certificate.name or 'certificate'} valid for {remaining}"

@@ -1,6 +1,6 @@
-"""The requests of one probe along its redirects: their method, headers and cookies. Pure.
+"""Tracks the method, headers and cookies of an HTTP probe across redirects. Pure.
 
-`http.cookiejar` would load urllib and email, and send a cookie to other ports and hosts of its domain.
+`http.cookiejar` isn't used: it loads urllib and email, and sends cookies to other ports and hosts of a domain.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from typing import NamedTuple
 from agent.core.ops.endpoint import Endpoint, is_header_value
 from agent.core.ops.probe_result import Expectation
 
-COOKIES_MAX, COOKIE_MAX_BYTES = 50, 4096
-"""Cookies of an origin, and the size of each, as in RFC 6265."""
+# The limits per origin and per cookie that RFC 6265 suggests.
+COOKIES_MAX = 50
+COOKIE_MAX_BYTES = 4096
 _DELETED = re.compile(rb"(?i);\s*(max-age\s*=\s*(0+|-\d+)\s*(;|$)|expires\s*=[^;]*[ -](19\d\d|200\d)\s)")
 """The attributes with which servers delete a cookie."""
 
@@ -24,43 +25,57 @@ class Request(NamedTuple):
     body: bytes
 
 
-class Visit:
+class RedirectSession:
+    """Builds the request for each URL in a chain of redirects."""
+
     def __init__(self, first: Endpoint, expected: Expectation) -> None:
         self._first = first
         self._expected = expected
-        self._method, self._body = expected.method, expected.body
+        self._method = expected.method
+        self._body = expected.body
         self._cookies: dict[tuple[str, str, int], dict[bytes, bytes]] = {}
         """Cookies as `NAME=VALUE`, by origin and name."""
 
-    def request(self, endpoint: Endpoint) -> Request:
+    def build_request(self, endpoint: Endpoint) -> Request:
         expected = self._expected
-        left_out = ["host"] * (endpoint.host != self._first.host)
-        left_out += ["content-type"] * (self._method != expected.method)
-        headers = [(name, value.encode()) for name, value in expected.headers if name.lower() not in left_out]
-        headers += expected.secrets if endpoint.origin == self._first.origin else ()
-        if cookies := self._cookies.get(endpoint.origin):
-            given = (
-                each.strip()
-                for name, value in headers
-                if name.lower() == "cookie"
-                for each in value.split(b";")
-            )
-            kept = [each for each in given if each and _name(each) not in cookies]
-            headers.append(("Cookie", b"; ".join([*kept, *cookies.values()])))
+        omitted = []
+        if endpoint.host != self._first.host:
+            omitted.append("host")
+        if self._method != expected.method:
+            omitted.append("content-type")  # A redirect has dropped the body.
+        headers = [(name, value.encode()) for name, value in expected.headers if name.lower() not in omitted]
+
+        # A redirect must not leak secrets to another origin.
+        if endpoint.origin == self._first.origin:
+            headers += expected.secrets
+        cookies = self._cookies.get(endpoint.origin)
+        if cookies:
+            headers.append(("Cookie", _merge_cookies(headers, cookies)))
         return Request(self._method, headers, self._body)
 
-    def redirected(self, endpoint: Endpoint, status: int, set_cookies: Iterable[bytes]) -> None:
-        """Takes an answer that leads on. The method changes as in browsers."""
+    def record_redirect(self, endpoint: Endpoint, status: int, set_cookies: Iterable[bytes]) -> None:
+        """Stores the cookies of a redirect response, and switches to GET where browsers do."""
         if (status == 303 and self._method != "HEAD") or (status in (301, 302) and self._method == "POST"):
-            self._method, self._body = "GET", b""
+            self._method = "GET"
+            self._body = b""
         cookies = self._cookies.setdefault(endpoint.origin, {})
         for line in set_cookies:
             cookie = line.partition(b";")[0].strip()
-            cookies.pop(_name(cookie), None)
+            cookies.pop(_cookie_name(cookie), None)
             is_valid = b"=" in cookie and len(cookie) <= COOKIE_MAX_BYTES and is_header_value(cookie)
             if is_valid and len(cookies) < COOKIES_MAX and not _DELETED.search(line):
-                cookies[_name(cookie)] = cookie
+                cookies[_cookie_name(cookie)] = cookie
 
 
-def _name(cookie: bytes) -> bytes:
+def _cookie_name(cookie: bytes) -> bytes:
     return cookie.partition(b"=")[0].strip()
+
+
+def _merge_cookies(headers: Iterable[tuple[str, bytes]], server_cookies: dict[bytes, bytes]) -> bytes:
+    """Returns a `Cookie` value with the cookies in `headers` and the server's, which win if names are equal."""
+    configured: list[bytes] = []
+    for name, value in headers:
+        if name.lower() == "cookie":
+            configured += (cookie.strip() for cookie in value.split(b";"))
+    unchanged = [cookie for cookie in configured if cookie and _cookie_name(cookie) not in server_cookies]
+    return b"; ".join([*unchanged, *server_cookies.values()])

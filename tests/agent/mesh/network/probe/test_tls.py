@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from agent.alerts.records.send_attempt import SendRequest
 from agent.mesh.network.probe import tls
-from agent.mesh.network.probe.certificates import Lifetime, names_host
+from agent.mesh.network.probe.certificates import Lifetime, matches_host
 from agent.programs.supervisor.health_checks import check_once
 from agent.spec.spec_file import HealthCheck
 from tests.agent.mesh.network.probe.servers import OK, probed, served
@@ -253,7 +253,7 @@ def test_server_without_tls_is_named_so(trusted: Path) -> None:
     ],
 )
 def test_wildcard_stands_for_one_label(host: str, pattern: str, matches: bool) -> None:
-    assert names_host(host, [("DNS", pattern)], []) == names_host(host, [], [pattern]) == matches
+    assert matches_host(host, [("DNS", pattern)], []) == matches_host(host, [], [pattern]) == matches
 
 
 def test_certificate_that_ends_before_its_start_is_expiring_at_its_end() -> None:
