@@ -1,4 +1,4 @@
-"""Services and processes of this host: systemd units, containers, and processes started by anybody.
+"""Services and processes of this host: systemd units, containers, and all other processes.
 
 A *manager* is systemd or a container engine (Docker, Podman). An *adopted* service is an existing unit or container that
 a daemon in the spec manages. `own=True` selects the systemd instance of the agent's user instead of the system's.

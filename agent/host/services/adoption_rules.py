@@ -1,6 +1,6 @@
 """Pure state machine for adopted services: existing systemd units or containers that the spec manages.
 
-This node stops an adopted service only for authorised requests. A service that somebody stopped on the host stays
+This node stops an adopted service only for authorised requests. A service that was stopped manually on the host stays
 stopped: an administrator who upgrades a package doesn't want the service back in the middle of the upgrade.
 """
 
@@ -23,6 +23,7 @@ TIMER_OFF = (
 MASKED = "{0} is masked on its host; `systemctl unmask {0}` there lets it start"
 UP_STATES = frozenset({"running", "stopping"})
 Signal = Literal["starting", "started", "crashed", "exited_cleanly", "released"]
+"""Lifecycle event that an adopted service reports to the supervisor. Not a Unix signal."""
 
 
 class ObservedState(NamedTuple):
@@ -40,17 +41,17 @@ class ObservedState(NamedTuple):
     clean: bool = True
     """True unless the service failed. A requested stop and a successful exit are both clean."""
     masked: bool = False
-    """True if the unit is masked, so nobody can start it."""
+    """True if the unit is masked, and so can't be started."""
     own_name: str = ""
     """Canonical name of the unit. The spec may refer to the unit by an alias."""
     health: Condition | None = None
     """Result of the service's health check; None if there is no check."""
     paused: bool = False
-    """True if somebody paused the container, as with `docker pause`."""
+    """True if the container is paused, as with `docker pause`."""
     ended_at: str = ""
     """Timestamp of the service's last exit, in the format of systemd or the engine. Only compared for equality."""
     idle_reason: str = ""
-    """Reason why the service isn't running although nobody stopped it, such as an unmet start condition."""
+    """Reason why the service isn't running although no stop was requested, such as an unmet start condition."""
     job: TimerJob | None = None
     """Schedule of a timer-driven service. Such a service counts as running while its timer is active."""
 
@@ -78,12 +79,13 @@ class AdoptionNote(msgspec.Struct, frozen=True):
     what: str
     """Kind and name of the service, such as `unit:nginx.service`."""
     boot: str
+    """Id of the boot during which the state was saved."""
     was: Literal["running", "stopping", "stopped", "resting"]
     """Last state of the service. `stopping`: an agent's stop hadn't finished. `resting`: stopped outside Quarterdeck."""
     ended_at: str = ""
     """Timestamp of the service's last observed exit, in the format of systemd or the container engine."""
     idle_reason: str = ""
-    """Reason why the service isn't running although nobody stopped it. Stored because systemd forgets the reason."""
+    """Reason why the service isn't running although no stop was requested. Stored because systemd forgets the reason."""
     due_ms: int = 0
     """Scheduled run of a timer-driven service, in Unix milliseconds; 0 without a timer, or if the timer fires often."""
     triggers: tuple[str, ...] = ()
@@ -97,10 +99,15 @@ class AdoptionNote(msgspec.Struct, frozen=True):
 
 
 def remembered_job(observed: ObservedState, note: AdoptionNote | None) -> TimerJob | None:
-    """Returns a service's timer job, adding from `note` what systemd forgets: a failed run, and disabled timers."""
+    """Returns the timer schedule and last result of a service, or None if no timer starts the service.
+
+    systemd loses failed runs and disabled timers at a reboot, so both are restored from `note`.
+    """
     job = observed.job
     if note is None or not observed.exists:
         return job
+
+    # systemd doesn't load a disabled timer after a reboot, so only the note still has the timer's name.
     if job is None and note.timers and observed.state in ("stopped", "failed"):
         job = TimerJob(
             note.timers,
@@ -112,6 +119,7 @@ def remembered_job(observed: ObservedState, note: AdoptionNote | None) -> TimerJ
         )
     if job is None:
         return None
+
     # After `systemctl reset-failed` the failed run looks successful, so only a different run clears the failure.
     if job.has_succeeded and job.began_ms != note.failed_run_ms:
         return job
@@ -122,14 +130,16 @@ class Transition(NamedTuple):
     """Result of observing a service: the lifecycle events to report, in order, and the service's new tracked state."""
 
     signals: tuple[tuple[Signal, str], ...]
+    """An (event, reason) pair for each lifecycle event."""
     up: bool
     stopped_on_host: bool
+    """True if the service stopped without a crash or a request from Quarterdeck, and must not be restarted."""
 
 
 def is_stopped_for_good(
     note: AdoptionNote | None, service_id: str, boot: str, observed: ObservedState
 ) -> bool:
-    """Returns True if a service must stay stopped, because somebody stopped it on the host before this agent started.
+    """Returns True if a service must stay stopped, because it was stopped manually before this agent started.
 
     Either the previous agent saw the stop, or the stop happened while no agent ran. Stops before a reboot don't count.
     """
@@ -155,8 +165,8 @@ def transition(
             _signals_while_running(previous, current, up, requested), up=True, stopped_on_host=False
         )
     if up:
-        return _went_down(previous, current, requested)
-    return _stayed_down(previous, current, requested, stopped_on_host)
+        return _transition_after_exit(previous, current, requested)
+    return _transition_while_down(previous, current, requested, stopped_on_host)
 
 
 def _signals_while_running(
@@ -172,33 +182,37 @@ def _signals_while_running(
     return ()
 
 
-def _stayed_down(
+def _transition_while_down(
     previous: ObservedState | None, current: ObservedState, requested: str, stopped_on_host: bool
 ) -> Transition:
     """Returns the transition of a service that wasn't running before and isn't running now."""
     if requested == "start" and _has_failed(current):
-        return _down("crashed", f"not started: {current.reason or 'it failed'}")
+        return _down_transition("crashed", f"not started: {current.reason or 'it failed'}")
     if requested == "start" and current.exists and current.state == "stopped":
         # The service finished at once or has an unmet condition, so starting it again would loop.
-        return _down("released", current.idle_reason or FINISHED, stopped_on_host=True)
+        return _down_transition("released", current.idle_reason or FINISHED, stopped_on_host=True)
+
     is_same_exit = previous is None or (bool(current.ended_at) and current.ended_at == previous.ended_at)
     is_still_stopped = current.state == "stopped" or is_same_exit
     return Transition((), up=False, stopped_on_host=stopped_on_host and is_still_stopped)
 
 
-def _went_down(previous: ObservedState | None, current: ObservedState, requested: str) -> Transition:
+def _transition_after_exit(
+    previous: ObservedState | None, current: ObservedState, requested: str
+) -> Transition:
     """Returns the transition of a service that was running before and isn't running now."""
     if not current.exists:
-        return _down("released", "it no longer exists on this host")
+        return _down_transition("released", "it no longer exists on this host")
     if requested == "stop":
-        return _down("exited_cleanly", "")
+        return _down_transition("exited_cleanly", "")
+
     was_stopping = previous is not None and previous.state == "stopping" and previous.clean
     # A stop that times out kills the service and leaves it `failed`, which is not a crash.
     was_killed_by_stop = was_stopping and current.state == "failed"
     if _has_failed(current) and not was_killed_by_stop:
-        return _down("crashed", current.reason or "it failed")
+        return _down_transition("crashed", current.reason or "it failed")
     if current.state in ("stopped", "failed"):
-        return _down("released", current.idle_reason or STOPPED_ON_HOST, stopped_on_host=True)
+        return _down_transition("released", current.idle_reason or STOPPED_ON_HOST, stopped_on_host=True)
     return Transition((), up=True, stopped_on_host=False)  # a restart is in progress
 
 
@@ -206,5 +220,5 @@ def _has_failed(observed: ObservedState) -> bool:
     return observed.exists and not observed.clean and observed.state in ("failed", "restarting", "stopped")
 
 
-def _down(signal: Signal, reason: str, *, stopped_on_host: bool = False) -> Transition:
+def _down_transition(signal: Signal, reason: str, *, stopped_on_host: bool = False) -> Transition:
     return Transition(((signal, reason),), up=False, stopped_on_host=stopped_on_host)

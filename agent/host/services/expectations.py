@@ -19,8 +19,11 @@ logger = logging.getLogger(__name__)
 EXPECTED = "expected services"
 """Key under which the agent's journal stores the expectations."""
 EXPECTED_AFTER_MS = 600_000
+"""Uptime after which a service is expected to keep running, so that an unrequested exit alerts."""
 BOOT_GRACE_MS = 300_000
+"""Time after a boot within which an expected service must start."""
 STRANDED_GRACE_MS = 300_000
+"""Time for which a service may stay down without an alert after one of its dependencies has crashed."""
 RESUME_WITHIN_MS = 3_600_000
 """Time after a stop within which a start makes a service expected again at once, as after an upgrade."""
 NOT_BACK = "not running since the boot"
@@ -39,16 +42,18 @@ Status = Literal["running", "pending", "ended", "stranded", "stopped", "noted", 
 
 
 class Observation(NamedTuple):
+    """State of one service at one poll, as classified by the code for systemd or for containers."""
+
     status: Status
     run_ms: int = 0
     """Duration of the current run; for `ended`, of the last run."""
     reason: str = ""
     ends_at_boot: bool = False
-    """True for a running service that a reboot would leave stopped, which deserves a note at any age."""
+    """True if the service is running, but would not be started again after a reboot."""
     down_ms: int = 0
     """For `stranded`, `stopped` and `noted`: time since the service stopped."""
     stopped_us: int = 0
-    """For the same statuses: a value for `Remembered.stopped_us`."""
+    """Monotonic time at which a `stranded`, `stopped` or `noted` unit stopped, in microseconds."""
 
 
 class Boot(NamedTuple):
@@ -59,6 +64,8 @@ class Boot(NamedTuple):
 
 
 class Verdict(NamedTuple):
+    """Decision about a service that isn't running: raise an alert, or only show a note."""
+
     is_missing: bool
     """True if the service should alert, False for a note."""
     reason: str
@@ -71,21 +78,25 @@ class Remembered(msgspec.Struct, frozen=True, omit_defaults=True):
     """Id of the boot in which the service last ran."""
     is_expected: bool = False
     missing: str = ""
+    """Reason of the alert if the service should be running and isn't; otherwise empty."""
     note: str = ""
     ends_at_boot: bool = False
     was_expected: bool = False
     """True if the service was expected until a recent stop. Its next start restores the expectation."""
     stopped_us: int = 0
-    """Monotonic time of a unit's stop whose cause is settled. The evidence fades, so only a later run is examined."""
+    """Monotonic time of the unit's last stop, once the cause of that stop is known; otherwise 0.
+
+    The stop isn't classified again, because the evidence for its cause disappears over time.
+    """
 
     @property
     def is_established(self) -> bool:
-        """True if the service needs no ten minutes of uptime to be expected."""
+        """True if the service is expected to run, or was until a recent stop. It then needs no minimum uptime again."""
         return self.is_expected or self.was_expected
 
 
 Stored = dict[str, dict[str, Remembered]]
-"""Services by source and name."""
+"""Stored state of each service, keyed by service manager and then by service name."""
 
 
 class Expectations:
@@ -99,11 +110,14 @@ class Expectations:
         return list(self._sources)
 
     def remembered(self, source: str) -> Mapping[str, Remembered]:
-        """Returns the services that the source has to report on, even if they no longer run."""
+        """Returns the tracked services of a service manager. `update` needs an observation of each, running or not."""
         return self._sources.get(source, {})
 
     def update(self, source: str, boot: Boot, observations: Mapping[str, Observation]) -> dict[str, Verdict]:
-        """Applies a complete reading of a source, and returns its verdicts. An omitted service counts as removed."""
+        """Records the current state of all services of a service manager, and returns the verdicts by service name.
+
+        A service that `observations` omits counts as removed.
+        """
         before = self.remembered(source)
         after = {}
         for name, observation in observations.items():
@@ -116,7 +130,7 @@ class Expectations:
         return self.verdicts(source)
 
     def verdicts(self, source: str) -> dict[str, Verdict]:
-        """Returns the missing and the noted services of a source, by name."""
+        """Returns the verdict for each service of a service manager that should alert or show a note, by name."""
         return {
             name: Verdict(bool(state.missing), state.missing or state.note)
             for name, state in self.remembered(source).items()
@@ -124,7 +138,10 @@ class Expectations:
         }
 
     def record_stop(self, source: str, name: str, stopped_us: int = 0) -> None:
-        """Records an operator's stop. Stopping a service that is already down leaves no trace for a source to observe."""
+        """Records that an operator has stopped a service, which is then no longer expected to run.
+
+        Polling can't detect such a stop if the service was already down.
+        """
         services = dict(self.remembered(source))
         state = services.pop(name, None)
         if state is not None and state.is_established:
@@ -132,81 +149,101 @@ class Expectations:
         self._replace(source, services)
 
     def forget(self, source: str) -> None:
-        """Ends all expectations of a source that was removed."""
+        """Stops tracking all services of a service manager that was removed."""
         self._replace(source, {})
 
     def _replace(self, source: str, services: dict[str, Remembered]) -> None:
         if services == self.remembered(source):
             return
-        before = self._lasting()
+        before = self._persistent_state()
         if services:
             self._sources[source] = services
         else:
             del self._sources[source]
-        after = self._lasting()
+        after = self._persistent_state()
         if after != before:
             self._store(after)
 
-    def _lasting(self) -> Stored:
-        """Returns the state to store. Most young services are left out, to save disk writes."""
-        lasting: Stored = {}
+    def _persistent_state(self) -> Stored:
+        """Returns the state to write to disk. Most recently started services are left out, to save writes."""
+        persistent: Stored = {}
         for source, services in self._sources.items():
             for name, state in services.items():
                 if state.is_established or state.note or state.ends_at_boot:
-                    lasting.setdefault(source, {})[name] = state
-        return lasting
+                    persistent.setdefault(source, {})[name] = state
+        return persistent
 
 
-def _next_state(state: Remembered | None, seen: Observation, boot: Boot) -> Remembered | None:
+def _next_state(state: Remembered | None, observed: Observation, boot: Boot) -> Remembered | None:
     """Returns what to remember about a service after an observation; None to forget the service."""
     is_established = state is not None and state.is_established
-    is_expected = is_established or seen.run_ms >= EXPECTED_AFTER_MS
-    if seen.status == "running":
-        return Remembered(boot.id, is_expected, ends_at_boot=seen.ends_at_boot)
-    if state is None or seen.status == "released":
+    is_expected = is_established or observed.run_ms >= EXPECTED_AFTER_MS
+    if observed.status == "running":
+        return Remembered(boot.id, is_expected, ends_at_boot=observed.ends_at_boot)
+    if state is None or observed.status == "released":
         return None
     if state.was_expected and state.boot != boot.id:
         return None  # it was stopped before the boot, so it isn't missing after it
-    if seen.status == "ended":
+    return _state_while_down(state, observed, boot, is_expected=is_expected)
+
+
+def _state_while_down(
+    state: Remembered, observed: Observation, boot: Boot, *, is_expected: bool
+) -> Remembered | None:
+    """Returns the next state of a tracked service that isn't running; None to stop tracking the service."""
+    if observed.status == "ended":
         if not is_expected:
             return None
-        return Remembered(state.boot, True, missing=seen.reason or "ended without a stop request")
-    if seen.status == "stranded" and is_expected:
-        return _stranded(state, seen, boot)
-    if seen.status == "stopped":
-        return _after_stop(state, seen, boot)
+        return Remembered(
+            state.boot, is_expected=True, missing=observed.reason or "ended without a stop request"
+        )
+    if observed.status == "stranded" and is_expected:
+        return _state_after_dependency_crash(state, observed, boot)
+    if observed.status == "stopped":
+        return _state_after_stop(state, observed, boot)
     # Neither a reboot nor the loss of evidence is a recovery.
-    if seen.status == "unknown" or state.missing:
+    if observed.status == "unknown" or state.missing:
         return state
-    if seen.status in ("noted", "stranded"):
-        return _after_stop(state, seen, boot)
+    if observed.status in ("noted", "stranded"):
+        return _state_after_stop(state, observed, boot)
+    return _state_while_pending(state, observed, boot, is_expected=is_expected)
+
+
+def _state_while_pending(
+    state: Remembered, observed: Observation, boot: Boot, *, is_expected: bool
+) -> Remembered | None:
+    """Returns the next state of a service that is yet to start. The service is missing if a boot's grace period is over."""
     is_overdue = state.boot != boot.id and boot.age_ms >= BOOT_GRACE_MS
     if not is_overdue:
         return state
     if not is_expected:
         return None
-    return Remembered(state.boot, True, missing=f"{NOT_BACK}: {seen.reason}" if seen.reason else NOT_BACK)
+    reason = f"{NOT_BACK}: {observed.reason}" if observed.reason else NOT_BACK
+    return Remembered(state.boot, is_expected=True, missing=reason)
 
 
-def _stranded(state: Remembered, seen: Observation, boot: Boot) -> Remembered:
-    """Returns the state of an expected service that lost a dependency: noted at first, and then missing."""
-    if state.missing or seen.down_ms >= STRANDED_GRACE_MS:
-        return Remembered(boot.id, True, missing=seen.reason, stopped_us=seen.stopped_us)
-    return Remembered(boot.id, True, note=seen.reason, stopped_us=seen.stopped_us)
+def _state_after_dependency_crash(state: Remembered, observed: Observation, boot: Boot) -> Remembered:
+    """Returns the state of a service whose dependency crashed: a note at first, an alert after STRANDED_GRACE_MS."""
+    if state.missing or observed.down_ms >= STRANDED_GRACE_MS:
+        return Remembered(boot.id, is_expected=True, missing=observed.reason, stopped_us=observed.stopped_us)
+    return Remembered(boot.id, is_expected=True, note=observed.reason, stopped_us=observed.stopped_us)
 
 
-def _after_stop(state: Remembered, seen: Observation, boot: Boot) -> Remembered | None:
-    """Returns the state of a service that may stay down; None if there is nothing left to remember."""
-    is_recent = state.boot == boot.id and seen.down_ms < RESUME_WITHIN_MS
+def _state_after_stop(state: Remembered, observed: Observation, boot: Boot) -> Remembered | None:
+    """Returns the state of a stopped service that should not alert; None if the service needs no more tracking."""
+    is_recent = state.boot == boot.id and observed.down_ms < RESUME_WITHIN_MS
     was_expected = state.is_established and is_recent
-    if not was_expected and not seen.reason:
+    if not was_expected and not observed.reason:
         return None
-    return Remembered(state.boot, note=seen.reason, was_expected=was_expected, stopped_us=seen.stopped_us)
+    return Remembered(
+        state.boot, note=observed.reason, was_expected=was_expected, stopped_us=observed.stopped_us
+    )
 
 
 def with_verdict(row: Service, verdict: Verdict | None) -> Service:
     """Marks a row as failed or adds a note. Services that have failed anyway, or that the spec adopts, are unchanged."""
-    if verdict is None or row.wanted_as is not None or (row.bad and row.state in ("failed", "restarting")):
+    has_failed = row.bad and row.state in ("failed", "restarting")
+    if verdict is None or row.wanted_as is not None or has_failed:
         return row
     if verdict.is_missing:
         return msgspec.structs.replace(row, state="failed", reason=verdict.reason, bad=True, one_off=False)

@@ -1,4 +1,4 @@
-"""Polls for failed units and containers that the spec doesn't manage. They appear in `qd failures` and mark the node.
+"""Polls for failed units and containers that the spec doesn't manage. They appear in `qd failures` and the node's status.
 
 Polling runs periodically in the background, and again when a client requests the list.
 """
@@ -25,21 +25,23 @@ from agent.host.services.systemd.unit_crashes import units_changed_ns
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.process.ticker import tick
+from discovery.error_log import log_and_ignore
 from discovery.topic import Topic
 
 logger = logging.getLogger(__name__)
 
-CHECK_EVERY_S = 10.0
-CONTAINERS_EVERY_S = 30.0
+POLL_INTERVAL_S = 10.0
+CONTAINERS_INTERVAL_S = 30.0
 """Interval of polling containers. Long, because each container costs one request to its engine."""
-UNITS_EVERY_S = 60.0
-"""Interval of polling systemd while no unit has failed, started or stopped. A timer or socket can fail unnoticed."""
+UNITS_INTERVAL_S = 60.0
+"""Interval of polling systemd while no unit starts or stops. Only a poll detects a failed timer or socket."""
 STUCK_S = 180.0
+"""Time without a completed poll after which the services are reported as unmonitored."""
 FRESH_S = 2.0
 """Time for which the result of a poll for failed services is reused."""
-ANSWER_TIMEOUT_S = 0.5
+REQUEST_TIMEOUT_S = 0.5
 """Time that a client's request waits for a new poll before the previous result is returned."""
-FIRST_TIMEOUT_S = 3.0
+FIRST_POLL_TIMEOUT_S = 3.0
 """Time that a request waits for the first poll after the agent's start."""
 
 
@@ -75,10 +77,11 @@ class FailedServices:
         self.is_reporter = is_reporter
         self._on_change = on_change
         self._lock = asyncio.Lock()
-        self._asked: asyncio.Task[None] | None = None
+        self._requested_poll: asyncio.Task[None] | None = None
         self._checked_at = float("-inf")
         self._containers_changed_ns: int | None = -1
-        self._containers_at = self._pinged_at = float("-inf")
+        self._containers_at = float("-inf")
+        self._pinged_at = float("-inf")
         self._containers: list[Service] = []
         self._units_changed_ns: int | None = None
         self._units_at = float("-inf")
@@ -86,7 +89,7 @@ class FailedServices:
         self._services: Sequence[Service] | None = None
         self._failed: dict[tuple[str, str], ServiceFailure] = {}
         self.polled: Topic[[Sequence[ServiceFailure]]] = Topic()
-        """The failures that each poll has found."""
+        """Publishes the list of failed services after each poll."""
 
     async def run(self) -> None:
         """Polls for failed services as long as the node runs."""
@@ -94,12 +97,12 @@ class FailedServices:
             has_failed_container = any(not row.one_off and not is_only_noted(row) for row in self._containers)
             await self.check(asked=has_failed_container)
             await self._host_services.note_ports((self._units_changed_ns, self._containers_changed_ns))
-            await tick(CHECK_EVERY_S)
+            await tick(POLL_INTERVAL_S)
 
     async def services(self) -> Report[Service]:
         """Returns the failed services as of the last poll. Waits for the first poll: an empty list would resolve alerts."""
         if self._services is None:
-            await self.check_soon(FIRST_TIMEOUT_S)
+            await self.check_soon(FIRST_POLL_TIMEOUT_S)
         return Report(self._services or (), unread=self.unread())
 
     def unread(self) -> list[UnreadSource]:
@@ -111,7 +114,7 @@ class FailedServices:
     async def rows(self, *, brief: bool = False) -> list[ServiceFailure]:
         """Returns a `qd failures` row for each failed service, oldest first. With `brief`, reuses the last poll."""
         if not brief or self._services is None:
-            await self.check_soon(ANSWER_TIMEOUT_S)
+            await self.check_soon(REQUEST_TIMEOUT_S)
         now_ms = wall_ms()
         rows: list[ServiceFailure] = [
             {**row, "age_ms": max(0, now_ms - row["at_ms"])} for row in self._failed.values()
@@ -128,9 +131,9 @@ class FailedServices:
 
     async def check_soon(self, wait_s: float) -> None:
         """Starts a poll for failed services and waits up to `wait_s`. A slower poll continues in the background."""
-        if self._asked is None or self._asked.done():
-            self._asked = asyncio.create_task(self.check(asked=True))
-        await asyncio.wait([self._asked], timeout=wait_s)
+        if self._requested_poll is None or self._requested_poll.done():
+            self._requested_poll = asyncio.create_task(self.check(asked=True))
+        await asyncio.wait([self._requested_poll], timeout=wait_s)
 
     def invalidate(self) -> None:
         """Makes the next poll reread all services, even if none has changed."""
@@ -140,42 +143,51 @@ class FailedServices:
     def unwatched(self) -> list[UnreadSource]:
         """Returns the monitoring gaps: unreadable service managers that exist on this host, and a stuck poll."""
         unread = self._host_services.unread(None)
-        not_there = (NO_SYSTEMD, "DOCKER_HOST is")
-        found = [each for each in unread if not (each.is_absent and each.reason.startswith(not_there))]
-        return [*found, *unread_if_stuck("services", self._checked_at, STUCK_S)] if self.is_reporter() else []
+        if not self.is_reporter():
+            return []
+        # A manager that doesn't exist on this host is not a gap.
+        absence_reasons = (NO_SYSTEMD, "DOCKER_HOST is")
+        gaps = [each for each in unread if not (each.is_absent and each.reason.startswith(absence_reasons))]
+        return [*gaps, *unread_if_stuck("services", self._checked_at, STUCK_S)]
 
     async def check(self, *, asked: bool) -> None:
         """Polls for failed services, unless the last result is fresh. `asked` overrides the regular polling intervals."""
         async with self._lock:
             if time.monotonic() - self._checked_at > FRESH_S:
-                self._update(await self._find(asked) if self.is_reporter() else [])
+                services = await self._poll_failed(asked) if self.is_reporter() else []
+                self._update(services)
                 self._checked_at = time.monotonic()
 
-    async def _find(self, asked: bool) -> list[Service]:
+    async def _poll_failed(self, asked: bool) -> list[Service]:
+        """Polls the units and containers that are due, and returns the failed ones that the spec doesn't manage."""
         now = time.monotonic()
         containers_ns = None
         units_ns = None
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "checking for started or stopped services", OSError):
             containers_ns, units_ns = await call_on_path(
                 FOLDERS, lambda: (_containers_changed_ns(), units_changed_ns())
             )
         await asyncio.gather(
             self._poll_containers(containers_ns, now, asked), self._poll_units(units_ns, now, asked)
         )
-        found = [*self._units, *self._containers]
+        failed = [*self._units, *self._containers]
         return [
-            row for row in found if self._host_services.daemon_of(FoundService(row.kind, row.name)) is None
+            row for row in failed if self._host_services.daemon_of(FoundService(row.kind, row.name)) is None
         ]
 
     async def _poll_containers(self, changed_ns: int | None, now: float, asked: bool) -> None:
-        """Rereads the failed containers if they may have changed. `changed_ns`: the last known change, or None."""
+        """Rereads the failed containers if they may have changed.
+
+        `changed_ns` is the time at which a container last started or exited, or None if that time is unknown.
+        """
         needs_polling = changed_ns is None or self._host_services.needs_polling
-        is_due = asked or now - self._containers_at >= CONTAINERS_EVERY_S
-        if not needs_polling and now - self._pinged_at >= CONTAINERS_EVERY_S:
+        is_due = asked or now - self._containers_at >= CONTAINERS_INTERVAL_S
+        if not needs_polling and now - self._pinged_at >= CONTAINERS_INTERVAL_S:
             # Neither `podman start` of a failed container nor a hung engine changes a directory.
             may_run_again = any(row.failing for row in self._containers)
             needs_polling = may_run_again or await self._host_services.has_unresponsive_engine()
             self._pinged_at = now
+
         # A failed one-off container isn't polled, but another request may have seen it run again.
         running = self._host_services.running_containers()
         is_outdated = any(row.state == "failed" and row.name in running for row in self._containers)
@@ -186,18 +198,19 @@ class FailedServices:
             self._containers_changed_ns = -1 if self._host_services.is_unsettled else changed_ns
 
     async def _poll_units(self, changed_ns: int | None, now: float, asked: bool) -> None:
-        """Rereads the failed units if they may have changed. `changed_ns`: when a unit last started or stopped."""
+        """Rereads the failed units if they may have changed. `changed_ns` is when a unit last started or stopped."""
         is_unchanged = changed_ns is not None and changed_ns == self._units_changed_ns
         has_problem = not all(map(is_only_noted, self._units)) or any(
             not each.is_absent for each in self._host_services.unread(None)
         )
-        is_due = asked or now - self._units_at >= UNITS_EVERY_S or self._host_services.are_units_due
+        is_due = asked or now - self._units_at >= UNITS_INTERVAL_S or self._host_services.are_units_due
         if is_due or has_problem or not is_unchanged:
             self._units = await self._host_services.failed_units(is_unchanged=is_unchanged and not asked)
             self._units_changed_ns = changed_ns
             self._units_at = now
 
     def _update(self, services: Sequence[Service]) -> None:
+        """Stores and publishes the result of a poll. A service that had already failed keeps its failure time."""
         before = self._failed
         now_ms = wall_ms()
         self._services = services
@@ -219,6 +232,7 @@ class FailedServices:
                 "until_ms": None,
                 "from_replica": None,
             }
+
         self.polled.publish(list(self._failed.values()))
         if before.keys() != self._failed.keys():
             logger.debug("failed services are now: %s", list(self._failed))
@@ -239,6 +253,7 @@ def _containers_changed_ns() -> int | None:
     else:
         exits = runtime_folder() / "libpod/tmp/exits"
         containers = runtime_folder() / "containers"
+
     changed_ns = 0
     for folder in (exits, *containers.glob("*-containers")):
         with contextlib.suppress(OSError):

@@ -20,15 +20,19 @@ logger = logging.getLogger(__name__)
 LOOP_CRASHES = 3
 """Number of consecutive crashes that make a crash loop. Running for CRASH_SHOWN_MS resets the count."""
 STABLE_RUN_MS = 15_000
-"""Uptime after which a service counts as stable. After a crash loop, twice the loop's longest run is added."""
+"""Uptime after which a service counts as stable.
+
+A service in a crash loop must run for this time plus twice its longest uptime between two crashes.
+"""
 UNLISTED_S = 20.0
 """Time for which a crash-looping service stays failing while polls omit it, as happens when the journal is slow."""
 OVERDUE_MS = 2000
-"""Time by which a run must exceed the longest run of a crash loop to suggest that the service was fixed."""
+"""Margin by which a crash-looping service must exceed its longest earlier uptime to be shown as recovering."""
 FORGET_AFTER_S = 120.0
+"""Retention of the crash history of a service that polls no longer list."""
 
 
-class _Crashes(msgspec.Struct):
+class _CrashHistory(msgspec.Struct):
     """Consecutive crashes of one service, as of the last poll."""
 
     restarts: int
@@ -37,6 +41,7 @@ class _Crashes(msgspec.Struct):
     run_ms: int = 0
     """Uptime of the service at the last poll."""
     longest_ms: int = 0
+    """Longest uptime between two of the crashes."""
     clean: int = 0
     """Number of consecutive polls that found the service restarted after a clean exit."""
     looping: Service | None = None
@@ -64,26 +69,29 @@ class FailingServices:
 
     def __init__(self, ignored: Iterable[str] = ()) -> None:
         self.ignored = tuple(ignored)
-        self._crashes: dict[tuple[str, str], _Crashes] = {}
+        self._crashes: dict[tuple[str, str], _CrashHistory] = {}
 
     def evaluate(
         self, services: Iterable[Service], now_s: float, kinds: Container[str] = KINDS
     ) -> list[Service]:
         """Returns `services` with `failing` set, plus the crash-looping services of `kinds` that this poll missed."""
         self._crashes = {
-            key: known for key, known in self._crashes.items() if now_s - known.seen_s < FORGET_AFTER_S
+            key: crashes for key, crashes in self._crashes.items() if now_s - crashes.seen_s < FORGET_AFTER_S
         }
-        rows = [self._evaluated(row, now_s) for row in services]
+        rows = [self._evaluate_row(row, now_s) for row in services]
+
+        # A slow journal can hide a crash loop from one poll, which must not resolve the alert.
         listed = {(row.kind, row.name) for row in rows}
-        for key, known in self._crashes.items():
-            row = known.looping
-            if row is None or key in listed or now_s - known.seen_s >= UNLISTED_S:
+        for key, crashes in self._crashes.items():
+            row = crashes.looping
+            if row is None or key in listed or now_s - crashes.seen_s >= UNLISTED_S:
                 continue
             if row.kind in kinds and not _is_in_spec(row) and not self._is_ignored(row):
                 rows.append(msgspec.structs.replace(row, failing=True, recovering=True))
         return rows
 
-    def _evaluated(self, row: Service, now_s: float) -> Service:
+    def _evaluate_row(self, row: Service, now_s: float) -> Service:
+        """Returns the row with its fields `failing` and `recovering` set."""
         is_failing = self._is_failing(row, now_s)
         crashes = self._crashes.get((row.kind, row.name))
         is_crash_overdue = crashes is not None and crashes.run_ms > crashes.longest_ms + OVERDUE_MS
@@ -121,6 +129,7 @@ class FailingServices:
             previous.seen_s = now_s
             self._crashes[key] = previous
             return was_looping
+
         crashes = _update_history(previous, row, now_s)
         is_looping = False
         if crashes is not None:
@@ -138,22 +147,24 @@ def _is_in_spec(row: Service) -> bool:
     return row.kind == "daemon" or row.wanted_as is not None
 
 
-def _update_history(crashes: _Crashes | None, row: Service, now_s: float) -> _Crashes | None:
+def _update_history(crashes: _CrashHistory | None, row: Service, now_s: float) -> _CrashHistory | None:
     """Adds an observation to a service's crash history. Returns None if the service has no ongoing series of crashes."""
     run_ms = (row.since_ms or 0) if row.state == "running" else 0
     if not row.restarts or run_ms >= CRASH_SHOWN_MS or row.state == "stopped":
         return None
+
     is_clean = row.kind != "daemon" and not row.bad and row.state != "starting"
     # A manual start resets the restart counter, and so begins a new history.
     if crashes is None or row.restarts < crashes.restarts:
         if is_clean:
             return None
-        crashes = _Crashes(restarts=row.restarts, count=1, seen_s=now_s)
+        crashes = _CrashHistory(restarts=row.restarts, count=1, seen_s=now_s)
     if row.restarts > crashes.restarts:
         crashes.add_restarts(row.restarts - crashes.restarts, run_ms, now_s, is_clean=is_clean)
     # A single clean exit may be a crash that was read too early or too late.
     if crashes.clean > 1:
         return None
+
     crashes.restarts = row.restarts
     crashes.run_ms = run_ms
     crashes.seen_s = now_s

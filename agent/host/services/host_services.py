@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import re
 import time
@@ -62,11 +63,13 @@ from agent.process.system.os_info import host_name
 from agent.spec.unit_names import possible_names
 from discovery.errors import Refused
 
+logger = logging.getLogger(__name__)
+
 HIDDEN = "/proc hides the processes of other users (hidepid), so they are not shown; an agent that runs as root shows them"
 
 
 class UnknownService(Refused):
-    """Raised when no service has the requested name. `notes` name the service managers that could not be searched."""
+    """Raised when no service has the requested name. `notes` lists the service managers that could not be searched."""
 
     def __init__(self, sentence: str, notes: Sequence[str]) -> None:
         super().__init__("unknown", "; ".join([sentence, *notes]))
@@ -115,7 +118,10 @@ class HostServices:
         self.ports = PortOwners()
 
     def _adopted_names(self, kind: str) -> dict[str, str]:
-        return {name: daemon for (of, name), daemon in self._adopted().items() if of == kind}
+        """Maps the name of each adopted service of this kind to the daemon in the spec that manages the service."""
+        return {
+            name: daemon for (service_kind, name), daemon in self._adopted().items() if service_kind == kind
+        }
 
     def adopted_units(self) -> list[str]:
         """Returns the names of the systemd units that the spec manages."""
@@ -129,7 +135,7 @@ class HostServices:
         `names` restricts which systemd units are read. `usage` adds CPU and memory use.
         """
         report = await self.observe(every, names, usage=usage)
-        return Report(self._rows(report.rows), report.notes, unread=report.unread)
+        return Report(self._client_rows(report.rows), report.notes, unread=report.unread)
 
     def set_ignored(self, patterns: Iterable[str]) -> None:
         """Replaces the name patterns of the services that never alert."""
@@ -147,23 +153,27 @@ class HostServices:
         usage: bool = True,
         wait_s: float | None = None,
     ) -> Report[Service]:
-        """Lists the host's daemons, units and containers as `Service` objects, with fields that clients don't receive."""
-        # `every` is `--all`. `names` limits which units are read; None means no selection by name.
-        # `wait_s` replaces the short time for which clients wait for systemd's list of units.
+        """Lists the host's daemons, units and containers as `Service` objects, including their internal fields.
+
+        `every` includes healthy services, as `--all` does. `names` restricts which units are read. `usage` adds CPU
+        and memory use. `wait_s` overrides the timeout for systemd's list of units.
+        """
         if names is None:
             unit_request = self._users.rows(self._units.rows(every, wait_s), every)
         else:
             unit_request = self._users.named(self._units.named(names), names)
         units, containers = await asyncio.gather(unit_request, self._containers.rows())
         daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
+
         reasons = {daemon.name: daemon.reason for daemon in daemons}
-        found = list(daemons)
+        services = list(daemons)
         for row in (*units.rows, *containers.rows):
             if row.state != "running" and not row.reason:
                 # The daemon that adopts a service (named by `wanted_as`) may know why the service is down.
                 row = msgspec.structs.replace(row, reason=reasons.get(row.wanted_as or ""))
-            found.append(row)
-        shown = sort_services(found if every else short_list(found))
+            services.append(row)
+
+        shown = sort_services(services if every else short_list(services))
         notes = list(units.notes)
         if usage:
             is_any_running = any(row.state not in ("stopped", "failed") for row in shown)
@@ -181,16 +191,16 @@ class HostServices:
         """Lists this node's daemons plus the services in `failed`, without measuring CPU or memory use."""
         daemons = (_daemon_service(row, self._stopped_by) for row in self._daemons())
         return Report(
-            self._rows([*self._failing.evaluate(daemons, time.monotonic(), ()), *failed.rows]),
+            self._client_rows([*self._failing.evaluate(daemons, time.monotonic(), ()), *failed.rows]),
             unread=failed.unread,
         )
 
     async def states(self) -> Report[Row]:
-        """Lists the loaded units and the containers with little more than their states, which is enough to count them."""
+        """Lists the loaded units and the containers for counting. Only the name and state of each unit are read."""
         units, containers = await asyncio.gather(
             self._users.states(self._units.states()), self._containers.rows()
         )
-        rows = self._rows([*units.rows, *containers.rows])
+        rows = self._client_rows([*units.rows, *containers.rows])
         return Report(rows, unread=[*units.unread, *containers.unread])
 
     async def active(self) -> list[Service] | None:
@@ -207,10 +217,13 @@ class HostServices:
         ]
 
     def running_containers(self) -> set[str]:
-        """Returns the names of the containers that ran when they were last listed, for any caller."""
+        """Returns the names of the running containers from the cache, without a request to an engine."""
         return {row.name for row in self._containers.last_rows() if row.state == "running"}
 
-    def _rows(self, services: Iterable[Service]) -> list[Row]:
+    def _client_rows(self, services: Iterable[Service]) -> list[Row]:
+        """Converts services to rows for clients: adds the node's fields and monitored ports, and drops internal
+        fields.
+        """
         rows = [
             {**self._node_fields, **msgspec.to_builtins(row), "ports": [*row.ports, *self.ports.of(row.name)]}
             for row in services
@@ -246,8 +259,9 @@ class HostServices:
             )
             for process in largest
         ]
-        cut: OwnExtras = {CUT: {self._node: limit}} if len(scan.processes) > limit else {}
-        return Report(rows, [HIDDEN] if _hides_processes(scan) else [], cut, unread)
+        truncation: OwnExtras = {CUT: {self._node: limit}} if len(scan.processes) > limit else {}
+        notes = [HIDDEN] if _hides_processes(scan) else []
+        return Report(rows, notes, truncation, unread)
 
     def owners(self, scan: ProcessScan) -> ProcessOwners:
         """Maps each process in `scan` to its service. Uses cached container names, so no engine is queried."""
@@ -255,7 +269,10 @@ class HostServices:
         return ProcessOwners(scan, self._containers.names, daemons, self._adopted())
 
     async def failed_units(self, *, is_unchanged: bool = False) -> list[Service]:
-        """Returns the failed or recently crashed units. `is_unchanged`: no unit started or stopped since the last call."""
+        """Returns the units that have failed or crashed recently.
+
+        Pass `is_unchanged` if no unit has started or stopped since the last call, so that cached failures are reused.
+        """
         system = self._units.failed(is_unchanged=is_unchanged)
         return self._failing.evaluate(
             await self._users.failed(system, is_unchanged=is_unchanged), time.monotonic(), ("unit",)
@@ -277,24 +294,26 @@ class HostServices:
         return await self._containers.has_unresponsive_engine()
 
     async def note_ports(self, starts: object = None) -> None:
-        """Updates which services own the ports that checks monitor, if a new socket listens on such a port.
+        """Updates the map from monitored ports to their services, if a new socket listens on such a port.
 
         `starts` is an opaque value that changes whenever a service starts.
         """
-        if self.ports.is_due(starts, time.monotonic()) and await asyncio.to_thread(
-            self.ports.has_new_sockets
-        ):
-            scan = await self._processes.sample(cpu=False)
-            owners = self.owners(scan)
-            await asyncio.to_thread(
-                self.ports.learn, {pid: owners.service_of(each) for pid, each in scan.processes.items()}
-            )
+        if not self.ports.is_due(starts, time.monotonic()):
+            return
+        if not await asyncio.to_thread(self.ports.has_new_sockets):
+            return
+
+        scan = await self._processes.sample(cpu=False)
+        owners = self.owners(scan)
+        service_by_pid = {pid: owners.service_of(process) for pid, process in scan.processes.items()}
+        await asyncio.to_thread(self.ports.learn, service_by_pid)
 
     async def published_containers(self) -> tuple[list[Container], Sequence[UnreadSource]]:
         """Returns the running containers that publish ports on the host, and the engines that didn't respond."""
         listed = await self._containers.rows()
         names = (row.name for row in listed.rows if row.ports and row.state == "running" and not row.ago_ms)
-        return list(filter(None, await asyncio.gather(*map(self._containers.find, names)))), listed.unread
+        containers = await asyncio.gather(*map(self._containers.find, names))
+        return [container for container in containers if container is not None], listed.unread
 
     async def container_at(self, path: str) -> str | None:
         """Returns the name of the container that owns a path in an engine's storage, or None."""
@@ -317,10 +336,12 @@ class HostServices:
 
     @property
     def are_units_due(self) -> bool:
+        """True if systemd should be polled now, even if no unit has started or stopped."""
         return self._units.is_due or self._users.is_due
 
     @property
     def is_unsettled(self) -> bool:
+        """True if a container has only just exited or been created, so it is too early to decide whether it failed."""
         return bool(self._containers.unsettled)
 
     async def find(self, args: ServiceArgs) -> FoundService:
@@ -335,29 +356,35 @@ class HostServices:
         user_unit = await user.find(name) if user is not None else None
         if user_unit is not None:
             return user_unit
+
         units: dict[str, str] = {}
         systemd_error = None
         if kind in ("", "unit"):
             try:
                 units = await _find_first_unit(possible_names(name))
             except Refused as error:
+                logger.debug("looking up a unit failed: %s", error.code)
                 systemd_error = error  # matters only if no container has the name either
+
         containers = await self._containers.look_up(name) if kind in ("", "container") else None
-        names = {name} if containers is not None and containers.container is not None else set()
+        container_names = {name} if containers is not None and containers.container is not None else set()
         try:
-            found = find_service(args.name, units, names, self._node)
+            service = find_service(args.name, units, container_names, self._node)
         except Refused as error:
             if error.code != "unknown":
                 raise
             if systemd_error is not None:
                 raise systemd_error from None
             raise await _not_found_error(name, error, containers) from None
-        if found.kind == "unit":
-            return FoundService("unit", units[found.name])
-        return found
+        if service.kind == "unit":
+            return FoundService("unit", units[service.name])
+        return service
 
     async def find_any(self, args: ServiceArgs) -> FoundService:
-        """Resolves a name like `find`, but tries the daemons first. An adopting daemon resolves to what it adopts."""
+        """Resolves a name to a daemon, unit or container, trying daemons first.
+
+        The name of a daemon that manages an existing unit or container resolves to that unit or container.
+        """
         adopted = self._adopted_by(args.plain)
         if adopted is not None:
             return adopted
@@ -371,9 +398,9 @@ class HostServices:
                 return FoundService("unit" if kind == "unit" else "container", service)
         return None
 
-    def daemon_of(self, found: FoundService) -> str | None:
+    def daemon_of(self, service: FoundService) -> str | None:
         """Returns the daemon of the spec that adopts this service, or None."""
-        return self._adopted().get((found.kind, found.name))
+        return self._adopted().get((service.kind, service.name))
 
     async def canonical_name(self, args: ServiceArgs) -> str:
         """Returns the name that a signed operation has to use: a daemon's plain name, or `KIND:NAME` for others.
@@ -385,40 +412,42 @@ class HostServices:
             return plain
         try:
             found = await self.find(args)
-        except Refused:
+        except Refused as error:
+            logger.debug("can't resolve a service name: %s", error.code)
             return args.name
         return self.daemon_of(found) or found.key
 
-    async def check(self, found: FoundService) -> None:
+    async def check(self, service: FoundService) -> None:
         """Raises Refused if a service is protected from starts and stops, or the agent's user may not control it."""
-        user = self._users.manager_of(found.name)
+        user = self._users.manager_of(service.name)
         if user is not None:
-            raise user.control_refusal(found.name, self._node)
-        if found.kind == "unit":
-            await check_controllable(found.name, own_unit(), self._node)
-        elif (container := await self._containers.find(found.name)) is not None:
+            raise user.control_refusal(service.name, self._node)
+        if service.kind == "unit":
+            await check_controllable(service.name, own_unit(), self._node)
+            return
+        container = await self._containers.find(service.name)
+        if container is not None:
             check_not_own(container)
 
-    async def control(self, verb: str, found: FoundService) -> Outcome:
+    async def control(self, verb: str, service: FoundService) -> Outcome:
         """Starts, stops or restarts a service and returns (result, state, reason)."""
-        if found.kind == "unit":
-            result, state, reason = await self._control_unit(verb, found.name)
+        if service.kind == "unit":
+            result, state, reason = await self._control_unit(verb, service.name)
         else:
-            result, state, reason = await self.container_control.control(verb, found.name)
-        ports = await self._checked_ports(found) if verb == "stop" and result != "failed" else []
+            result, state, reason = await self.container_control.control(verb, service.name)
+
+        ports = await self._checked_ports(service) if verb == "stop" and result != "failed" else []
         if ports:
-            outcome = reason or f"{found.name} is {state}"
-            listed = " or ".join(map(str, ports))
-            reason = (
-                f"{outcome}; any check of its port {listed} will alert, unless you run `qd checks pause NAME`"
-            )
+            outcome = reason or f"{service.name} is {state}"
+            port_list = " or ".join(map(str, ports))
+            reason = f"{outcome}; any check of its port {port_list} will alert, unless you run `qd checks pause NAME`"
         return result, state, reason
 
-    async def _checked_ports(self, found: FoundService) -> list[int]:
-        """Returns the ports of a service that occur in the URL of a check, which may be about another host."""
-        ports = set(self.ports.of(found.name))
-        if found.kind == "container" and self.ports.wanted:
-            container = await self._containers.find(found.name)
+    async def _checked_ports(self, service: FoundService) -> list[int]:
+        """Returns the ports of a service that a check monitors. Only port numbers are compared, not the check's host."""
+        ports = set(self.ports.of(service.name))
+        if service.kind == "container" and self.ports.wanted:
+            container = await self._containers.find(service.name)
             ports.update(container.published_ports if container else ())
         return sorted(ports.intersection(self.ports.wanted))
 
@@ -443,16 +472,16 @@ class HostServices:
             return FoundService("container", task)
         return await self.find(ServiceArgs(name))
 
-    async def read_log(self, found: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:
+    async def read_log(self, service: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the log lines of a unit or container that match `query`, oldest first."""
-        if found.kind == "unit":
-            manager = self._users.manager_of(found.name) or self._units
-            lines = manager.read_log(found.name, query)
+        if service.kind == "unit":
+            manager = self._users.manager_of(service.name) or self._units
+            lines = manager.read_log(service.name, query)
         else:
             # Line numbers count from the oldest line, so a query by number has to read the log from its start.
             since_ms = query.since_ms if query.from_line is None else None
-            every = self._containers.read_log(found.name, query.lines_to_read, query.follow, since_ms)
-            lines = select_lines(every, query)
+            all_lines = self._containers.read_log(service.name, query.lines_to_read, query.follow, since_ms)
+            lines = select_lines(all_lines, query)
         async with contextlib.aclosing(lines):
             async for line in lines:
                 yield line
@@ -461,9 +490,9 @@ class HostServices:
 async def _find_first_unit(candidates: Iterable[str]) -> dict[str, str]:
     """Returns {candidate: canonical name} for the first candidate that is an existing unit; empty if none is."""
     for candidate in candidates:
-        found = await find_unit(candidate)
-        if found is not None:
-            _bus, canonical_name = found
+        unit = await find_unit(candidate)
+        if unit is not None:
+            _bus, canonical_name = unit
             return {candidate: canonical_name}
     return {}
 
@@ -478,15 +507,19 @@ async def _not_found_error(name: str, error: Refused, containers: LookUp | None)
     return UnknownService(error.sentence, notes)
 
 
-def unseen_notes(scan: ProcessScan, ids: Mapping[str, str]) -> list[str]:
-    """Returns notes on the containers and processes that this agent can't see. `ids` holds the visible containers."""
+def unseen_notes(scan: ProcessScan, container_names: Mapping[str, str]) -> list[str]:
+    """Returns warnings about the containers and processes that the agent lacks the permission to list.
+
+    `container_names` maps the id of each accessible container to its name.
+    """
     users = set()
     for process in scan.processes.values():
-        if process.container and process.container not in ids:
+        if process.container and process.container not in container_names:
             user_manager = re.match(r"user@(\d+)\.", process.unit or "")
             if user_manager:
                 users.add(int(user_manager[1]))
     users.discard(os.geteuid())
+
     notes = []
     # A root agent gets this note from engine discovery, which also finds exited containers.
     if users and os.geteuid() != 0:
@@ -497,7 +530,7 @@ def unseen_notes(scan: ProcessScan, ids: Mapping[str, str]) -> list[str]:
 
 
 def _hides_processes(scan: ProcessScan) -> bool:
-    """Returns True if /proc hides pid 1, which every real host has."""
+    """Returns True if /proc hides other users' processes (`hidepid`), which shows in the absence of pid 1."""
     return 1 not in scan.processes and not machine().is_simulated
 
 
@@ -519,12 +552,16 @@ def _daemon_service(row: OwnDaemon, stopped_by: Callable[[str], str | None]) -> 
 
 
 class ProcessOwners:
-    """Maps each process to its service. `adopted` is as for `HostServices`."""
+    """Maps each process of a scan to its daemon, unit or container.
+
+    `container_names` is keyed by container id. `adopted` maps the (kind, name) of each unit or container that the spec
+    manages to the name of its daemon.
+    """
 
     def __init__(
         self,
         scan: ProcessScan,
-        ids: Mapping[str, str],
+        container_names: Mapping[str, str],
         daemons: Iterable[Service],
         adopted: Mapping[tuple[str, str], str] | None = None,
     ) -> None:
@@ -535,27 +572,37 @@ class ProcessOwners:
         own_manager = f"user@{os.geteuid()}.service" if os.geteuid() != 0 else ""
         for process in scan.processes.values():
             if process.container is not None:
-                self._add(("container", ids.get(process.container, process.container[:12])), process)
+                self._add(
+                    ("container", container_names.get(process.container, process.container[:12])), process
+                )
             elif process.unit is not None:
-                manager, _, unit = process.unit.rpartition("/")
-                if manager == own_manager:
-                    self._add(("unit", unit), process)
-                elif manager:  # another user's process counts for that user's manager, and for its own unit
-                    self._add(("unit", manager), process)
-                    uid = manager.removeprefix("user@").removesuffix(".service")
-                    if uid.isdecimal():
-                        self._add(("unit", user_of(int(uid)) + USER_SEPARATOR + unit), process)
-                else:
-                    self._add(("system unit", unit), process)
-                self._names[process.pid] = unit
+                self._add_to_unit(process, process.unit, own_manager)
+
         for daemon in daemons:
             if daemon.pid is not None and daemon.pid != os.getpid():
                 for process in process_tree(scan.processes, daemon.pid):
                     self._add(("daemon", daemon.name), process)
 
+    def _add_to_unit(self, process: Process, unit_path: str, own_manager: str) -> None:
+        """Assigns a process to its unit. `own_manager` is the `user@UID.service` of a non-root agent, or else empty."""
+        manager, _, unit = unit_path.rpartition("/")
+        if manager == own_manager:
+            self._add(("unit", unit), process)
+        elif manager:
+            # Another user's process counts both for that user's manager and for its own unit.
+            self._add(("unit", manager), process)
+            uid = manager.removeprefix("user@").removesuffix(".service")
+            if uid.isdecimal():
+                self._add(("unit", user_of(int(uid)) + USER_SEPARATOR + unit), process)
+        else:
+            # For a non-root agent, a user unit hides a system unit of the same name, so the two are kept apart.
+            self._add(("system unit", unit), process)
+        self._names[process.pid] = unit
+
     def _add(self, key: tuple[str, str], process: Process) -> None:
+        _kind, name = key
         self._members.setdefault(key, []).append(process)
-        self._names[process.pid] = key[1]
+        self._names[process.pid] = name
 
     def service_of(self, process: Process) -> str | None:
         return self._names.get(process.pid)
@@ -564,7 +611,7 @@ class ProcessOwners:
         return self._members.get((kind, name)) or self._members.get((f"system {kind}", name), [])
 
     def by_service(self) -> dict[str, list[Process]]:
-        """Returns the processes that count for each service in `qd services`, by `KIND:NAME`."""
+        """Returns the processes of each service, keyed by `KIND:NAME`."""
         services = {}
         for scoped_kind, name in self._members:
             kind = scoped_kind.removeprefix("system ")

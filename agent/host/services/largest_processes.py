@@ -26,12 +26,12 @@ BY_MEMORY = 6
 BY_CPU = 4
 """Number of processes that are listed for their CPU use."""
 CPU_MIN = 0.01
-"""Share of the host's processors below which a process is not returned for its CPU use."""
+"""Minimum share of the host's CPU time, 0 to 1, for a process to be listed among the top CPU users."""
 COMMAND_MAX_CHARS = 200
 YIELD_EVERY = 64
 """Number of processes read before yielding to the event loop: less than a millisecond of work."""
-ASLEEP_MAX_S = 900.0
-"""Time after which sleeping processes are read, too: the kernel may have taken memory from them."""
+CACHE_MAX_AGE_S = 900.0
+"""Maximum age of the cached memory use of a sleeping process. The kernel can reclaim memory while it sleeps."""
 PROC = Path("/proc")
 TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 
@@ -58,9 +58,10 @@ class UseReader:
         self._all_read_at = 0.0
 
     async def read(self) -> dict[int, Use]:
+        """Returns the resource use of each process except kernel threads, by pid."""
         last = self._last
-        found = {}
-        if self._proc != PROC or time.monotonic() - self._all_read_at >= ASLEEP_MAX_S:
+        current = {}
+        if self._proc != PROC or time.monotonic() - self._all_read_at >= CACHE_MAX_AGE_S:
             last = {}
             self._all_read_at = time.monotonic()
         names = set(machine().pids(self._proc))
@@ -70,14 +71,18 @@ class UseReader:
                 await asyncio.sleep(0)
             pid = int(name)
             clock = _cpu_clock_ns(pid)
-            if clock and pid in last and last[pid][0] == clock:  # the process hasn't run since the last scan
-                found[pid] = last[pid]
-            elif (use := _read_use(f"{self._proc}/{name}/stat")) is not None:
-                found[pid] = clock, use
-            else:
+            last_clock, _ = last.get(pid, (None, None))
+            if clock and clock == last_clock:  # the process hasn't run since the last scan
+                current[pid] = last[pid]
+                continue
+            use = _read_use(f"{self._proc}/{name}/stat")
+            if use is None:
                 self._kernel_threads.add(name)
-        self._last = found
-        return {pid: use for pid, (_, use) in found.items()}
+            else:
+                current[pid] = clock, use
+
+        self._last = current
+        return {pid: use for pid, (_, use) in current.items()}
 
 
 def _cpu_clock_ns(pid: int) -> int | None:
@@ -100,17 +105,18 @@ class LargestProcesses:
     async def rows(self) -> list[Row]:
         """Returns a `qd top` row for each of the largest processes, sorted by descending memory use."""
         before = self._uses
-        passed_s = max(0.001, time.monotonic() - self._read_at)
+        elapsed_s = max(0.001, time.monotonic() - self._read_at)
         uses = self._uses = await self._reader.read()
         self._read_at = time.monotonic()
-        ticks = passed_s * TICKS_A_SECOND * machine().cores()
-        cpu = {pid: _ticks_since(before.get(pid), use) / ticks for pid, use in uses.items()} if before else {}
-        chosen = dict.fromkeys(nlargest(BY_MEMORY, uses, key=lambda pid: uses[pid].pages))
-        chosen |= dict.fromkeys(
-            pid for pid in nlargest(BY_CPU, cpu, key=cpu.__getitem__) if cpu[pid] >= CPU_MIN
-        )
+        available_ticks = elapsed_s * TICKS_A_SECOND * machine().cores()
+        cpu = {}
+        if before:  # the first call has no baseline for CPU time
+            cpu = {pid: _ticks_since(before.get(pid), use) / available_ticks for pid, use in uses.items()}
+
+        by_memory = nlargest(BY_MEMORY, uses, key=lambda pid: uses[pid].pages)
+        by_cpu = [pid for pid in nlargest(BY_CPU, cpu, key=cpu.__getitem__) if cpu[pid] >= CPU_MIN]
         processes = []
-        for pid in chosen:
+        for pid in dict.fromkeys(by_memory + by_cpu):
             process = read_process(f"{self._proc}/{pid}", pid)
             if process is not None:
                 processes.append(process)
@@ -133,15 +139,17 @@ def _process_row(process: Process, cpu: float | None) -> Row:
 
 
 def _read_use(path: str) -> Use | None:
+    """Parses a /proc/PID/stat file. Returns None for a kernel thread or a process that has exited."""
     try:
+        # The indexes are the field numbers of proc_pid_stat(5) minus 3.
         fields = read_text(path).rpartition(")")[2].split(None, 22)
         if int(fields[6]) & KERNEL_THREAD:
             return None
         return Use(
             pages=int(fields[21]),
-            ticks=int(fields[11]) + int(fields[12]),
+            ticks=int(fields[11]) + int(fields[12]),  # utime + stime
             start=int(fields[19]),
-            reaped_ticks=int(fields[13]) + int(fields[14]),
+            reaped_ticks=int(fields[13]) + int(fields[14]),  # cutime + cstime
         )
     except (OSError, IndexError, ValueError):
         return None
@@ -149,4 +157,6 @@ def _read_use(path: str) -> Use | None:
 
 def _ticks_since(before: Use | None, use: Use) -> int:
     """Returns the CPU ticks that a process has used since the reading `before`, or in total if the process is new."""
-    return max(0, use.ticks - (before.ticks if before is not None and before.start == use.start else 0))
+    if before is None or before.start != use.start:
+        return max(0, use.ticks)
+    return max(0, use.ticks - before.ticks)

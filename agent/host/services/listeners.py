@@ -30,11 +30,11 @@ class Listener(NamedTuple):
     port: int
     addresses: tuple[str, ...]
     programs: frozenset[str] = frozenset()
-    """Names of the processes that listen, and of a container's image."""
+    """Names of the programs that hold the socket. For a container, the image name is included."""
     inner_port: int | None = None
-    """The port inside a container."""
+    """Container port to which `port` is forwarded; None if the service isn't a container."""
     pid: int | None = None
-    """The oldest process that listens."""
+    """Pid of the oldest process that holds the socket."""
 
 
 async def read_listeners(services: HostServices) -> tuple[list[Listener], list[str]]:
@@ -44,7 +44,7 @@ async def read_listeners(services: HostServices) -> tuple[list[Listener], list[s
     """
     containers, unread = await services.published_containers()
     scan = ProcessScan(0.0, await asyncio.to_thread(scan_processes), {})
-    found, unowned, ephemeral = await asyncio.to_thread(
+    listeners, unowned, ephemeral = await asyncio.to_thread(
         find_listeners, ListeningPorts(), scan.processes, services.owners(scan), containers
     )
     reason = "no service is known to listen there"
@@ -52,13 +52,15 @@ async def read_listeners(services: HostServices) -> tuple[list[Listener], list[s
         reason += ", and this agent isn't root"
     notes = [
         *(each.text for each in unread),
-        *_left_out(list(map(str, unowned)), reason),
-        *_left_out(ephemeral, "in the ephemeral port range; if a port is fixed, add its check manually"),
+        *_skipped_ports_notes(list(map(str, unowned)), reason),
+        *_skipped_ports_notes(
+            ephemeral, "in the ephemeral port range; if a port is fixed, add its check manually"
+        ),
     ]
-    return found, notes
+    return listeners, notes
 
 
-def _left_out(ports: Sequence[str], reason: str) -> list[str]:
+def _skipped_ports_notes(ports: Sequence[str], reason: str) -> list[str]:
     if not ports:
         return []
     noun = "ports" if len(ports) > 1 else "port"
@@ -77,9 +79,11 @@ def find_listeners(
     for each listener that was left out because its port is ephemeral.
     """
     holders = _SocketHolders(ports, processes, owners)
-    found = [each for container in containers for each in _published(container, ports, holders.by_socket)]
-    on_host, unowned = _host_listeners(ports, holders, found)
-    merged = _merge_addresses([*found, *on_host])
+    published: list[Listener] = []
+    for container in containers:
+        published += _container_listeners(container, ports, holders.by_socket)
+    on_host, unowned = _host_listeners(ports, holders, published)
+    merged = _merge_addresses([*published, *on_host])
     listeners = [each for each in merged if each.port < ports.first_random]
     ephemeral = [f"{each.port} of {each.service}" for each in merged if each.port >= ports.first_random]
     return listeners, sorted(port for port in unowned if port < ports.first_random), ephemeral
@@ -97,8 +101,8 @@ class _SocketHolders:
         self._oldest_pid: dict[str | None, int] = {}
         for process in sorted(processes.values(), key=lambda process: process.start):
             self._oldest_pid.setdefault(owners.service_of(process), process.pid)
-            for bound in ports.held_by(process.pid):
-                self.by_socket.setdefault(bound, []).append(process)
+            for socket in ports.held_by(process.pid):
+                self.by_socket.setdefault(socket, []).append(process)
 
     def service_of(self, holders: Sequence[Process]) -> str | None:
         """Returns the service that owns a socket, given the processes that hold the socket; None if no service does."""
@@ -115,60 +119,71 @@ class _SocketHolders:
 
 
 def _host_listeners(
-    ports: ListeningPorts, holders: _SocketHolders, of_containers: Sequence[Listener]
+    ports: ListeningPorts, holders: _SocketHolders, container_listeners: Sequence[Listener]
 ) -> tuple[list[Listener], set[int]]:
     """Returns the listeners in the agent's network namespace, and the ports there that belong to no service."""
-    published = {(address, each.port) for each in of_containers for address in each.addresses}
-    found = []
+    published = {(address, each.port) for each in container_listeners for address in each.addresses}
+    listeners = []
     unowned = set()
-    for bound in ports.seen_by(os.getpid()):
-        held = holders.by_socket.get(bound, [])
-        if published & {(bound.address, bound.port), ("0.0.0.0", bound.port)}:
+    for socket in ports.seen_by(os.getpid()):
+        processes = holders.by_socket.get(socket, [])
+        if published & {(socket.address, socket.port), ("0.0.0.0", socket.port)}:
             continue  # already listed for its container
-        if any(each.pid == os.getpid() or command_matches(each.pid, _AGENT) for each in held):
+        if any(each.pid == os.getpid() or command_matches(each.pid, _AGENT) for each in processes):
             continue  # a port of this or another agent
-        service = holders.service_of(held)
-        programs = frozenset(ports.program(each.pid) for each in held)
+        service = holders.service_of(processes)
+        programs = frozenset(ports.program(each.pid) for each in processes)
         if service is None:
-            unowned.add(bound.port)
+            unowned.add(socket.port)
         else:
-            found.append(Listener(service, bound.port, (bound.address,), programs, pid=held[0].pid))
-    return found, unowned
+            listeners.append(
+                Listener(service, socket.port, (socket.address,), programs, pid=processes[0].pid)
+            )
+    return listeners, unowned
 
 
-def _merge_addresses(found: Sequence[Listener]) -> list[Listener]:
+def _merge_addresses(listeners: Sequence[Listener]) -> list[Listener]:
     """Combines listeners with the same port and service into one with all their addresses, and sorts them by port."""
     merged: dict[tuple[int, str], Listener] = {}
-    for each in found:
-        first = merged.setdefault((each.port, each.service), each)
-        merged[each.port, each.service] = first._replace(
-            addresses=tuple(sorted({*first.addresses, *each.addresses}))
+    for listener in listeners:
+        first = merged.setdefault((listener.port, listener.service), listener)
+        merged[listener.port, listener.service] = first._replace(
+            addresses=tuple(sorted({*first.addresses, *listener.addresses}))
         )
-    return [each for _, each in sorted(merged.items())]
+    return [listener for _, listener in sorted(merged.items())]
 
 
-def _published(
+def _container_listeners(
     container: Container, ports: ListeningPorts, holders: Mapping[Bound, list[Process]]
 ) -> Iterator[Listener]:
-    """Yields the host's TCP ports that are forwarded to a container. The kernel may forward them without any socket."""
+    """Yields a listener for each TCP port that a container publishes on the host.
+
+    The ports come from the engine, because the kernel may forward them without a listening socket on the host.
+    """
     image = str(mapping(container.details.get("Config")).get("Image"))
     image = image.partition("@")[0].rpartition("/")[2].partition(":")[0]  # without digest, registry and tag
     container_sockets = ports.seen_by(container.pid) if container.pid else []
-    for key, bindings in mapping(mapping(container.details.get("NetworkSettings")).get("Ports")).items():
+    network_settings = mapping(container.details.get("NetworkSettings"))
+    for key, bindings in mapping(network_settings.get("Ports")).items():
         container_port, _, protocol = key.partition("/")
         if protocol != "tcp" or not container_port.isdecimal() or not isinstance(bindings, list):
             continue
-        listening_processes = [
-            each
-            for bound in container_sockets
-            if bound.port == int(container_port)
-            for each in holders.get(bound, ())
-        ]
+
+        listening_processes: list[Process] = []
+        for socket in container_sockets:
+            if socket.port == int(container_port):
+                listening_processes += holders.get(socket, ())
         pid = listening_processes[0].pid if listening_processes else None
         programs = frozenset({image, *(ports.program(each.pid) for each in listening_processes)})
-        for binding in map(mapping, bindings):
-            port = str(binding.get("HostPort"))
-            # An empty `HostIp` means all of the host's addresses.
-            address = str(binding.get("HostIp") or "0.0.0.0")
-            if port.isdecimal() and int(port) and is_numeric((address, 0)):
-                yield Listener(container.name, int(port), (address,), programs, int(container_port), pid)
+        for address, port in _host_endpoints(bindings):
+            yield Listener(container.name, port, (address,), programs, int(container_port), pid)
+
+
+def _host_endpoints(bindings: Sequence[object]) -> Iterator[tuple[str, int]]:
+    """Yields the host address and port of each valid port binding of a container."""
+    for binding in map(mapping, bindings):
+        port = str(binding.get("HostPort"))
+        # An empty `HostIp` means all of the host's addresses.
+        address = str(binding.get("HostIp") or "0.0.0.0")
+        if port.isdecimal() and int(port) and is_numeric((address, 0)):
+            yield address, int(port)

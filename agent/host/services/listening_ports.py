@@ -1,4 +1,4 @@
-"""TCP ports on which the processes of services listen, read from /proc. Everything here blocks.
+"""TCP ports on which the processes of services listen, read from /proc. All reads are blocking I/O.
 
 An agent that isn't root sees only the sockets of its own user's processes.
 """
@@ -14,20 +14,22 @@ from pathlib import Path
 from typing import NamedTuple
 
 LISTEN = "0A"
-"""TCP_LISTEN, as the column `st` of /proc/net/tcp has it."""
+"""Value of the column `st` in /proc/net/tcp for a listening socket (TCP_LISTEN)."""
 FIRST_RANDOM_PORT = 32768
 """Start of the kernel's default range of ephemeral ports."""
 BINDS_WITHIN_S = 25.0
 """Time after a service's start within which the service is expected to open its ports."""
-IDLE_EVERY_S = 180.0
+IDLE_INTERVAL_S = 180.0
 """Interval of scanning for new listening sockets while no service starts."""
 PROXIES = ("docker-proxy", "rootlesskit", "rootlessport", "conmon")
 """Programs that listen on behalf of a container. Their ports belong to the container, not to the engine's unit."""
 
 
 class Ports(NamedTuple):
+    """Listening TCP ports of a service, and of the network namespaces in which the service runs."""
+
     own: frozenset[int]
-    """Ports of the service's processes, below the kernel's range for random ports."""
+    """Ports on which the service's own processes listen, except for ephemeral ports."""
     open: frozenset[int]
     """Ports of all processes in the network namespaces of the service."""
 
@@ -50,7 +52,7 @@ class ListeningPorts:
         fields = _read(proc / "sys/net/ipv4/ip_local_port_range").split()
         self.first_random = int(fields[0]) if fields else FIRST_RANDOM_PORT
 
-    def of_service(self, main: int, pids: Iterable[int]) -> Ports:
+    def of_service(self, main_pid: int, pids: Iterable[int]) -> Ports:
         """Returns the listening ports of a service, given its main pid and all its pids.
 
         Logins and cron jobs that the service started don't count. They are recognised by their different audit session.
@@ -60,27 +62,29 @@ class ListeningPorts:
         for pid in pids:
             visible.update(each.port for each in self.seen_by(pid))
             ports = {each.port for each in self.held_by(pid)}
-            if ports and self.has_session_of(pid, main) and self.program(pid) not in PROXIES:
+            if ports and self.has_session_of(pid, main_pid) and self.program(pid) not in PROXIES:
                 own |= ports
         return Ports(frozenset(port for port in own if port < self.first_random), frozenset(visible))
 
     def seen_by(self, pid: int) -> list[Bound]:
         """Returns the sockets in the network namespace of a process."""
-        return list(self._listening(self._proc / str(pid)).values())
+        return list(self._namespace_sockets(self._proc / str(pid)).values())
 
     def held_by(self, pid: int) -> list[Bound]:
-        sockets = self._listening(self._proc / str(pid))
-        return [sockets[link] for link in _links(self._proc / f"{pid}/fd") if link in sockets]
+        """Returns the listening sockets that a process has open."""
+        sockets = self._namespace_sockets(self._proc / str(pid))
+        return [sockets[link] for link in _read_links(self._proc / f"{pid}/fd") if link in sockets]
 
     def program(self, pid: int) -> str:
         return _read(self._proc / f"{pid}/comm")
 
-    def has_session_of(self, pid: int, main: int) -> bool:
-        return _read(self._proc / f"{pid}/sessionid") == _read(self._proc / f"{main}/sessionid")
+    def has_session_of(self, pid: int, main_pid: int) -> bool:
+        """Returns True if two processes have the same audit session. Each login and cron job has its own."""
+        return _read(self._proc / f"{pid}/sessionid") == _read(self._proc / f"{main_pid}/sessionid")
 
-    def _listening(self, process: Path) -> dict[str, Bound]:
+    def _namespace_sockets(self, process: Path) -> dict[str, Bound]:
         """Returns the listening sockets in a process's network namespace, keyed by `socket:[INODE]`."""
-        namespace = _link(process / "ns/net")
+        namespace = _read_link(process / "ns/net")
         if not namespace:
             return {}
         if namespace not in self._sockets:
@@ -89,7 +93,10 @@ class ListeningPorts:
 
 
 class PortOwners:
-    """Remembers which services listen on the `wanted` ports of this host, even after those services have stopped."""
+    """Maps the ports that checks monitor (`wanted`) to the services that listen on them.
+
+    A port keeps its service after that service has stopped.
+    """
 
     def __init__(self, proc: Path = Path("/proc")) -> None:
         self._proc = proc
@@ -97,9 +104,11 @@ class PortOwners:
         self._sockets: dict[str, int] = {}
         self._owners: dict[int, set[str]] = {}
         self._stamp: object = None
-        self._changed_s = self._read_s = 0.0
+        self._changed_s = 0.0
+        self._read_s = 0.0
 
     def of(self, service: str) -> list[int]:
+        """Returns the monitored ports on which a service listens or last listened."""
         return sorted(port for port, names in self._owners.items() if service in names)
 
     def is_due(self, starts: object, now_s: float) -> bool:
@@ -114,7 +123,7 @@ class PortOwners:
         if not self.wanted:
             return False
         has_just_changed = now_s < self._changed_s + BINDS_WITHIN_S
-        if has_just_changed or now_s >= self._read_s + IDLE_EVERY_S:
+        if has_just_changed or now_s >= self._read_s + IDLE_INTERVAL_S:
             self._read_s = now_s
             return True
         return False
@@ -122,51 +131,52 @@ class PortOwners:
     def has_new_sockets(self) -> bool:
         """Scans the listening sockets, and returns True if a `wanted` port has a new socket since the last call."""
         before = self._sockets
-        every = _read_table(self._proc / "net/tcp") | _read_table(self._proc / "net/tcp6")
-        self._sockets = {link: each.port for link, each in every.items() if each.port in self.wanted}
+        all_sockets = _read_table(self._proc / "net/tcp") | _read_table(self._proc / "net/tcp6")
+        self._sockets = {link: each.port for link, each in all_sockets.items() if each.port in self.wanted}
         return not self._sockets.keys() <= before.keys()
 
     def learn(self, services: Mapping[int, str | None]) -> None:
         """Records which services hold the sockets on the `wanted` ports. `services` maps each pid to its service."""
-        found: dict[int, set[str]] = {}
+        owners: dict[int, set[str]] = {}
         for pid, name in services.items():
             if not name:
                 continue
-            for link in self._sockets.keys() & _links(self._proc / f"{pid}/fd"):
+            for link in self._sockets.keys() & _read_links(self._proc / f"{pid}/fd"):
                 if _read(self._proc / f"{pid}/comm") not in PROXIES:
-                    found.setdefault(self._sockets[link], set()).add(name)
-        self._owners = self._owners | found
+                    owners.setdefault(self._sockets[link], set()).add(name)
+        self._owners = self._owners | owners
 
 
 def _read_table(path: Path) -> dict[str, Bound]:
     """Parses the listening sockets in /proc/net/tcp or tcp6. The kernel lists them first, so the rest isn't read."""
-    found = {}
+    sockets = {}
     with contextlib.suppress(OSError, IndexError, ValueError), path.open() as lines:
         next(lines, None)
         for fields in map(str.split, lines):
+            # Column 1 is the local address, column 3 the state, and column 9 the inode.
             if fields[3] != LISTEN:
                 break
             link = f"socket:[{fields[9]}]"
             address, port = fields[1].split(":")
-            found[link] = Bound(link, _address(address), int(port, 16))
-    return found
+            sockets[link] = Bound(link, _parse_address(address), int(port, 16))
+    return sockets
 
 
-def _address(digits: str) -> str:
+def _parse_address(digits: str) -> str:
     """Decodes a hexadecimal IP address from /proc/net/tcp, which prints 32-bit groups in the host's byte order."""
-    fields = (struct.pack("=I", int(digits[at : at + 8], 16)) for at in range(0, len(digits), 8))
-    address = ipaddress.ip_address(b"".join(fields))
+    groups = (struct.pack("=I", int(digits[offset : offset + 8], 16)) for offset in range(0, len(digits), 8))
+    address = ipaddress.ip_address(b"".join(groups))
     return str(getattr(address, "ipv4_mapped", None) or address)
 
 
-def _links(folder: Path) -> list[str]:
+def _read_links(folder: Path) -> list[str]:
     try:
-        return [_link(path) for path in folder.iterdir()]
+        return [_read_link(path) for path in folder.iterdir()]
     except OSError:
         return []
 
 
-def _link(path: Path) -> str:
+def _read_link(path: Path) -> str:
     try:
         return os.fspath(path.readlink())
     except OSError:

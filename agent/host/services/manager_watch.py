@@ -30,7 +30,7 @@ class ServiceManager(Protocol):
         """Returns the state of a service. Raises Unreachable if systemd or the container engine doesn't respond."""
 
     async def start(self, name: str, triggers: Sequence[str] = ()) -> None:
-        """Starts `triggers`, the socket, timer and path units that `stop` returned, and then the service."""
+        """Starts a service. Its `triggers`, the socket, timer and path units that `stop` returned, are started first."""
 
     async def stop(self, name: str) -> Sequence[str]:
         """Stops a service and the socket, timer and path units that would reactivate it. Returns those units."""
@@ -75,7 +75,7 @@ class ManagerWatch:
             try:
                 await self._receive_changes()
             except (QuarterdeckError, OSError) as error:
-                logger.debug("%s: connection failed: %s", type(self).__name__, error)
+                logger.debug("%s: connection failed: %s", type(self).__name__, type(error).__name__)
             if time.monotonic() - started_at > RETRY_BACKOFF_S.maximum:
                 wait_s = RETRY_BACKOFF_S.initial
             self._notify_all()

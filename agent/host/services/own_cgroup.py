@@ -9,27 +9,27 @@ from agent.host.services.process_table import parse_cgroup
 from agent.process.host_text import host_text
 from agent.process.machine import machine
 
-_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
+_CONTAINER_ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
 _ENGINE_FILES = frozenset({"/etc/hostname", "/etc/hosts", "/etc/resolv.conf", "/run/.containerenv"})
 """Files that engines mount into a container from a directory whose path contains the container's id."""
 
 
 def own_cgroup() -> str:
-    """Text of the agent's own cgroup file."""
-    return _read_own("cgroup")
+    """Returns the contents of /proc/self/cgroup; empty if the file is unreadable."""
+    return _read_proc_self("cgroup")
 
 
 def own_unit() -> str | None:
-    """systemd unit in which this agent runs, or None."""
+    """Returns the name of the systemd unit in which this agent runs, or None."""
     if machine().is_isolated:
         return None
-    unit = parse_cgroup(own_cgroup())[0]
+    unit, _container = parse_cgroup(own_cgroup())
     return None if unit is None else unit.rpartition("/")[2]
 
 
 def own_containers() -> frozenset[str]:
-    """Ids of the containers in which the agent runs, or whose network it shares."""
-    return find_container_ids(own_cgroup(), _read_own("mountinfo"))
+    """Returns the ids of the containers in which the agent runs, or whose network it shares."""
+    return find_container_ids(own_cgroup(), _read_proc_self("mountinfo"))
 
 
 def find_container_ids(cgroup: str, mountinfo: str) -> frozenset[str]:
@@ -38,11 +38,12 @@ def find_container_ids(cgroup: str, mountinfo: str) -> frozenset[str]:
     With cgroup v2, only mountinfo contains an id.
     """
     mounts = (line.split() for line in mountinfo.splitlines())
+    # Field 3 is the path within the source file system, and field 4 is the mount point.
     sources = [fields[3] for fields in mounts if len(fields) > 4 and fields[4] in _ENGINE_FILES]
-    return frozenset(_ID.findall("\n".join([cgroup, *sources])))
+    return frozenset(_CONTAINER_ID.findall("\n".join([cgroup, *sources])))
 
 
-def _read_own(name: str) -> str:
+def _read_proc_self(name: str) -> str:
     try:
         return host_text(Path("/proc/self", name).read_bytes())
     except OSError:

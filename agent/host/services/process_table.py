@@ -22,8 +22,9 @@ from agent.process.machine import machine
 from agent.process.masking import Masked, Source, mask
 
 SAMPLE_INTERVAL_S = 0.25
-SAMPLE_AGE_S = (0.2, 15.0)
-"""Youngest and oldest age at which an earlier sample can be reused."""
+BASELINE_MIN_AGE_S = 0.2
+BASELINE_MAX_AGE_S = 15.0
+"""Maximum age at which the previous sample is reused as the baseline for CPU use."""
 COMMAND_MAX_CHARS = 400
 KERNEL_THREAD = 0x00200000
 """Process flag PF_KTHREAD, from include/linux/sched.h. Testing for parent pid 2 instead would fail in containers."""
@@ -88,40 +89,57 @@ class ProcessTable:
         if not cpu:
             return ProcessScan(self._clock(), await asyncio.to_thread(scan_processes), {})
         async with self._lock:
-            before = self._last_sample
-            if before is None or not SAMPLE_AGE_S[0] <= self._clock() - before[0] <= SAMPLE_AGE_S[1]:
-                before = self._clock(), await asyncio.to_thread(scan_processes)
-                await asyncio.sleep(SAMPLE_INTERVAL_S)
-            at = self._clock()
-            found = await asyncio.to_thread(scan_processes)
-            self._last_sample = at, found
-        return ProcessScan(at, found, cpu_shares(before[1], found, at - before[0], machine().cores()))
+            baseline_at, baseline = await self._baseline()
+            sampled_at = self._clock()
+            processes = await asyncio.to_thread(scan_processes)
+            self._last_sample = sampled_at, processes
+        shares = cpu_shares(baseline, processes, sampled_at - baseline_at, machine().cores())
+        return ProcessScan(sampled_at, processes, shares)
+
+    async def _baseline(self) -> tuple[float, dict[int, Process]]:
+        """Returns the (time, processes) from which CPU use is measured. Without a recent sample, takes one and waits."""
+        if self._last_sample is not None:
+            sampled_at, _ = self._last_sample
+            if BASELINE_MIN_AGE_S <= self._clock() - sampled_at <= BASELINE_MAX_AGE_S:
+                return self._last_sample
+
+        sampled_at = self._clock()
+        processes = await asyncio.to_thread(scan_processes)
+        await asyncio.sleep(SAMPLE_INTERVAL_S)
+        return sampled_at, processes
 
 
 def cpu_shares(
-    before: Mapping[int, Process], now: Mapping[int, Process], passed_s: float, processors: float
+    before: Mapping[int, Process], now: Mapping[int, Process], elapsed_s: float, processors: float
 ) -> dict[int, float]:
-    """CPU share of each process between two samples. A process that began between them counts from its start."""
-    result = {}
+    """Returns each process's share of the host's CPU time between two samples, 0 to 1, by pid.
+
+    For a process that started after the first sample, all of its CPU time counts.
+    """
+    shares = {}
     for pid, process in now.items():
         earlier = before.get(pid)
-        used_s = process.used_s - (earlier.used_s if earlier and earlier.start == process.start else 0.0)
-        result[pid] = min(1.0, max(0.0, used_s) / max(passed_s, 0.001) / processors)
-    return result
+        used_s = process.used_s
+        if earlier and earlier.start == process.start:  # otherwise the pid is new or was reused
+            used_s -= earlier.used_s
+        shares[pid] = min(1.0, max(0.0, used_s) / max(elapsed_s, 0.001) / processors)
+    return shares
 
 
 def scan_processes(proc: Path = Path("/proc")) -> dict[int, Process]:
     """Reads all processes except kernel threads. Processes that end during the scan are left out."""
-    result = {}
+    processes = {}
     for name in machine().pids(proc):
         process = read_process(f"{proc}/{name}", int(name))
         if process is not None:
-            result[process.pid] = process
-    return result
+            processes[process.pid] = process
+    return processes
 
 
 def read_process(path: str, pid: int) -> Process | None:
+    """Reads a process from its directory in /proc. Returns None for a kernel thread or a process that has exited."""
     try:
+        # The indexes are the field numbers of proc_pid_stat(5) minus 3.
         stat = read_text(f"{path}/stat").rpartition(")")[2].split()
         parent = int(stat[1])
         if int(stat[6]) & KERNEL_THREAD:
@@ -132,9 +150,9 @@ def read_process(path: str, pid: int) -> Process | None:
         unit, container = parse_cgroup(read_text(f"{path}/cgroup"))
         used_s = (int(stat[11]) + int(stat[12])) * _TICK_S
         uid = os.stat(path).st_uid  # noqa: PTH116
-        return Process(
-            pid, parent, int(stat[3]), int(stat[19]), used_s, resident - shared, shared, uid, unit, container
-        )
+        session = int(stat[3])
+        start = int(stat[19])
+        return Process(pid, parent, session, start, used_s, resident - shared, shared, uid, unit, container)
     except (OSError, IndexError, ValueError):
         return None
 
@@ -149,7 +167,7 @@ def read_text(path: str) -> str:
 
 
 def process_tree(processes: Mapping[int, Process], leader: int) -> list[Process]:
-    """Processes of a daemon: the leader, its session, and all their descendants."""
+    """Returns the process `leader`, the other processes of its session, and all their descendants."""
     members: dict[int, Process] = {}
     children: dict[int, list[Process]] = {}
     for process in processes.values():
@@ -171,7 +189,7 @@ def command_of(pid: int) -> Masked:
 
 
 def command_matches(pid: int, pattern: re.Pattern[str]) -> bool:
-    """Returns True if the start of a process's command line has this pattern, even if a secret is part of the match."""
+    """Returns True if `pattern` occurs in the first COMMAND_MAX_CHARS of a process's unmasked command line."""
     return pattern.search(_read_command(pid)[:COMMAND_MAX_CHARS]) is not None
 
 
@@ -193,5 +211,5 @@ def user_of(uid: int) -> str:
 
 
 def age_ms(start: int) -> int:
-    """Age of a process that started `start` clock ticks after the boot, in milliseconds."""
+    """Returns the age of a process that started `start` clock ticks after the boot, in milliseconds."""
     return max(0, round((time.clock_gettime(time.CLOCK_BOOTTIME) - start * _TICK_S) * 1000))

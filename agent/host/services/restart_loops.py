@@ -13,8 +13,9 @@ LOOP_RESTARTS = 3
 LOOP_MS = 30_000
 """Time for which short runs must continue before they count as a loop."""
 SHORT_RUN_MS = 10_000
+"""Uptime below which a run counts towards a restart loop."""
 RECOVERED_RUN_MS = 30_000
-"""Run that ends a loop. Longer than SHORT_RUN_MS, so that runs near that limit don't make the alert flap."""
+"""Uptime after which a restart loop is over. Exceeds SHORT_RUN_MS, so that the alert doesn't flap."""
 
 
 class Run(NamedTuple):
@@ -27,10 +28,11 @@ class Run(NamedTuple):
     """Configured pause before each restart."""
     has_ended: bool = False
     is_expected: bool = False
+    """True if the service has run long enough before to be expected to keep running."""
 
 
 class _Series(NamedTuple):
-    """Consecutive short runs."""
+    """First and latest of a service's consecutive short runs."""
 
     first: Run
     last: Run
@@ -48,26 +50,27 @@ class RestartLoops:
         self._series: dict[str, _Series] = {}
 
     def suspects(self) -> set[str]:
-        """Returns the services whose last run was short. The next update has to include those that still run."""
+        """Returns the services whose last run was short, and whose next run the caller must pass to `update`."""
         return set(self._series)
 
     def update(self, runs: Mapping[str, Run]) -> set[str]:
         """Takes the latest runs by service name, and returns the services that are in a loop."""
-        extended = {name: _extend(self._series.get(name), run) for name, run in runs.items()}
+        extended = {name: _extend_series(self._series.get(name), run) for name, run in runs.items()}
         self._series = {name: series for name, series in extended.items() if series is not None}
         return {
             name
             for name, series in self._series.items()
-            if series.is_loop or _failed_to_return(series, runs[name])
+            if series.is_loop or _exited_again(series, runs[name])
         }
 
 
-def _failed_to_return(series: _Series, run: Run) -> bool:
+def _exited_again(series: _Series, run: Run) -> bool:
     """Returns True if a service that normally runs for long has exited again right after its restart."""
     return run.is_expected and (run.has_ended or run.restarts > series.first.restarts)
 
 
-def _extend(series: _Series | None, run: Run) -> _Series | None:
+def _extend_series(series: _Series | None, run: Run) -> _Series | None:
+    """Adds a run to a service's series of short runs. Returns None if the run is long enough to end the series."""
     limit_ms = RECOVERED_RUN_MS if series is not None and series.is_loop else SHORT_RUN_MS
     if run.duration_ms >= limit_ms:
         return None
@@ -78,6 +81,8 @@ def _extend(series: _Series | None, run: Run) -> _Series | None:
     elapsed_ms = run.started_ms - series.last.started_ms
     if not restarts or not elapsed_ms:
         return series
+
+    # Runs between two polls aren't observed, so only their average length is known.
     average_run_ms = elapsed_ms / restarts - run.delay_ms
     if average_run_ms >= limit_ms:
         return _Series(run, run)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Collection, Iterable, Mapping
+from os import CLD_DUMPED, CLD_KILLED
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -34,7 +35,7 @@ USER_SEPARATOR = "+"
 CRASH_SHOWN_MS = 60_000
 """Time for which a crash is still shown after systemd or the container engine has restarted the service."""
 START_CHECK_S = 1.0
-"""Time for which a service must run before its start counts as done. A program with a wrong setting crashes sooner."""
+"""Time for which a service must stay up before its start counts as successful. Catches configuration errors."""
 EXITED = "finished its work and exited"
 """Reason shown for a unit whose processes have exited without an error."""
 
@@ -58,7 +59,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     state: State
     reason: str | None = None
     log_line: str | None = None
-    """For a container that has crashed: the line of its log that says why."""
+    """Log line that explains the crash of a container."""
     since_ms: int | None = None
     """Time in the present state, in milliseconds."""
     pid: int | None = None
@@ -91,25 +92,28 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     dependents: tuple[str, ...] = ()
     """Running containers that use the network or PID namespace of this container."""
     project: str | None = None
+    """Name of a container's Compose project."""
     image: str | None = None
     engine: str | None = None
     compose_service: str | None = None
     published: dict[str, str] | None = None
+    """Host address of each published container port, such as `{"80/tcp": "127.0.0.1:8080"}`."""
     start_order: int | None = None
     """Depth of a container in the dependency graph of its Compose project."""
     depends_on: tuple[str, ...] = ()
-    """Containers of its Compose project that a container needs, also indirectly."""
+    """Containers of the same Compose project on which this container depends, directly or indirectly."""
     needed_by: tuple[str, ...] = ()
-    """For a container with a problem: the containers that depend on it."""
+    """Containers that depend on this container. Set only if this container has a problem."""
     indirect_ports: tuple[int, ...] = ()
-    """Ports that the containers in `needed_by` publish."""
+    """Host ports published by the containers that depend on this container."""
     unhealthy_ms: int | None = None
+    """Time since the first of the failed probes that made a container unhealthy."""
     recovering: bool = False
-    """True if the service still counts as crash-looping, but its next crash is overdue."""
+    """True if the service still counts as crash-looping, but has now run for longer than between its crashes."""
     note: str | None = None
-    """Remark for `qd status` and reports, such as a failed reload. A noted service alerts only if it is also `bad`."""
+    """Remark for `qd status` and reports, such as a failed reload. A note alone raises no alert."""
     last_run: str | None = None
-    """`failed` or `succeeded` for a timer job with a remembered failure."""
+    """Result of the latest run, `failed` or `succeeded`, of a timer-driven service that has failed recently."""
     is_looping: bool = False
     """True if the service keeps exiting right after its start, although with status 0."""
 
@@ -122,7 +126,10 @@ UNREAD_CRASH = "its exit status could not be read"
 
 
 def with_crash(row: Service, reason: str | None) -> Service:
-    """Marks a service that was restarted after a crash with this reason, unless it has a worse problem now."""
+    """Marks a running or starting service as degraded by a recent crash, whose cause is `reason`.
+
+    Returns the row unchanged if `reason` is None, or if the service already has a problem.
+    """
     if reason is None or row.bad or row.state not in ("running", "starting"):
         return row
     return msgspec.structs.replace(row, reason=CRASHED + reason, health="degraded", bad=True)
@@ -134,6 +141,7 @@ def is_only_noted(row: Service) -> bool:
 
 
 def aged(row: Service, ago_ms: int | None) -> Service:
+    """Returns the row marked as stale by `ago_ms` milliseconds, or unchanged if that is None."""
     return row if ago_ms is None else msgspec.structs.replace(row, ago_ms=ago_ms)
 
 
@@ -176,13 +184,15 @@ def find_service(text: str, units: Collection[str], containers: Collection[str],
     if not colon or kind not in KINDS:
         kind = ""
         name = text
+
     candidates = possible_names(name) if kind in ("", "unit") else []
-    found = [FoundService("unit", unit) for unit in candidates if unit in units][:1]
+    matches = [FoundService("unit", unit) for unit in candidates if unit in units][:1]
     if kind in ("", "container") and name in containers:
-        found.append(FoundService("container", name))
-    if len(found) == 1:
-        return found[0]
-    if found:
+        matches.append(FoundService("container", name))
+
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
         raise Refused(
             "ambiguous",
             f"{node}/{name}: both a unit and a container; use {node}/unit:{name} or {node}/container:{name}",
@@ -207,7 +217,8 @@ def check_not_protected(names: Collection[str], own: str | None, node: str) -> N
         raise Refused(
             "off_limits", f"{own} is the agent's own unit; `qd kill`, `qd update` and `qd drain` act on it"
         )
-    if (name := is_protected(names)) is not None:
+    name = is_protected(names)
+    if name is not None:
         explanation = (
             f"{name} shuts down the host or opens a shell; it can't be started or stopped with Quarterdeck"
         )
@@ -216,7 +227,7 @@ def check_not_protected(names: Collection[str], own: str | None, node: str) -> N
 
 # --- systemd's terms
 
-_ACTIVE: Mapping[str, State] = {
+_STATE_BY_ACTIVE_STATE: Mapping[str, State] = {
     "active": "running",
     "reloading": "running",
     "refreshing": "running",
@@ -239,6 +250,7 @@ _FAILURE_TEXTS = {
 START_FAILED = "a command of its start failed"
 """Reason shown when systemd has no exit status: for ExecStartPre=, and for the ExecStart= of a forking service."""
 KILLED_UNWARNED = ("killed by SIGKILL", _FAILURE_TEXTS["oom-kill"], _FAILURE_TEXTS["watchdog"])
+"""Failure reasons of a process that was killed abruptly, and so had no time to log a cause."""
 
 
 _SYSTEMD_STATUSES = {
@@ -263,12 +275,13 @@ def unit_state(active: str, sub: str) -> State:
     """Maps systemd's ActiveState and SubState of a unit to a `State`."""
     if active == "activating" and sub.startswith("auto-restart"):
         return "restarting"
-    return _ACTIVE.get(active, "stopped")
+    return _STATE_BY_ACTIVE_STATE.get(active, "stopped")
 
 
 def unit_reason(result: str, status: int | None, code: int | None) -> str | None:
-    """Reason why a unit failed, by its Result and the end of its main process (`code` 1: exited, 2: killed, 3: core
-    dumped).
+    """Returns the reason why a unit failed, or None if it didn't fail.
+
+    The arguments are systemd's properties Result, ExecMainStatus and ExecMainCode.
     """
     if result in ("", "success"):
         return None
@@ -278,8 +291,10 @@ def unit_reason(result: str, status: int | None, code: int | None) -> str | None
         return f"killed by {signal_text(status)}"
     text = _FAILURE_TEXTS.get(result, result.replace("-", " "))
     if result == "start-limit-hit" and status:
-        how = f"killed by {signal_text(status)}" if code in (2, 3) else _status_text(status)
-        return f"{how}; {text}"
+        last_exit = (
+            f"killed by {signal_text(status)}" if code in (CLD_KILLED, CLD_DUMPED) else _status_text(status)
+        )
+        return f"{last_exit}; {text}"
     return text
 
 
@@ -309,14 +324,15 @@ def parse_cgroup(text: str) -> tuple[str | None, str | None]:
 
     The innermost unit is returned. A user unit is prefixed with its manager: `user@1000.service/dbus.service`.
     """
-    unit = container = None
+    unit = None
+    container = None
     for line in text.splitlines():
         path = line.split(":", 2)[-1]
         # conmon, Podman's monitor, has the container's id in its cgroup but runs outside the container.
         if container is None and "conmon" not in path:
-            found = _CONTAINER.search(path)
-            if found:
-                container = found[1]
+            match = _CONTAINER.search(path)
+            if match:
+                container = match[1]
         units = _UNIT.findall(path)
         if units:
             unit = units[-1].removeprefix("_")

@@ -15,17 +15,18 @@ EARLY_MS = 1000
 
 
 class TimerJob(NamedTuple):
-    """A service with its timers. Times are Unix milliseconds, None if unknown."""
+    """Schedule and last result of a service that systemd timers start. Times are Unix milliseconds, None if unknown."""
 
     timers: tuple[str, ...]
     is_scheduled: bool
-    """True if a timer is active. Without one the service is never due."""
+    """True if at least one of the service's timers is active."""
     is_running: bool
     began_ms: int | None
     """Start of the last run."""
     failure: str
     """Reason why the last run failed; empty if it did not."""
     due_ms: int | None
+    """Time of the next scheduled run."""
     spread_ms: int = 0
     """Largest `RandomizedDelaySec=` of the service's timers. systemd draws a new delay after a reboot."""
     scheduled_ms: int | None = None
@@ -33,7 +34,7 @@ class TimerJob(NamedTuple):
     has_succeeded: bool = False
     """True if the service has run since the boot, and its last run succeeded."""
     earlier_failure: str = ""
-    """Reason why a run failed, if none has succeeded since. systemd forgets it at a boot, and when the next run begins."""
+    """Reason of the last failed run, if no run has succeeded since. systemd loses it at a boot or the next start."""
 
     def age_ms(self, now_ms: int) -> int | None:
         """Returns how long the service's timer has been active; without an active timer, the time since the last start."""
@@ -45,7 +46,7 @@ class TimerJob(NamedTuple):
         return self.is_scheduled and self.due_ms is not None and now_ms - self.due_ms > OVERDUE_MS
 
     def missed(self, due_ms: int, now_ms: int) -> bool:
-        """Returns True if no run has begun at `due_ms`, because the host was off for example."""
+        """Returns True if the run scheduled for `due_ms` never started, for example because the host was off."""
         return self.is_scheduled and 0 < due_ms <= now_ms and (self.began_ms or 0) < due_ms - EARLY_MS
 
     def problem(self, now_ms: int) -> str:
@@ -58,23 +59,24 @@ class TimerJob(NamedTuple):
 
     def status(self, now_ms: int) -> str:
         """Summarises the job's last and next run, such as `ran 3h ago, due in 21h`."""
-        from agent.core.formatting import age  # imported here because an agent needs the views only for this
+        from agent.core.formatting import age  # lazy: an agent rarely needs this module
 
-        ran = "has not run yet"
+        last_run = "has not run yet"
         if self.began_ms is not None:
             ago = age(now_ms - self.began_ms)
             if self.is_running:
-                ran = f"running for {ago}"
+                last_run = f"running for {ago}"
             elif self.failure:
-                ran = f"failed {ago} ago"
+                last_run = f"failed {ago} ago"
             else:
-                ran = f"ran {ago} ago"
-        due = "" if self.is_running else "not due"
+                last_run = f"ran {ago} ago"
+
+        next_run = "" if self.is_running else "not due"
         if not self.is_scheduled:
-            due = f"not due: {self.timers[0]} is stopped"
+            next_run = f"not due: {self.timers[0]} is stopped"
         elif self.due_ms is not None and (not self.is_running or self.is_overdue(now_ms)):
-            late = now_ms >= self.due_ms
-            due = (
-                f"was due {age(now_ms - self.due_ms)} ago" if late else f"due in {age(self.due_ms - now_ms)}"
-            )
-        return ", ".join(filter(None, (ran, due)))
+            if now_ms >= self.due_ms:
+                next_run = f"was due {age(now_ms - self.due_ms)} ago"
+            else:
+                next_run = f"due in {age(self.due_ms - now_ms)}"
+        return ", ".join(filter(None, (last_run, next_run)))

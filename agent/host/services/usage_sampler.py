@@ -22,13 +22,14 @@ from agent.process.machine import machine
 from agent.process.tasks import Tasks
 from discovery.member import Vitals
 
-BY_EACH = 5
+TOP_COUNT = 5
 """Number of top services recorded per minute for CPU time, and likewise for memory."""
 CPU_MIN = 0.0005
 """Minimum share of the host's total CPU time for a service to be among the top CPU users in a per-minute record."""
-DUE_S = 54.0
+SCAN_DELAY_S = 54.0
 """Delay from one per-minute usage record to the next process scan, so that the scan just precedes the next record."""
-APART_S = 9.0
+SCAN_MIN_INTERVAL_S = 9.0
+"""Minimum time since the last process scan before a jump in load triggers another."""
 MEMORY_JUMP = 30
 """Rise in the host's memory use, in permille, that triggers an immediate process scan."""
 CPU_JUMP = 200
@@ -49,10 +50,10 @@ class _Totals:
 
 
 class UsageSampler:
-    """Accumulates each service's CPU and memory use between calls of `take`.
+    """Accumulates each service's CPU and memory use over one minute.
 
-    `owners` maps processes to services. `on_minute` gets the usage of all services. For the top services, a process
-    counts only once, and also if it belongs to no service.
+    `owners` maps processes to services. `on_minute` receives the usage of all services. With `records_top`, the
+    largest consumers are also recorded; there, a process outside any service is listed under its program's name.
     """
 
     def __init__(
@@ -74,8 +75,9 @@ class UsageSampler:
         self._top = _Totals()
         self._services = _Totals()
         self._load = Vitals()
-        self._began = self._read_at = float("-inf")
-        self._taken_at = time.monotonic()
+        self._period_started_at = float("-inf")
+        self._read_at = float("-inf")
+        self._recorded_at = time.monotonic()
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -88,8 +90,8 @@ class UsageSampler:
         memory_rise = (vitals.mem or 0) - (self._load.mem or 0)
         cpu_rise = (vitals.cpu or 0) - (self._load.cpu or 0)
         has_jumped = memory_rise >= MEMORY_JUMP or cpu_rise >= CPU_JUMP
-        is_due = self._read_at < self._taken_at + DUE_S <= now
-        if is_due or not self._uses or (has_jumped and now - self._read_at >= APART_S):
+        is_due = self._read_at < self._recorded_at + SCAN_DELAY_S <= now
+        if is_due or not self._uses or (has_jumped and now - self._read_at >= SCAN_MIN_INTERVAL_S):
             self._load = vitals
             self._tasks.spawn(self.sample())
 
@@ -104,13 +106,15 @@ class UsageSampler:
             parents = {pid: process.parent for pid, process in self._processes.items()}
             ticks = used_ticks(self._uses, uses, parents)
         else:  # the first scan is only the baseline for CPU time
-            self._began = scan.at
+            self._period_started_at = scan.at
             ticks = {}
+
         by_name: dict[str, list[Process]] = {}
         for pid, process in scan.processes.items():
             by_name.setdefault(names[pid], []).append(process)
         self._top.add(by_name, scan, ticks)
         self._services.add(owners.by_service(), scan, ticks)
+
         self._uses = uses
         self._processes = scan.processes
         self._names = names
@@ -136,18 +140,24 @@ class UsageSampler:
         return names
 
     def take(self) -> dict[str, object]:
-        """Ends the minute: calls `on_minute`, and returns the top services' encoded usage. Empty without a new scan."""
+        """Finishes the current minute, and returns the encoded usage of the top services for the journal.
+
+        Also passes the usage of all services to `on_minute`. Returns an empty dict if there was no scan since the last
+        call.
+        """
         now = time.monotonic()
-        span_s = self._read_at - self._began
-        self._taken_at = now
+        span_s = self._read_at - self._period_started_at
+        self._recorded_at = now
         if not self._uses or span_s <= 0:
             return {}
-        all_ticks = span_s * TICKS_A_SECOND * machine().cores()
-        top = _top_services(self._top, all_ticks)
-        services = _service_usages(self._services, all_ticks, span_s)
+
+        available_ticks = span_s * TICKS_A_SECOND * machine().cores()
+        top = _top_services(self._top, available_ticks)
+        services = _service_usages(self._services, available_ticks, span_s)
         self._top = _Totals()
         self._services = _Totals()
-        self._began = self._read_at
+        self._period_started_at = self._read_at
+
         ago_s = now - self._read_at
         to_ms = wall_ms() - round(1000 * ago_s)
         self._on_minute(Period(to_ms - round(1000 * span_s), to_ms, services))
@@ -156,16 +166,20 @@ class UsageSampler:
         return {KEY: self._writer.encode(top, span_s, ago_s, wall_ms())}
 
 
-def _top_services(totals: _Totals, all_ticks: float) -> list[Usage]:
-    busiest = [name for name, ticks in totals.ticks.most_common(BY_EACH) if ticks >= CPU_MIN * all_ticks]
-    names = dict.fromkeys([*busiest, *nlargest(BY_EACH, totals.memory, key=totals.memory.__getitem__)])
-    return [Usage(name, min(1.0, totals.ticks[name] / all_ticks), totals.memory[name]) for name in names]
+def _top_services(totals: _Totals, available_ticks: float) -> list[Usage]:
+    busiest = [
+        name for name, ticks in totals.ticks.most_common(TOP_COUNT) if ticks >= CPU_MIN * available_ticks
+    ]
+    names = dict.fromkeys([*busiest, *nlargest(TOP_COUNT, totals.memory, key=totals.memory.__getitem__)])
+    return [
+        Usage(name, min(1.0, totals.ticks[name] / available_ticks), totals.memory[name]) for name in names
+    ]
 
 
-def _service_usages(totals: _Totals, all_ticks: float, span_s: float) -> dict[str, ServiceUsage]:
+def _service_usages(totals: _Totals, available_ticks: float, span_s: float) -> dict[str, ServiceUsage]:
     usages = {}
     for key, mem_bytes in totals.memory.items():
-        cpu = min(1.0, totals.ticks[key] / all_ticks)
+        cpu = min(1.0, totals.ticks[key] / available_ticks)
         usages[key] = ServiceUsage(span_s, cpu, cpu, mem_bytes, mem_bytes)
     return usages
 

@@ -25,7 +25,7 @@ def project_of(container: Container) -> str | None:
 
 
 def service_of(container: Container) -> str | None:
-    """Returns the name by which the other containers of its Compose project reach a container, or None."""
+    """Returns a container's Compose service name, which is its host name within the project, or None."""
     if project_of(container) is None or _label(container, "oneoff") == "True":
         return None
     return _label(container, "service") or None
@@ -41,13 +41,14 @@ def start_orders(containers: Sequence[Container]) -> dict[str, int]:
         project = project_of(container)
         if project is not None and _label(container, "oneoff") != "True":
             projects.setdefault(project, []).append(container)
+
     orders: dict[str, int] = {}
     for members in projects.values():
         waiting = {member.id: _dependencies(member, members) for member in members}
         depth = 0
         while waiting:
             ready = [id_ for id_, needed in waiting.items() if needed.isdisjoint(waiting)]
-            for id_ in ready or list(waiting):  # none is ready in a cycle
+            for id_ in ready or list(waiting):  # in a dependency cycle, no container is ever ready
                 orders[id_] = depth
                 del waiting[id_]
             depth += 1
@@ -55,23 +56,22 @@ def start_orders(containers: Sequence[Container]) -> dict[str, int]:
 
 
 def all_dependencies(containers: Sequence[Container], orders: Mapping[str, int]) -> dict[str, set[str]]:
-    """Maps container names to the containers of their project that they need, also indirectly.
+    """Maps container names to the containers of their project on which they depend, directly or indirectly.
 
     `orders` is the result of `start_orders`. No container needs itself, even if the labels form a cycle.
     """
     projects: dict[str | None, list[Container]] = {}
-    found: dict[str, set[str]] = {}
-    for container in sorted(
-        (each for each in containers if each.id in orders), key=lambda each: orders[each.id]
-    ):
+    dependencies: dict[str, set[str]] = {}
+    in_projects = [container for container in containers if container.id in orders]
+    for container in sorted(in_projects, key=lambda each: orders[each.id]):
         earlier = projects.setdefault(project_of(container), [])
         direct = _dependencies(container, earlier)
-        found[container.name] = set()
+        dependencies[container.name] = set()
         for member in earlier:
             if member.id in direct:
-                found[container.name] |= {member.name, *found[member.name]}
+                dependencies[container.name] |= {member.name, *dependencies[member.name]}
         earlier.append(container)
-    return found
+    return dependencies
 
 
 def _dependencies(container: Container, members: Sequence[Container]) -> set[str]:
@@ -96,16 +96,18 @@ def _label(container: Container, key: str) -> str:
 
 
 def with_dependencies(rows: list[Service], dependencies: dict[str, set[str]]) -> list[Service]:
-    """Adds what each container needs and, for a container with a problem, what needs that container."""
-    found = []
+    """Returns the rows with their dependencies set. A container with a problem also gets its dependents and their
+    ports.
+    """
+    updated = []
     for row in rows:
-        needing = [each for each in rows if row.name in dependencies.get(each.name, ())] if row.bad else []
-        found.append(
+        dependents = [each for each in rows if row.name in dependencies.get(each.name, ())] if row.bad else []
+        updated.append(
             msgspec.structs.replace(
                 row,
                 depends_on=tuple(sorted(dependencies.get(row.name, ()))),
-                needed_by=tuple(sorted(each.name for each in needing)),
-                indirect_ports=tuple(sorted({port for each in needing for port in each.ports})),
+                needed_by=tuple(sorted(each.name for each in dependents)),
+                indirect_ports=tuple(sorted({port for each in dependents for port in each.ports})),
             )
         )
-    return found
+    return updated

@@ -20,7 +20,7 @@ from discovery.errors import Refused, Unreachable
 logger = logging.getLogger(__name__)
 
 COMMAND_TIMEOUT_S = 20.0
-"""Time that an operation waits for the engine. A longer command is reported as accepted and continues."""
+"""Time to wait for a start, stop or restart. A slower command is reported as `accepted`, and continues."""
 INSPECT_TIMEOUT_S = 5.0
 """Timeout for inspecting an engine's other containers, so that a hung container can't block a start or stop."""
 VERB_STATES: Mapping[str, State] = {"start": "starting", "stop": "stopping", "restart": "restarting"}
@@ -44,22 +44,24 @@ class ContainerControl:
         container = (await self._containers.look_up(name)).required(f"{self._node}/{name}")
         check_not_own(container)
         if verb == "start" and container.paused:
-            return await self._through_engine(verb, container)
+            return await self._control_via_engine(verb, container)
         if verb == "start" and container_state(container.state)[0] == "running":
             return "done", "running", f"{name} is already running"
+
         others = await _inspect_others(container)
         unit = await find_managing_unit(container, others or ())
         logger.debug("%s %s through %s", verb, name, unit or container.engine.name)
         if unit is None:
-            result, state, reason = await self._through_engine(verb, container)
+            result, state, reason = await self._control_via_engine(verb, container)
         else:
-            result, state, reason = await self._through_unit(verb, container, unit)
+            result, state, reason = await self._control_via_unit(verb, container, unit)
         if verb == "stop":
             self._containers.release(name)
+
         if others is None:
             warning = DEPENDENTS_UNKNOWN
         else:
-            warning = await self._warning_afterwards(verb, container, container.dependents(others))
+            warning = await self._warning_after_command(verb, container, container.dependents(others))
         if warning:
             summary = reason or f"{name} is {state}"
             reason = f"{summary}; {warning}"
@@ -73,19 +75,24 @@ class ContainerControl:
         return await find_managing_unit(container, await _inspect_others(container) or ())
 
     async def dependents_warning(self, verb: str, name: str) -> str:
-        """Returns the warning for a command that is about to be applied; empty if no other container is affected."""
+        """Returns a warning if a command would affect containers that share this container's network or PID namespace.
+
+        Returns an empty string if no other container is affected.
+        """
         container = await self._containers.find(name)
         if container is None or (verb == "start" and container.pid is not None):
             return ""
         others = await _inspect_others(container)
         if others is None:
             return DEPENDENTS_UNKNOWN
-        return self._warning(verb, name, container.dependents(others))
+        return self._lost_namespace_warning(verb, name, container.dependents(others))
 
-    async def _warning_afterwards(
+    async def _warning_after_command(
         self, verb: str, container: Container, dependents: Sequence[Container]
     ) -> str:
-        """Returns the warning for the dependents that systemd or the engine hasn't restarted with the container."""
+        """Returns a warning about the containers that lost a shared namespace through a command, and weren't
+        restarted.
+        """
         if not dependents:
             return ""
         others = await _inspect_others(container)
@@ -100,10 +107,10 @@ class ContainerControl:
             elif after.pid in (None, before.pid):
                 stranded.append(before)
         if stranded:
-            notes.append(self._warning(verb, container.name, stranded))
+            notes.append(self._lost_namespace_warning(verb, container.name, stranded))
         return "; ".join(notes)
 
-    def _warning(self, verb: str, name: str, dependents: Sequence[Container]) -> str:
+    def _lost_namespace_warning(self, verb: str, name: str, dependents: Sequence[Container]) -> str:
         if not dependents:
             return ""
         names = ", ".join(each.name for each in dependents)
@@ -112,8 +119,8 @@ class ContainerControl:
         when = f" once {name} runs again" if verb == "stop" else ""
         return f"{names} lost the {namespaces} of {name}; run `qd restart {targets}`{when}"
 
-    async def _through_unit(self, verb: str, container: Container, unit: str) -> Outcome:
-        if container.paused:  # Podman stops no paused container
+    async def _control_via_unit(self, verb: str, container: Container, unit: str) -> Outcome:
+        if container.paused:  # Podman can't stop a paused container
             await container.engine.post(f"/containers/{container.id}/unpause")
         result, state, reason = await self._control_unit(verb, unit)
         reason = reason or f"{container.name} is {state}, through its unit {unit}"
@@ -121,13 +128,14 @@ class ContainerControl:
             reason += f"; `qd start {self._node}/{unit}` starts it"
         return result, state, reason
 
-    async def _through_engine(self, verb: str, container: Container) -> Outcome:
+    async def _control_via_engine(self, verb: str, container: Container) -> Outcome:
         name = container.name
         state = container_state(container.state)[0]
         if verb == "stop" and state in ("stopped", "failed"):
             return "done", "stopped", f"{name} was not running"
         if verb == "stop" and state == "stopping":
             return "accepted", state, f"{name} is already stopping"
+
         note = await self._restart_note(container) if verb == "stop" else None
         command = self._send_once(verb, container)
         await asyncio.wait({command}, timeout=COMMAND_TIMEOUT_S)
@@ -171,7 +179,10 @@ class ContainerControl:
         return "done", state, None
 
     def _send_once(self, verb: str, container: Container) -> asyncio.Task[None]:
-        """Sends a command unless it is in flight: a second signal makes some programs exit at once."""
+        """Sends a command to the engine, or returns the task of an identical command that is still running.
+
+        A repeated stop would send a second signal, at which some programs exit without a clean shutdown.
+        """
         key = (container.id, verb)
         if key not in self._commands:
             command = asyncio.get_running_loop().create_task(control_container(container, verb))
@@ -183,9 +194,9 @@ class ContainerControl:
     def _forget_command(self, key: tuple[str, str], command: asyncio.Task[None]) -> None:
         del self._commands[key]
         del self._containers.transitions[key]
-        # Nobody awaits a command that was reported as accepted.
+        # A command that was reported as accepted is never awaited, so its error would be lost.
         if not command.cancelled() and command.exception() is not None:
-            logger.debug("container %s: %s failed: %s", *key, command.exception())
+            logger.debug("container %s: %s failed: %s", *key, type(command.exception()).__name__)
 
 
 async def _inspect_others(container: Container) -> list[Container] | None:
@@ -194,7 +205,7 @@ async def _inspect_others(container: Container) -> list[Container] | None:
         async with asyncio.timeout(INSPECT_TIMEOUT_S):
             listed = await inspect_all(container.engine)
     except (Refused, Unreachable, TimeoutError) as error:
-        logger.debug("%s: can't list containers: %r", container.engine.name, error)
+        logger.debug("%s: can't list containers: %s", container.engine.name, type(error).__name__)
         return None
     return [each for each in listed if each.id != container.id]
 
@@ -211,7 +222,7 @@ async def control_container(container: Container, verb: str) -> None:
     if verb == "stop" and container.state.get("Status") == "stopping":
         return  # Podman is already stopping the container, and would send the signal again
     path = f"/containers/{container.id}"
-    if container.paused:  # Podman stops no paused container
+    if container.paused:  # Podman can't stop a paused container
         await container.engine.post(f"{path}/unpause")
     if verb != "start" or not container.paused:
         await container.engine.post(f"{path}/{verb}")

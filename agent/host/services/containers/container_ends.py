@@ -17,13 +17,14 @@ ENDS = "container ends"
 """Key under which the agent's journal stores the container exits that alert."""
 LONG_RUN_MS = 600_000
 SHUTDOWN_MS = 30_000
-"""Delay before a container's exit is stored. If a host shutdown caused the exit, the agent is gone by then."""
-KEPT_MAX = 100
+"""Delay before a container's exit is stored, so that exits caused by a host shutdown are never stored."""
+STORED_EXITS_MAX = 100
 
 
 def is_meant_to_run(details: Mapping[str, object], *, is_established: bool = False) -> bool:
-    """Returns True for a Compose service, and for a container without a terminal that ran for at least ten minutes.
+    """Returns True if an exited container looks like a permanent service rather than an experiment.
 
+    That applies to a Compose service, and to a container without a terminal that ran for at least ten minutes.
     `is_established` means that a recent earlier run lasted that long.
     """
     config = mapping(details.get("Config"))
@@ -43,11 +44,11 @@ def is_meant_to_run(details: Mapping[str, object], *, is_established: bool = Fal
 class WatchedEnds:
     """Tracks the container exits that happened while both the agent and the container engine were running.
 
-    `store` persists the exits, and the next agent process gets them back as `known`.
+    `store` persists the exits, and the next agent process gets them back as `stored`.
     """
 
-    def __init__(self, known: Sequence[str] = (), store: Callable[[list[str]], object] = list) -> None:
-        self._known = list(known)
+    def __init__(self, stored: Sequence[str] = (), store: Callable[[list[str]], object] = list) -> None:
+        self._alerted_exits = list(stored)
         self._store = store
         self._up_since_ms: dict[Path, int] = {}
 
@@ -64,7 +65,7 @@ class WatchedEnds:
 
     def has_alerted(self, container: Container) -> bool:
         """Returns True if a container's last exit is stored as a failure."""
-        return _key(container) in self._known
+        return _exit_key(container) in self._alerted_exits
 
     async def should_alert(self, container: Container, *, is_established: bool) -> bool:
         """Returns True if the failure of a container without a restart policy should alert."""
@@ -72,22 +73,22 @@ class WatchedEnds:
             return True
         if not is_meant_to_run(container.details, is_established=is_established):
             return False
-        return self.was_observed(container) and not await ended_with_engine(
-            container.engine, _ended_ms(container)
-        )
+        if not self.was_observed(container):
+            return False
+        return not await ended_with_engine(container.engine, _ended_ms(container))
 
     def record_alert(self, container: Container) -> None:
         """Stores an exit that alerts, so that the alert survives a restart of the agent."""
         is_settled = wall_ms() - _ended_ms(container) >= SHUTDOWN_MS
         if is_settled and not self.has_alerted(container):
             logger.debug("container %s was meant to keep running; storing its exit", container.name)
-            self._known = [*self._known, _key(container)][-KEPT_MAX:]
-            self._store(self._known)
+            self._alerted_exits = [*self._alerted_exits, _exit_key(container)][-STORED_EXITS_MAX:]
+            self._store(self._alerted_exits)
 
 
 def _ended_ms(container: Container) -> int:
     return parse_time_ms(container.state.get("FinishedAt")) or 0
 
 
-def _key(container: Container) -> str:
+def _exit_key(container: Container) -> str:
     return f"{container.id[:12]} {_ended_ms(container)}"

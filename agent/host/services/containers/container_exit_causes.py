@@ -6,7 +6,6 @@ The exit status alone doesn't distinguish a crash from a stop: `docker stop` oft
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Set
 from typing import NamedTuple
@@ -28,6 +27,7 @@ from agent.host.services.service import CRASH_SHOWN_MS, UNREAD_CRASH
 from agent.process.event_log import wall_ms
 from agent.process.system.cause_line import LINES_READ, cause_line
 from discovery.bounded_dict import BoundedDict
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
@@ -38,13 +38,17 @@ EVENTS_AFTER_S = 5
 """Events are read up to this many seconds after a container's exit."""
 EVENTS_TIMEOUT_S = 0.5
 END_TIMEOUT_S = 10.0
-"""Timeout for the events that distinguish a stop from a crash. Meanwhile the previous container list is shown."""
+"""Timeout for the first request for the engine events that distinguish a stop from a crash."""
 CAUSE_CHARS = 200
 FIRST_START_MS = 10_000
 """Time after its creation within which `podman run` has tried to start a container."""
 PODMAN_SAVES_ERRORS = (4, 4)
+"""First Podman version that stores the error of a failed start in `State.Error`."""
 PODMAN_CLEARS_ERRORS = (5, 3)
-"""Older versions may keep `State.Error` after a successful start, and store the errors of harmless stops in it."""
+"""First Podman version whose `State.Error` is reliable.
+
+Older versions may keep the error after a successful start, and also store the errors of harmless stops.
+"""
 
 
 class _Exit(NamedTuple):
@@ -81,6 +85,8 @@ class ExitCauses:
         version = container.engine.libpod_version
         if not version or version >= PODMAN_CLEARS_ERRORS:
             return error_cause(error) if error else None
+
+        # In older versions of Podman, the error is reliable only for a container that has never run.
         if parse_time_ms(state.get("StartedAt")) is not None or "state improper" in error:
             return None
         if error:
@@ -90,7 +96,7 @@ class ExitCauses:
         return None
 
     async def _has_failed_first_start(self, container: Container) -> bool:
-        """Returns True if Podman cleaned up a container that never ran, right after creating the container."""
+        """Returns True if Podman's events show that a container's first start failed: a `cleanup` without an `init`."""
         created_ms = parse_time_ms(container.details.get("Created"))
         if created_ms is None or is_just_created(container):
             return False
@@ -112,7 +118,9 @@ class ExitCauses:
         cached_for, line = self._log_lines.get(container.id, (None, None))
         if cached_for == ended_at:
             return line
-        with contextlib.suppress(Refused, Unreachable, TimeoutError):
+        with log_and_ignore(
+            logger, "reading the log of an exited container", Refused, Unreachable, TimeoutError
+        ):
             async with asyncio.timeout(EVENTS_TIMEOUT_S):
                 raw_lines = container.engine.logs(container.id, LINES_READ, False, container.has_tty, None)
                 lines = [parse_log_line(raw) async for raw in raw_lines]
@@ -157,7 +165,7 @@ class ExitCauses:
         if events is None and container.engine.is_libpod:
             # Podman keeps its events, so a later poll can still find the stop. Until then this exit is a crash.
             return False
-        if not events and is_final and self._may_guess(container):
+        if not events and is_final and self._may_infer_cause(container):
             # The events are lost or unreadable, so guess. Podman starts no container after a boot,
             # which makes its restart policy useless as evidence.
             policy = "no" if container.engine.is_libpod else container.policy
@@ -167,6 +175,7 @@ class ExitCauses:
         else:
             parsed = (end_event(event, ended_ms) for event in events)
             stopped = ended_on_request(container.details, [event for event in parsed if event is not None])
+
         if is_final and events is not None:
             logger.debug(
                 "container %s: stopped on request: %s (%d events)", container.name, stopped, len(events)
@@ -174,10 +183,10 @@ class ExitCauses:
             self._exits[container.id] = _Exit(container.state.get("FinishedAt"), stopped)
         return stopped
 
-    def _may_guess(self, container: Container) -> bool:
-        """Returns True if an exit without events may be taken for a stop, because engines forget old events."""
+    def _may_infer_cause(self, container: Container) -> bool:
+        """Returns True if the cause of an exit may be inferred from the container's state when its events are missing."""
         if self._ends.has_alerted(container):
-            return False  # the loss of evidence is no recovery
+            return False  # expired events must not resolve an alert
         # Docker can drop an event within seconds. If Podman has none for a recent exit, its log is off or broken.
         return not (container.engine.is_libpod and self._ends.was_observed(container))
 
@@ -200,16 +209,16 @@ class ExitCauses:
         if key not in self._podman_stops:
             # Only the first attempt per exit gets the long timeout; otherwise every poll would be slow.
             timeout_s = EVENTS_TIMEOUT_S if key in self._unverified_stops else END_TIMEOUT_S
-            has_mark = await self._has_stop_mark(container, timeout_s)
-            if has_mark is None:
+            has_flag = await self._has_stop_flag(container, timeout_s)
+            if has_flag is None:
                 logger.debug("container %s: can't verify Podman's stop flag", container.name)
                 self._unverified_stops[key] = True
                 # The flag may stem from a reload signal, so trust it only with the exit status of a forced stop.
-                return self._may_guess(container) and ended_as_if_stopped(container.state, "no")
-            self._podman_stops[key] = has_mark
+                return self._may_infer_cause(container) and ended_as_if_stopped(container.state, "no")
+            self._podman_stops[key] = has_flag
         return self._podman_stops[key]
 
-    async def _has_stop_mark(self, container: Container, timeout_s: float) -> bool | None:
+    async def _has_stop_flag(self, container: Container, timeout_s: float) -> bool | None:
         """Returns True if Podman flags a container as `StoppedByUser`, and there was no `podman kill` since its start.
 
         `podman kill` also sets the flag, even for a signal that only makes the program reload its configuration.
@@ -217,15 +226,17 @@ class ExitCauses:
         """
         try:
             details = mapping(await container.engine.get(f"/libpod/containers/{container.id}/json"))
-        except Refused:
+        except Refused as error:
+            logger.debug("container %s: can't read Podman's stop flag: %s", container.name, error.code)
             return False
         if not mapping(details.get("State")).get("StoppedByUser"):
             return False
+
         started_s = (parse_time_ms(container.state.get("StartedAt")) or 0) / 1000
         # Every run has a start and a cleanup, so an empty response means that the events are lost.
         actions = ["start", "kill", "cleanup"]
         events = await _past_events(container, started_s, wall_ms() / 1000, timeout_s, event=actions)
-        if events is None or not (events or self._may_guess(container)):
+        if events is None or not (events or self._may_infer_cause(container)):
             return None
         return not any(event.get("Action") == "kill" for event in events)
 
@@ -238,16 +249,15 @@ def is_just_created(container: Container) -> bool:
 
 
 async def ended_by_itself(container: Container) -> bool:
-    """Returns True if Docker's events prove that nobody requested a container's last exit. Podman's events can't."""
+    """Returns True if Docker's events prove that a container exited without a stop request. Always False for Podman."""
     ended_ms = parse_time_ms(container.state.get("FinishedAt"))
     if container.engine.is_libpod or ended_ms is None:
         return False
     events = await _past_events(container, ended_ms / 1000 - EVENTS_BEFORE_S, wall_ms() / 1000, END_TIMEOUT_S)
     if not events or not any(event.get("Action") == "die" for event in events):
         return False
-    return not ended_on_request(
-        container.details, filter(None, (end_event(event, ended_ms) for event in events))
-    )
+    end_events = (end_event(event, ended_ms) for event in events)
+    return not ended_on_request(container.details, filter(None, end_events))
 
 
 async def _past_events(

@@ -1,4 +1,4 @@
-"""Reports an engine's containers to the model of expected services, and applies its verdicts."""
+"""Detects containers that should be running but aren't, and containers in a restart loop."""
 
 from __future__ import annotations
 
@@ -35,21 +35,22 @@ LOST_STATUS = 255
 
 
 class ExpectedContainers:
-    """Expected containers of one engine, which `source` identifies."""
+    """Tracks which containers of one engine are expected to run. `source` is the engine's key in `expectations`."""
 
     def __init__(self, source: str, expectations: Expectations) -> None:
         self._source = source
         self._expectations = expectations
         self._loops = RestartLoops()
         self.due_s = inf
-        """Monotonic time at which a verdict can change although no container does."""
+        """Monotonic time at which the engine must be polled again, even if no container has changed."""
 
     async def apply(self, listed: Sequence[tuple[Container, Service]], rules: BootRules) -> list[Service]:
-        """Returns the rows of a complete container list, with missing containers failed and notes added."""
+        """Returns the rows of all containers of the engine, marking as failed those that should be running but aren't."""
         boot = Boot(*host_parts.boot())
         self.due_s = inf
         observations = {row.name: await self._observe(each, row, rules, boot) for each, row in listed}
         verdicts = self._expectations.update(self._source, boot, observations)
+
         runs = {row.name: _latest_run(each, row) for each, row in listed}
         looping = self._loops.update({name: run for name, run in runs.items() if run is not None})
         if self._loops.suspects():
@@ -58,12 +59,13 @@ class ExpectedContainers:
         return [with_verdict(row, verdicts.get(row.name)) for row in rows]
 
     def release(self, name: str) -> None:
+        """Stops expecting a container to run, because an operator has stopped it."""
         self._expectations.record_stop(self._source, name)
 
     def is_established(self, name: str) -> bool:
-        """Returns True if a container is expected, or was until a recent stop."""
-        known = self._expectations.remembered(self._source).get(name)
-        return known is not None and known.is_established
+        """Returns True if a container is expected to run, or was until a recent stop."""
+        tracked = self._expectations.remembered(self._source).get(name)
+        return tracked is not None and tracked.is_established
 
     def forget(self) -> None:
         self._expectations.forget(self._source)
@@ -73,6 +75,7 @@ class ExpectedContainers:
             self.due_s = min(self.due_s, time.monotonic() + delay_ms / 1000)
 
     async def _observe(self, container: Container, row: Service, rules: BootRules, boot: Boot) -> Observation:
+        """Classifies the current state of a container for `Expectations.update`."""
         is_watched_elsewhere = row.wanted_as is not None or container.unit in rules.units
         if row.may_exit or is_watched_elsewhere:
             return Observation("released")
@@ -81,31 +84,39 @@ class ExpectedContainers:
             run_ms = min(row.since_ms or 0, boot.age_ms)
             self._recheck_in(EXPECTED_AFTER_MS - run_ms)
             return Observation("running", run_ms, ends_at_boot=container.policy not in (rules.policies or ()))
-        known = self._expectations.remembered(self._source).get(row.name)
-        if known is None:
+        return await self._observe_down(container, row, rules, boot)
+
+    async def _observe_down(
+        self, container: Container, row: Service, rules: BootRules, boot: Boot
+    ) -> Observation:
+        """Classifies a container that isn't running, for `Expectations.update`."""
+        tracked = self._expectations.remembered(self._source).get(row.name)
+        if tracked is None:
             return Observation("released")
         if row.state not in ("stopped", "failed") or (row.bad and not row.one_off):
             return Observation("unknown")  # in transition, or already reported as failed
+
         started_ago_ms = age_ms(container.state.get("StartedAt"))
         if started_ago_ms is None:
             return Observation("released")  # recreated under the same name, and not started
-        if known.boot != boot.id and started_ago_ms > boot.age_ms:
+        if tracked.boot != boot.id and started_ago_ms > boot.age_ms:
             self._recheck_in(BOOT_GRACE_MS - boot.age_ms)
-            return _after_boot(container, rules, boot)
-        if known.missing and known.boot == boot.id and container.policy != "no":
-            return Observation("unknown")  # the engine soon forgets the events behind that verdict
+            return _classify_after_boot(container, rules, boot)
+
+        if tracked.missing and tracked.boot == boot.id and container.policy != "no":
+            return Observation("unknown")  # keeps the alert after the engine has dropped the exit's events
         if await is_host_stopping(container.engine):
             logger.debug("container %s stopped with its host, and stays remembered", row.name)
             return Observation("unknown")
-        if not known.is_expected:
-            return _stopped(row)
-        return await self._after_exit(container, row, rules)
+        if not tracked.is_expected:
+            return _stop_observation(row)
+        return await self._classify_exit(container, row, rules)
 
-    async def _after_exit(self, container: Container, row: Service, rules: BootRules) -> Observation:
-        """Classifies an expected container that has exited since the boot."""
+    async def _classify_exit(self, container: Container, row: Service, rules: BootRules) -> Observation:
+        """Decides whether a container that was expected to run, and has exited, was stopped or ended by itself."""
         engine = container.engine
         if container.policy not in (rules.policies or ()):
-            return _stopped(row)
+            return _stop_observation(row)
         ended_ago_ms = row.since_ms or 0
         if ended_ago_ms < FIRST_CLEANUP_MS:  # this may be the first half of a restart
             self._recheck_in(FIRST_CLEANUP_MS - ended_ago_ms)
@@ -114,10 +125,10 @@ class ExpectedContainers:
             return Observation("unknown")
         if await ended_by_itself(container):
             return Observation("ended", reason="exited without a stop request, and was not restarted")
-        return _stopped(row)
+        return _stop_observation(row)
 
 
-def _stopped(row: Service) -> Observation:
+def _stop_observation(row: Service) -> Observation:
     return Observation("stopped", down_ms=row.since_ms or 0)
 
 
@@ -144,7 +155,7 @@ def _as_looping(row: Service) -> Service:
     return msgspec.structs.replace(row, state=state, reason=LOOP_REASON, bad=True, is_looping=True)
 
 
-def _after_boot(container: Container, rules: BootRules, boot: Boot) -> Observation:
+def _classify_after_boot(container: Container, rules: BootRules, boot: Boot) -> Observation:
     """Classifies a container that ran before the boot, and hasn't started since."""
     policy = container.policy
     if policy in (rules.policies or ()):

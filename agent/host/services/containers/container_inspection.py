@@ -16,12 +16,12 @@ from discovery.errors import Refused
 from discovery.member import addr_text
 
 PUBLISHED_MAX = 32
-"""Limits the size of a row for a container that publishes a range of ports."""
+"""Maximum number of published ports whose addresses are listed. A container can publish a large range."""
 STORAGE_ID = re.compile(r"[0-9a-f]{64}")
 
 
 class Container(NamedTuple):
-    """Container as its engine describes it."""
+    """A Docker or Podman container, with typed access to the result of inspecting it."""
 
     engine: DockerApi
     id: str
@@ -98,24 +98,27 @@ class Container(NamedTuple):
         """Maps container ports, such as `80/tcp`, to an address at which the host reaches them."""
         loopbacks = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
         addresses: dict[str, str] = {}
-        for inner, address, port in islice(self._port_bindings(), PUBLISHED_MAX):
-            if port != 0:  # 0 gets another port at each start
-                addresses.setdefault(inner, addr_text((loopbacks.get(address, address), port)))
+        for container_port, address, port in islice(self._port_bindings(), PUBLISHED_MAX):
+            if port != 0:  # with 0, the engine picks a new port at each start
+                addresses.setdefault(container_port, addr_text((loopbacks.get(address, address), port)))
         return addresses
 
     def _port_bindings(self) -> Iterator[tuple[str, str, int]]:
         """Yields the container port, host address and host port of each forwarding."""
-        for inner, bindings in mapping(mapping(self.details.get("HostConfig")).get("PortBindings")).items():
+        host_config = mapping(self.details.get("HostConfig"))
+        for container_port, bindings in mapping(host_config.get("PortBindings")).items():
             if not isinstance(bindings, list):
                 continue
             for binding in map(mapping, bindings):
                 port = str(binding.get("HostPort"))
                 if port.isdecimal():
-                    yield inner, str(binding.get("HostIp") or ""), int(port)
+                    yield container_port, str(binding.get("HostIp") or ""), int(port)
 
     @property
     def joined_namespaces(self) -> dict[str, str]:
-        """Maps each namespace that is borrowed (`network`, `PID namespace`) to the owning container's name or id."""
+        """Maps each namespace shared from another container (`network`, `PID namespace`) to that container's name or
+        id.
+        """
         config = mapping(self.details.get("HostConfig"))
         modes = {"network": str(config.get("NetworkMode")), "PID namespace": str(config.get("PidMode"))}
         return {
@@ -127,12 +130,12 @@ class Container(NamedTuple):
     def dependents(self, others: Sequence[Container]) -> list[Container]:
         """Returns the running containers that use this container's network or PID namespace."""
         references = {self.name, self.id, self.id[:12]}
-        found = [
+        dependents = [
             other
             for other in others
             if other.pid and references.intersection(other.joined_namespaces.values())
         ]
-        return sorted(found, key=lambda other: other.name)
+        return sorted(dependents, key=lambda other: other.name)
 
     def starts_at_boot(self, rules: BootRules) -> bool | None:
         """Returns True if the container starts when the host boots; None if that is unknown."""
@@ -152,8 +155,8 @@ async def inspect_all(engine: DockerApi) -> list[Container]:
         for container in listed or ()
         if isinstance(container, dict) and container.get("Id")
     ]
-    found = await asyncio.gather(*(inspect_container(engine, id_) for id_ in ids))
-    return [container for container in found if container is not None]
+    containers = await asyncio.gather(*(inspect_container(engine, id_) for id_ in ids))
+    return [container for container in containers if container is not None]
 
 
 async def inspect_container(engine: DockerApi, name: str) -> Container | None:
@@ -168,9 +171,9 @@ async def inspect_container(engine: DockerApi, name: str) -> Container | None:
         raise
     if not isinstance(details, dict) or not details.get("Id"):
         return None
-    return Container(
-        engine, str(details["Id"]), str(details.get("Name") or details["Id"]).lstrip("/"), details
-    )
+    container_id = str(details["Id"])
+    container_name = str(details.get("Name") or container_id).lstrip("/")
+    return Container(engine, container_id, container_name, details)
 
 
 def age_ms(text: object) -> int | None:

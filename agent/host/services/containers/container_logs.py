@@ -29,26 +29,29 @@ async def read_container_log(
     With `follow`, continues across restarts until `find(name)` no longer finds the container.
     """
     name = container.name
-    if mapping(mapping(container.details.get("HostConfig")).get("LogConfig")).get("Type") == "none":
+    host_config = mapping(container.details.get("HostConfig"))
+    if mapping(host_config.get("LogConfig")).get("Type") == "none":
         raise Refused("unsupported", f"{name}: its log driver is none, so its output is not stored")
+
     tty = container.has_tty
-    log_sent = False
+    has_sent_log = False
     while True:
         started_at = container.state.get("StartedAt")
-        if not log_sent or container.state.get("Status") == "running":
-            since = parse_time_ms(started_at) if log_sent else since_ms
+        if not has_sent_log or container.state.get("Status") == "running":
+            # After a restart, only the lines of the new run are still to be sent.
+            since = parse_time_ms(started_at) if has_sent_log else since_ms
             async for raw in container.engine.logs(container.id, limit, follow, tty, since):
                 yield parse_log_line(raw)
-            log_sent = True
+            has_sent_log = True
         if not follow:
             return
         # The engine closes the stream when the container exits, so wait for the next start.
         while container.state.get("StartedAt") == started_at:
             await asyncio.sleep(RESTART_CHECK_S)
-            found = await find(name)
-            if found is None:
+            current = await find(name)
+            if current is None:
                 return
-            container = found
+            container = current
 
 
 def parse_log_line(raw: bytes) -> SentLine:

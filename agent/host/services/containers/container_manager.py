@@ -29,6 +29,7 @@ from agent.host.services.containers.container_units import (
 )
 from agent.host.services.containers.docker_api import ANSWER_TIMEOUT_S, DockerApi
 from agent.host.services.manager_watch import ManagerWatch
+from agent.host.services.service import State
 from agent.process.event_log import wall_ms
 from discovery.bounded_dict import BoundedDict
 from discovery.error_log import log_gathered_errors
@@ -36,8 +37,8 @@ from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
 
-EVENTS_KEPT = 8
-"""Number of stops and signals that are remembered for each container."""
+EVENTS_MAX = 8
+"""Number of recent kill, stop and cleanup events that are retained for each container."""
 
 
 class ContainerManager(ManagerWatch):
@@ -64,13 +65,14 @@ class ContainerManager(ManagerWatch):
     async def _receive_events(self, engine: DockerApi) -> None:
         asyncio.get_running_loop().call_soon(self._notify_all)
         async for event in engine.events(since_s=int(time.time()), type=["container"]):
-            name = str(mapping(mapping(event.get("Actor")).get("Attributes")).get("name"))
+            attributes = mapping(mapping(event.get("Actor")).get("Attributes"))
+            name = str(attributes.get("name"))
             if name not in self._callbacks:
                 continue
             end = end_event(event, wall_ms())
             if end is not None:
                 logger.debug("container %s: %s event", name, end.action)
-                self._end_events[name] = [*self._end_events.get(name, ()), end][-EVENTS_KEPT:]
+                self._end_events[name] = [*self._end_events.get(name, ()), end][-EVENTS_MAX:]
                 if end.action == "cleanup":
                     # After a crash no second cleanup follows, so no event would trigger the next observation.
                     delay_s = SECOND_CLEANUP_MS / 1000
@@ -79,33 +81,23 @@ class ContainerManager(ManagerWatch):
 
     async def _find(self, name: str) -> Container | None:
         """Finds a container by name. Raises Unreachable if an engine that may have the container doesn't respond."""
-        found = await self._containers.look_up(name, ANSWER_TIMEOUT_S, first_start=True)
-        if found.container is None and not (found.answered and found.has_engine):
-            raise Unreachable("; ".join(found.notes) or "this host has no container engine")
-        return found.container
+        lookup = await self._containers.look_up(name, ANSWER_TIMEOUT_S, first_start=True)
+        if lookup.container is None and not (lookup.answered and lookup.has_engine):
+            raise Unreachable("; ".join(lookup.notes) or "this host has no container engine")
+        return lookup.container
 
     async def observe(self, name: str) -> ObservedState:
         container = await self._find(name)
         if container is None:
-            return ObservedState(False)
+            return ObservedState(exists=False)
         state, reason, has_failed = container_state(container.state)
-        ended = state in ("failed", "stopped")
-        # Podman 5 records a stop only in a flag. The other engines send events.
-        has_stop_flag = state == "failed" and await self._containers.exit_causes.has_podman_stopped(container)
-        # The request above can take seconds on a busy host, so the events are read after it.
-        events = self._end_events.get(name, ())
-        stopped_on_request = has_stop_flag or (ended and ended_on_request(container.details, events))
-        # Right after an exit, Podman's events don't yet distinguish a stop from a crash.
-        is_exit_cause_pending = (
-            state == "failed"
-            and not stopped_on_request
-            and container.engine.is_libpod
-            and is_podman_exit_pending(container.state, events, wall_ms())
-        )
+        has_exited = state in ("failed", "stopped")
+        stopped_on_request, is_exit_cause_pending = await self._classify_exit(name, container, state)
+
         ended_at = str(container.state.get("FinishedAt") or "")
         # An unknown exit time becomes 0, which never counts as an exit caused by the engine.
-        if ended and await ended_with_engine(container.engine, parse_time_ms(ended_at) or 0):
-            # Docker stops its containers when it shuts down, but nobody asked for this container to stay down.
+        if has_exited and await ended_with_engine(container.engine, parse_time_ms(ended_at) or 0):
+            # Docker stops its containers when it shuts down, but that is no request to keep them down.
             state = "failed"
             reason = "its container engine was stopped"
             has_failed = True
@@ -128,8 +120,26 @@ class ContainerManager(ManagerWatch):
             ended_at=ended_at,
         )
 
+    async def _classify_exit(self, name: str, container: Container, state: State) -> tuple[bool, bool]:
+        """Returns (was stopped on request, cause is still unknown) for a container. Both are False unless it has exited."""
+        if state not in ("failed", "stopped"):
+            return False, False
+        # Podman 5 records a stop only in a flag. The other engines send events.
+        if state == "failed" and await self._containers.exit_causes.has_podman_stopped(container):
+            return True, False
+
+        # The request above can take seconds on a busy host, so the events are read after it.
+        events = self._end_events.get(name, ())
+        if ended_on_request(container.details, events):
+            return True, False
+        # Right after an exit, Podman's events don't yet distinguish a stop from a crash.
+        if state == "failed" and container.engine.is_libpod:
+            return False, is_podman_exit_pending(container.state, events, wall_ms())
+        return False, False
+
     def _notify(self, name: str) -> None:
-        if (callback := self._callbacks.get(name)) is not None:
+        callback = self._callbacks.get(name)
+        if callback is not None:
             callback()
 
     async def _control(self, name: str, verb: str) -> None:

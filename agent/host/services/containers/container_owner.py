@@ -23,7 +23,7 @@ _DOWN_STATES = ("inactive", "failed")
 
 
 async def find_managing_unit(container: Container, others: Sequence[Container]) -> str | None:
-    """Returns the unit that runs this container and none of the engine's `others`, or None.
+    """Returns the systemd unit that runs only this container, or None. `others` are the engine's other containers.
 
     Raises Refused `no_answer` if the container's label names a unit and systemd doesn't respond.
     """
@@ -37,17 +37,9 @@ async def find_managing_unit(container: Container, others: Sequence[Container]) 
         return None
     try:
         async with open_systemd(bus) as manager:
-            if label:
-                await manager.keep_loaded(label)
-            units = [unit for unit in await manager.services() if _may_manage(unit, container)]
-            if label:
-                return label if any(unit.name == label for unit in units) else None
-            # An active unit takes precedence over an unused one for the same container.
-            for unit in sorted(units, key=lambda unit: unit.active in _DOWN_STATES):
-                if await _unit_runs(manager, unit, container):
-                    return unit.name
+            return await _search_units(manager, container)
     except (Refused, Unreachable) as error:
-        logger.debug("%s: can't look for its unit: %s", container.name, error)
+        logger.debug("%s: can't look for its unit: %s", container.name, type(error).__name__)
         if label:
             raise Refused(
                 "no_answer", f"{container.name} is managed by {label}, which can't be read: {error}"
@@ -55,8 +47,24 @@ async def find_managing_unit(container: Container, others: Sequence[Container]) 
     return None
 
 
+async def _search_units(manager: SystemdConnection, container: Container) -> str | None:
+    """Returns the unit that a container's label names or, without a label, the unit whose command runs the container."""
+    label = container.unit
+    if label:
+        await manager.keep_loaded(label)
+    units = [unit for unit in await manager.services() if _may_manage(unit, container)]
+    if label:
+        return label if any(unit.name == label for unit in units) else None
+
+    # An active unit takes precedence over an unused one for the same container.
+    for unit in sorted(units, key=lambda unit: unit.active in _DOWN_STATES):
+        if await _unit_runs(manager, unit, container):
+            return unit.name
+    return None
+
+
 def _may_manage(unit: UnitRow, container: Container) -> bool:
-    """Returns False for a unit that can't start, or that is down while the container runs."""
+    """Returns True if a unit's state allows it to be a container's manager: active, or down along with the container."""
     if unit.active not in _DOWN_STATES:
         return True
     return unit.load == "loaded" and container.pid is None
@@ -69,10 +77,11 @@ async def _unit_runs(manager: SystemdConnection, unit: UnitRow, container: Conta
             unit.path, "Service.Type", "Service.ExecStart", "Service.MainPID"
         )
     except Refused:  # the unit was unloaded meanwhile
+        logger.debug("skipping %s, which can't be read", unit.name)
         return False
     if kind == "oneshot" or unit.sub == "exited":  # such as a backup job; it supervises nothing
         return False
-    argvs = [command[1] for command in commands]
+    argvs = [argv for _program, argv, *_ in commands]
     if pid:  # the process has its variables expanded, and may have replaced a wrapper script
         argvs.append(await _read_argv(pid))
     return any(command_runs(argv, container) for argv in argvs)
@@ -88,7 +97,9 @@ async def _read_argv(pid: int) -> list[str]:
 
 
 def command_runs(argv: Sequence[str], container: Container) -> bool:
-    """Returns True for `ENGINE run --name NAME …`, and for `ENGINE start NAME` with no other container."""
+    """Returns True if a command line starts only this container, as `docker run --name NAME` or `docker start NAME`
+    do.
+    """
     if not argv or PurePath(argv[0]).name != container.engine.name:
         return False
     match argv[1:]:

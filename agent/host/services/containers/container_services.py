@@ -70,13 +70,13 @@ PODMAN_SERVICE = "/sys/fs/cgroup/system.slice/podman.service"
 LIST_TIMEOUT_S = 3.0
 """Timeout for listing containers or looking one up. After a timeout, the host's other services are still shown."""
 OWNER_WAIT_S = 0.4
-"""Time that `qd du` waits for a new container list. An alert's details have to arrive within seconds."""
+"""Timeout for listing containers when `qd du` looks up the owner of a path. Short, because alerts wait for it."""
 NAMES_FRESH_S = 60.0
-"""Time for which the list of processes may show the old name of a container that was renamed."""
+"""Time for which container names are cached for the process list."""
 
 
-class _Listed(NamedTuple):
-    """Container as of the last successful poll of its engine. The row of a Swarm slot has no id and no image."""
+class _CachedContainer(NamedTuple):
+    """Cached container from the last successful poll. `id` and `image` are empty for a Swarm service's replica."""
 
     id: str
     image: str
@@ -107,7 +107,7 @@ class LookUp(NamedTuple):
 
 
 class Containers:
-    """Containers that the agent's user may access."""
+    """Lists, caches and looks up the containers of all engines that the agent's user may access."""
 
     def __init__(
         self,
@@ -120,9 +120,9 @@ class Containers:
         self._expected: dict[Path, ExpectedContainers] = {}
         self._swarms: dict[Path, Swarm] = {}
         self._had_program: dict[Path, bool] = {}
-        """For each engine that has responded: False if its program is out of sight, as for an agent in a container."""
+        """True for each engine whose executable was found at its first response. An agent in a container finds none."""
         self._watched_ends = ends or WatchedEnds()
-        self._wanted_as = wanted_as
+        self._adopted_names = wanted_as
         """Returns a map from container name to the daemon in the spec that manages the container."""
         self._stopped_by = stopped_by
         self.exit_causes = ExitCauses(self._watched_ends)
@@ -132,9 +132,9 @@ class Containers:
         """Image of each container as of the last poll, by container name."""
         self.names: dict[str, str] = {}
         """Name of each container as of the last poll, by container id."""
-        self._search = Reading[list[str]]("containers", [])
+        self._discovery = Reading[list[str]]("containers", [])
         """Result of engine discovery: a message for each engine that is stopped or that the agent may not access."""
-        self._engines: dict[Path, Reading[list[_Listed]]] = {}
+        self._engines: dict[Path, Reading[list[_CachedContainer]]] = {}
         self._unsettled_by_engine: dict[Path, set[str]] = {}
         self.transitions: dict[tuple[str, str], State] = {}
         """State to show while a command of `ContainerControl` is in flight, by container id and verb."""
@@ -154,7 +154,7 @@ class Containers:
         ids = set(STORAGE_ID.findall(path))
         if not ids:
             return None
-        if time.monotonic() - self._search.tried_at >= LIST_TIMEOUT_S:
+        if time.monotonic() - self._discovery.tried_at >= LIST_TIMEOUT_S:
             await self.rows(OWNER_WAIT_S)
         listed = (each for reading in self._engines.values() for each in reading.value)
         return next((each.row.name for each in listed if not ids.isdisjoint(each.storage_ids)), None)
@@ -167,17 +167,19 @@ class Containers:
     async def rows(self, wait_s: float | None = None) -> Report[Service]:
         """Lists all containers. For an engine that doesn't respond, returns its last known containers."""
         await self._poll_engines(wait_s or LIST_TIMEOUT_S)
-        rows: dict[str, _Listed] = {}
+
+        rows: dict[str, _CachedContainer] = {}
+        self.names = {}
         for reading in self._engines.values():
             for each in reading.value:
                 rows.setdefault(each.row.name, each._replace(row=aged(each.row, reading.ago_ms)))
-        self.names = {
-            each.id: each.row.name for reading in self._engines.values() for each in reading.value if each.id
-        }
+                if each.id:
+                    self.names[each.id] = each.row.name
         self.images = {name: each.image for name, each in rows.items() if each.id}
+
         has_stale_engine = any(reading.ago_ms for reading in self._engines.values())
         has_health_status = any(each.row.health for each in rows.values())
-        self._needs_polling = bool(self._search.reason) or has_stale_engine or has_health_status
+        self._needs_polling = bool(self._discovery.reason) or has_stale_engine or has_health_status
         self.exit_causes.retain(self.names.keys())
         return Report([each.row for each in rows.values()], unread=self.unread())
 
@@ -187,9 +189,9 @@ class Containers:
 
     async def _poll_engines(self, wait_s: float) -> None:
         """Discovers the running engines, then refreshes the container list of every engine seen so far."""
-        with self._search.attempt():
+        with self._discovery.attempt():
             engines, notes, _ = await running_engines()
-            self._search.succeed(notes)
+            self._discovery.succeed(notes)
             running = {engine.socket: engine for engine in engines}
             for engine in engines:
                 self._engines.setdefault(engine.socket, Reading(engine.name, []))
@@ -209,28 +211,35 @@ class Containers:
                 raise Unreachable(f"{reading.source}: it has stopped; {status_command(socket)}")
             containers = await inspect_all(engine)
         except Unreachable as error:
-            logger.debug("%s: can't list containers: %s", reading.source, error)
-            # An unreadable engine reports no stop, so its exited containers count as failed.
-            self._unsettled_by_engine.pop(socket, None)
-            # A timeout doesn't show that the engine has exited, but a refused connection does.
-            if engine is None or isinstance(error.__cause__, ConnectionRefusedError):
-                self._watched_ends.mark_engine_down(socket)
-                if await self._is_uninstalled(socket, has_socket=engine is not None):
-                    self._drop_engine(socket)
-                    return
-            has_ever_responded = reading.read_at != NEVER
-            if has_ever_responded and await self._retire_engine(socket):
+            logger.debug("%s: can't list containers: %s", reading.source, type(error).__name__)
+            if await self._handle_unreachable(socket, reading, error, has_socket=engine is not None):
                 return
             raise
+
         self._watched_ends.mark_engine_up(socket)
         if socket not in self._had_program:
             self._had_program[socket] = await has_program(engine.name)
         unsettled = {each.name for each in containers if _is_unsettled(each)}
         listed = await self._describe_all(engine, containers)
-        self._unsettled_by_engine[socket] = unsettled - self._known_to_fail(reading.value, containers)
+        self._unsettled_by_engine[socket] = unsettled - self._confirmed_failures(reading.value, containers)
         reading.succeed(listed)
 
-    def _known_to_fail(self, previous: list[_Listed], containers: list[Container]) -> set[str]:
+    async def _handle_unreachable(
+        self, socket: Path, reading: Reading[list[_CachedContainer]], error: Unreachable, *, has_socket: bool
+    ) -> bool:
+        """Records that an engine can't be reached. Returns True if it was uninstalled or stopped deliberately."""
+        # An unreadable engine reports no stop, so its exited containers count as failed.
+        self._unsettled_by_engine.pop(socket, None)
+        # A timeout doesn't show that the engine has exited, but a refused connection does.
+        if not has_socket or isinstance(error.__cause__, ConnectionRefusedError):
+            self._watched_ends.mark_engine_down(socket)
+            if await self._is_uninstalled(socket, has_socket=has_socket):
+                self._drop_engine(socket)
+                return True
+        has_ever_responded = reading.read_at != NEVER
+        return has_ever_responded and await self._retire_engine(socket)
+
+    def _confirmed_failures(self, previous: list[_CachedContainer], containers: list[Container]) -> set[str]:
         """Returns the names of containers that had failed at the previous poll, or were restarted since."""
         failed = {each.row.name for each in previous if each.row.bad} - self.unsettled
         restarts = {each.id: each.row.restarts or 0 for each in previous}
@@ -257,13 +266,15 @@ class Containers:
             self._expected.pop(socket).forget()
 
     async def _retire_engine(self, socket: Path) -> bool:
-        """Stops expecting responses from an engine that was deliberately stopped; returns True if so.
+        """Marks an engine as absent instead of unreachable if it was stopped deliberately, and then returns True.
 
         The failed containers of a stopped engine stay listed as failed.
         """
         reading = self._engines[socket]
         engine = DockerApi(socket)
         if await was_stopped_cleanly(engine):
+            if not reading.is_absent:
+                logger.debug("%s was stopped on request; keeping only its failed containers", engine.name)
             reading.value = [each for each in reading.value if each.row.bad]
             self._swarms.pop(socket, None)
             reading.fail(f"{engine.name} is stopped, so its containers are not shown", is_absent=True)
@@ -273,18 +284,18 @@ class Containers:
     def unread(self) -> list[UnreadSource]:
         """Returns an entry for each container engine that could not be read at the last poll."""
         engines = (each for reading in self._readings() for each in reading.unread())
-        found = {each.source: each for each in (*self._search.unread(), *engines)}
-        for note in self._search.value:
+        by_source = {each.source: each for each in (*self._discovery.unread(), *engines)}
+        for note in self._discovery.value:
             source = next(
-                (name for name in ("docker", "podman") if note.startswith(name)), self._search.source
+                (name for name in ("docker", "podman") if note.startswith(name)), self._discovery.source
             )
             # Discovery explains a stopped engine better, but must not hide a real failure.
-            if source in found and not found[source].is_absent:
+            if source in by_source and not by_source[source].is_absent:
                 continue
             # Several notes can name no engine, so each of those gets its own key.
-            key = note if source == self._search.source else source
-            found[key] = UnreadSource(source, note, is_absent=True)
-        return list(found.values())
+            key = note if source == self._discovery.source else source
+            by_source[key] = UnreadSource(source, note, is_absent=True)
+        return list(by_source.values())
 
     def sources(self) -> list[str]:
         return [each.source for each in self._readings() if each.read_at != NEVER]
@@ -294,7 +305,7 @@ class Containers:
         return [*self._engines.values(), *managers]
 
     def log_container(self, slot: str) -> str | None:
-        """Returns the name of the container with the log of a Swarm slot's last crash, or None."""
+        """Returns the name of the last crashed container of a Swarm replica such as `web.1`, or None."""
         names = (swarm.log_container(slot) for swarm in self._swarms.values())
         return next(filter(None, names), None)
 
@@ -318,11 +329,11 @@ class Containers:
         return False
 
     async def learn_names(self, ids: Set[str]) -> list[UnreadSource]:
-        """Refreshes `names` if it is stale or misses one of `ids`. Returns the unreadable engines if an id stays unknown.
+        """Refreshes the cached container names if they are stale, or if one of `ids` is unknown.
 
-        A request starts Podman's service, so cached names are used where possible.
+        Returns the unreadable engines if an id stays unknown. The cache avoids requests, which start Podman's service.
         """
-        is_stale = time.monotonic() - self._search.tried_at >= NAMES_FRESH_S
+        is_stale = time.monotonic() - self._discovery.tried_at >= NAMES_FRESH_S
         has_unknown_id = bool(ids - self.names.keys())
         if ids and (has_unknown_id or is_stale):
             await self.rows()
@@ -333,37 +344,40 @@ class Containers:
         report = await self.rows(READ_TIMEOUT_S + 1)
         return [row for row in report.rows if (row.bad or row.note) and row.name not in self.unsettled]
 
-    async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_Listed]:
+    async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_CachedContainer]:
         """Builds the service row of each inspected container of one engine."""
         units = {container.unit for container in listed if container.unit}
         may_start_at_boot = bool(units) or any(container.policy != "no" for container in listed)
         rules = await read_boot_rules(engine, units) if may_start_at_boot else BootRules(None)
         stopped = await asyncio.gather(*map(self.exit_causes.was_stopped, listed))
         crashes = await asyncio.gather(*map(self.exit_causes.recent_crash, listed))
-        joiners = [container for container in listed if container.joined_namespaces]
+        namespace_users = [container for container in listed if container.joined_namespaces]
         orders = start_orders(listed)
-        found = []
+
+        described = []
         for each, was_stopped, crash in zip(listed, stopped, crashes, strict=True):
             row = with_crash(self.describe(each, rules, was_stopped), crash)
-            dependents = tuple(other.name for other in each.dependents(joiners))
+            dependents = tuple(other.name for other in each.dependents(namespace_users))
             row = msgspec.structs.replace(row, dependents=dependents, start_order=orders.get(each.id))
             row = await self._with_failure_details(engine, each, row)
-            found.append((each, row))
+            described.append((each, row))
+
         slots: list[Service] = []
         if not engine.is_podman:
             swarm = self._swarm_of(engine)
-            slots = await swarm.rows(engine, found)
-            found = [(each, swarm.without_task_failure(each, row)) for each, row in found]
-        rows = await self._expected_of(engine).apply(found, rules)
+            slots = await swarm.rows(engine, described)
+            described = [(each, swarm.without_task_failure(each, row)) for each, row in described]
+
+        rows = await self._expected_of(engine).apply(described, rules)
         rows = with_dependencies(rows, all_dependencies(listed, orders))
         containers = [
-            _Listed(each.id, each.image, row, each.storage_ids)
+            _CachedContainer(each.id, each.image, row, each.storage_ids)
             for each, row in zip(listed, rows, strict=True)
         ]
-        return containers + [_Listed("", "", row, ()) for row in slots]
+        return containers + [_CachedContainer("", "", row, ()) for row in slots]
 
     def _swarm_of(self, engine: DockerApi) -> Swarm:
-        from agent.host.services.containers.swarm import Swarm  # late: many hosts have no Docker
+        from agent.host.services.containers.swarm import Swarm  # lazy: many hosts have no Docker
 
         if engine.socket not in self._swarms:
             self._swarms[engine.socket] = Swarm(self.exit_causes)
@@ -371,7 +385,7 @@ class Containers:
 
     def _expected_of(self, engine: DockerApi) -> ExpectedContainers:
         from agent.host.services.containers.container_expectations import (
-            ExpectedContainers,  # late: many hosts have no engine
+            ExpectedContainers,  # lazy: many hosts have no engine
         )
 
         if engine.socket not in self._expected:
@@ -383,6 +397,7 @@ class Containers:
         error = await self.exit_causes.start_error(container) if row.wanted_as is None else None
         if error is not None and not self._stopped_by(row.name):
             return _with_start_error(row, error)
+
         if row.one_off and row.state == "failed":
             is_established = self._expected_of(engine).is_established(row.name)
             if not await self._watched_ends.should_alert(container, is_established=is_established):
@@ -390,6 +405,7 @@ class Containers:
             row = msgspec.structs.replace(row, one_off=False)
         if row.state == "failed":
             self._watched_ends.record_alert(container)
+
         if row.health == "unhealthy":  # the reason already quotes the health check
             return row
         # A program that was killed without warning had no time to log a cause.
@@ -399,24 +415,26 @@ class Containers:
 
     def _effective_state(self, container: Container, was_stopped: bool) -> tuple[State, str | None, bool]:
         """Returns a container's (state, reason, has failed). An unsuccessful exit after a stop request is `stopped`."""
-        state, reason, bad = container_state(container.state)
+        state, reason, has_failed = container_state(container.state)
         stopped_by = None if container.state.get("OOMKilled") else self._stopped_by(container.name)
         is_requested_stop = state == "failed" and bool(was_stopped or stopped_by)
         if not is_requested_stop:
-            return state, reason, bad
-        if not stopped_by and container.name in self._wanted_as():
+            return state, reason, has_failed
+        if not stopped_by and container.name in self._adopted_names():
             # This node may have stopped the container itself; the adopting daemon has the reason.
             return "stopped", None, False
-        how = f" ({reason})" if reason and reason != "killed by SIGKILL" else ""
-        return "stopped", f"stopped by {stopped_by or 'somebody on its host'}{how}", False
+        exit_detail = f" ({reason})" if reason and reason != "killed by SIGKILL" else ""
+        return "stopped", f"stopped by {stopped_by or 'somebody on its host'}{exit_detail}", False
 
     def describe(self, container: Container, rules: BootRules, was_stopped: bool) -> Service:
-        """Converts an inspected container to a service row. `was_stopped`: a stop request caused its last exit."""
-        state, reason, bad = self._effective_state(container, was_stopped)
-        health = container_health(container.state) if state == "running" else None
+        """Converts an inspected container to a service row. `was_stopped` means that a stop request caused its last exit."""
+        state, reason, has_failed = self._effective_state(container, was_stopped)
+        condition = container_health(container.state) if state == "running" else None
+        health, _ = condition or (None, "")
         in_flight = [shown for (id_, _), shown in self.transitions.items() if id_ == container.id]
         if state == "running" and in_flight:
             state = in_flight[0]  # Docker reports a stopping container as running until it has exited
+
         since = container.state.get("StartedAt" if state == "running" else "FinishedAt")
         enabled = container.starts_at_boot(rules)
         unhealthy_since_ms = failing_since_ms(container.state) if state == "running" else None
@@ -430,9 +448,9 @@ class Containers:
             restarts=container.restarts,
             enabled=enabled,
             by_hand=state == "running" and enabled is False,
-            health=None if health is None else health[0].value,
-            wanted_as=self._wanted_as().get(container.name),
-            bad=bad or (health is not None and health[0] is DaemonHealth.UNHEALTHY),
+            health=None if health is None else health.value,
+            wanted_as=self._adopted_names().get(container.name),
+            bad=has_failed or health is DaemonHealth.UNHEALTHY,
             one_off=container.policy == "no",
             ports=container.published_ports,
             published=container.published_addresses or None,
@@ -440,7 +458,7 @@ class Containers:
             compose_service=service_of(container),
             image=container.image_name,
             engine=container.engine.name,
-            note=PAUSED_REASON if container.paused and container.name not in self._wanted_as() else None,
+            note=PAUSED_REASON if container.paused and container.name not in self._adopted_names() else None,
             unhealthy_ms=max(0, wall_ms() - unhealthy_since_ms) if unhealthy_since_ms else None,
             may_exit=may_exit(container.name, container.details),
             health_check=read_health_check(container.state) if state == "running" else None,
@@ -460,35 +478,39 @@ class Containers:
         try:
             engines, notes, answered = await running_engines(first_start=first_start)
         except OSError as error:
-            return LookUp(None, [str(error)], False)
-        leftovers = 0
+            logger.debug("can't find the container engines: %s", type(error).__name__)
+            return LookUp(None, [str(error)], answered=False)
+
+        uninstalled_count = 0
         for engine in engines:
             try:
                 async with asyncio.timeout(timeout_s):
-                    found = await inspect_container(engine, name)
+                    container = await inspect_container(engine, name)
             except (Refused, Unreachable) as error:
+                logger.debug("%s: can't look up a container: %s", engine.name, type(error).__name__)
                 is_down = isinstance(error.__cause__, ConnectionRefusedError)
                 if is_down and await self._is_uninstalled(engine.socket, has_socket=True):
-                    leftovers += 1
+                    uninstalled_count += 1
                     continue
                 if not isinstance(error, Refused):
                     answered = False
                 notes.append(str(error))
             except TimeoutError:
+                logger.debug("%s: looking up a container timed out", engine.name)
                 answered = False
                 notes.append(
                     f"{engine.name}: no answer within {timeout_s:g} s; {status_command(engine.socket)}"
                 )
             else:
                 # The engine also matches id prefixes, so compare the name.
-                if found is not None and found.name == name:
-                    return LookUp(found, [], True)
-        return LookUp(None, notes, answered, len(engines) > leftovers)
+                if container is not None and container.name == name:
+                    return LookUp(container, [], answered=True)
+        return LookUp(None, notes, answered, has_engine=len(engines) > uninstalled_count)
 
     async def read_log(
         self, name: str, limit: int, follow: bool, since_ms: int | None = None
     ) -> AsyncIterator[SentLine]:
-        """Log lines of a container, oldest first."""
+        """Yields the log lines of a container, oldest first."""
         container = (await self.look_up(name)).required(name)
         async for line in read_container_log(container, self.find, limit, follow, since_ms):
             yield line

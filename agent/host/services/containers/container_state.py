@@ -31,6 +31,7 @@ _ERROR_WRAPPING = (
 
 
 def mapping(value: object) -> Mapping[str, object]:
+    """Returns `value` if it is a JSON object, and otherwise an empty mapping. Engines omit or null many fields."""
     return value if isinstance(value, Mapping) else {}
 
 
@@ -45,6 +46,11 @@ def container_state(state: Mapping[str, object]) -> tuple[State, str | None, boo
         return "restarting", _exit_reason(code, state), True
     if status in ("removing", "stopping"):
         return "stopping", None, False
+    return _inactive_state(status, code, state)
+
+
+def _inactive_state(status: str, code: object, state: Mapping[str, object]) -> tuple[State, str | None, bool]:
+    """Returns (state, reason, has failed) for a container without processes. `code` is its last exit status."""
     if status in ("created", "configured", "initialized") or not state.get("FinishedAt"):
         # After a boot, Podman 4 reports a container that has run as `created` again.
         has_run = parse_time_ms(state.get("StartedAt")) is not None
@@ -64,10 +70,10 @@ def container_health(state: Mapping[str, object]) -> Condition | None:
         return HEALTHY_CONDITION
     if health.get("Status") != "unhealthy":
         return None
-    log = health.get("Log")
-    output = str(mapping(log[-1]).get("Output") or "") if isinstance(log, list) and log else ""
-    detail: str = mask_last_line(Source.CONTAINER_STATE, output)
-    status = mapping(log[-1]).get("ExitCode") if isinstance(log, list) and log else None
+
+    probe = _last_probe(health)
+    detail: str = mask_last_line(Source.CONTAINER_STATE, str(probe.get("Output") or ""))
+    status = probe.get("ExitCode")
     if not detail and status:
         detail = f"exit status {status}, no output"
     reason = ": ".join(filter(None, ["its health check fails", detail]))
@@ -83,13 +89,17 @@ def read_health_check(state: Mapping[str, object]) -> HealthCheck | None:
     if status not in ("starting", "healthy", "unhealthy"):
         return None
     failures = health.get("FailingStreak")
-    probes = health.get("Log")
-    last_probe = mapping(probes[-1]) if isinstance(probes, list) and probes else {}
     return HealthCheck(
         status=status,
         failures=failures if isinstance(failures, int) else 0,
-        probed_at_ms=parse_time_ms(last_probe.get("Start")),
+        probed_at_ms=parse_time_ms(_last_probe(health).get("Start")),
     )
+
+
+def _last_probe(health: Mapping[str, object]) -> Mapping[str, object]:
+    """Returns the latest result in the log of a container's health check; empty if there is none."""
+    probes = health.get("Log")
+    return mapping(probes[-1]) if isinstance(probes, list) and probes else {}
 
 
 def failing_since_ms(state: Mapping[str, object]) -> int | None:
@@ -99,7 +109,9 @@ def failing_since_ms(state: Mapping[str, object]) -> int | None:
     probes = health.get("Log")
     if health.get("Status") != "unhealthy" or not isinstance(failures, int) or not isinstance(probes, list):
         return None
-    times = list(filter(None, (parse_time_ms(mapping(probe).get("Start")) for probe in probes[-failures:])))
+
+    start_times = (parse_time_ms(mapping(probe).get("Start")) for probe in probes[-failures:])
+    times = [at_ms for at_ms in start_times if at_ms]
     if not times:
         return None
     # Engines keep only five probes, so earlier probes are extrapolated.
@@ -108,8 +120,8 @@ def failing_since_ms(state: Mapping[str, object]) -> int | None:
 
 
 def error_cause(error: str) -> str:
-    """Shortens an engine's error message. Each layer adds a prefix, so the cause is near the end."""
-    from agent.core.safe_text import elide  # late: an agent needs it only after a failure
+    """Returns an engine's error message masked and shortened, without the prefixes that the runtime layers add."""
+    from agent.core.safe_text import elide  # lazy: an agent needs it only after a failure
 
     line = mask(Source.CONTAINER_STATE, " ".join(error.split()))
     return elide(re.sub(_ERROR_WRAPPING, "", line), REASON_CHARS)
@@ -135,13 +147,15 @@ def is_orchestrated(details: Mapping[str, object]) -> bool:
 def _exit_reason(code: object, state: Mapping[str, object]) -> str | None:
     if state.get("OOMKilled"):
         return "killed: out of memory"
-    if error := str(state.get("Error") or ""):
+    error = str(state.get("Error") or "")
+    if error:
         return error_cause(error)
     if code == 0:
         return "ended"
     if not isinstance(code, int):
         return None
-    if killed_by := _fatal_signal(code):
+    killed_by = _fatal_signal(code)
+    if killed_by:
         return f"killed by {signal_text(killed_by)}"
     return f"exit status {code}"
 
@@ -173,7 +187,7 @@ SECOND_CLEANUP_MS = 3000
 """Longest wait for the second `cleanup` event, which Podman 4 sends after `podman stop`.
 
 The event normally follows within milliseconds. Both waits allow for a busy host, because a wrong verdict restarts a
-container that somebody has stopped."""
+container that was stopped deliberately."""
 
 KILL_MS = 500
 """Longest time between a `kill` event and a container's exit for the signal to count as the cause."""
@@ -201,14 +215,14 @@ def end_event(event: Mapping[str, object], now_ms: int) -> EndEvent | None:
 
 
 def ended_on_request(details: Mapping[str, object], events: Iterable[EndEvent]) -> bool:
-    """Returns True if a container exited because somebody stopped or killed it, rather than by crashing."""
+    """Returns True if a container exited because of a stop or kill command, rather than by crashing."""
     state = mapping(details.get("State"))
     if state.get("OOMKilled"):
         return False
     started_ms = parse_time_ms(state.get("StartedAt")) or 0
     recent = [event for event in events if event.at_ms >= started_ms]
     # Podman 4 sends no stop event, but cleans up twice: as after every exit, and when `podman stop` finishes.
-    if len(_cleanups(state, recent)) > 1 or any(event.action == "stop" for event in recent):
+    if len(_cleanup_times_ms(state, recent)) > 1 or any(event.action == "stop" for event in recent):
         return True
     return any(_is_stop_request(event, details) for event in recent if event.action == "kill")
 
@@ -238,19 +252,19 @@ def ended_as_if_stopped(state: Mapping[str, object], policy: str) -> bool:
 def is_podman_exit_pending(state: Mapping[str, object], events: Iterable[EndEvent], now_ms: int) -> bool:
     """Returns True if Podman may still restart an exited container, or report that the exit was a requested stop."""
     ended_ms = parse_time_ms(state.get("FinishedAt")) or 0
-    cleanups = _cleanups(state, events)
+    cleanups = _cleanup_times_ms(state, events)
     if not cleanups:
         return now_ms - ended_ms < FIRST_CLEANUP_MS
     return len(cleanups) == 1 and now_ms - cleanups[0] < SECOND_CLEANUP_MS
 
 
-def _cleanups(state: Mapping[str, object], events: Iterable[EndEvent]) -> list[int]:
+def _cleanup_times_ms(state: Mapping[str, object], events: Iterable[EndEvent]) -> list[int]:
     ended_ms = parse_time_ms(state.get("FinishedAt")) or 0
     return [event.at_ms for event in events if event.action == "cleanup" and event.at_ms >= ended_ms]
 
 
 def signal_number(value: object) -> int | None:
-    """Number of a signal that is given as `15`, `"15"`, `"SIGTERM"` or `"TERM"`; None for anything else."""
+    """Returns the number of a signal given as `15`, `"15"`, `"SIGTERM"` or `"TERM"`; None for anything else."""
     text = str(value or "").upper()
     if text.isdecimal():
         return int(text)
@@ -264,13 +278,21 @@ _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(\.\d+)?(Z|[+-]\d\d:?\d\d)
 
 
 def parse_time_ms(text: object) -> int | None:
-    """Unix milliseconds of a time in Go's format, with up to nine decimals. None for the year 1, which means never."""
-    found = _TIME.match(text) if isinstance(text, str) else None
-    if found is None or found[1].startswith("0001"):
+    """Parses an engine's RFC 3339 timestamp to Unix milliseconds.
+
+    Returns None for invalid input, and for Go's zero time (the year 1), which means "never".
+    """
+    match = _TIME.match(text) if isinstance(text, str) else None
+    if match is None:
         return None
-    zone = "+00:00" if found[3] == "Z" else found[3]
+    date_time, fraction, zone = match.groups()
+    if date_time.startswith("0001"):
+        return None
+    if zone == "Z":
+        zone = "+00:00"
+
     try:
-        at = datetime.fromisoformat(found[1] + zone).timestamp()
+        at_s = datetime.fromisoformat(date_time + zone).timestamp()
     except ValueError:
         return None
-    return round(at * 1000) + round(float(found[2] or 0) * 1000)
+    return round(at_s * 1000) + round(float(fraction or 0) * 1000)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Collection
 from typing import Any, NamedTuple
@@ -22,9 +23,12 @@ from agent.host.services.systemd.unit_details import starts_with_host
 from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
 
+logger = logging.getLogger(__name__)
+
 DOCKER_POLICIES = frozenset({"always", "unless-stopped"})
 """Restart policies that Docker follows when it starts."""
-DOCKER_UNITS = ("docker.service", "docker.socket")
+DOCKER_SERVICE = "docker.service"
+DOCKER_UNITS = (DOCKER_SERVICE, "docker.socket")
 PODMAN_UNIT = "podman-restart.service"
 """Unit that applies Podman's restart policies at boot. Podman has no daemon that would do so."""
 
@@ -55,21 +59,29 @@ async def running_engines(*, first_start: bool = False) -> RunningEngines:
     """
     sockets, notes = await call_on_path(FOLDERS, find_engines)
     engines = [
-        engine for engine in map(DockerApi, sockets) if not await _waits_behind_socket(engine, first_start)
+        engine for engine in map(DockerApi, sockets) if not await _would_socket_activate(engine, first_start)
     ]
     # docker.socket can stay active after its package was removed.
     all_run = len(engines) == len(sockets) or not await has_program("docker")
-    stopped = "docker is stopped, so its containers are not shown; `systemctl start docker` starts it"
-    return RunningEngines(engines, notes if all_run else [*notes, stopped], all_run)
+    if not all_run:
+        notes = [
+            *notes,
+            "docker is stopped, so its containers are not shown; `systemctl start docker` starts it",
+        ]
+    return RunningEngines(engines, notes, all_run)
 
 
 async def has_program(engine: str) -> bool:
-    """Returns False if `docker` or `podman` is not installed. The engine behind `DOCKER_HOST` may be anywhere."""
+    """Returns True if the engine `docker` or `podman` is installed.
+
+    Also returns True if that can't be checked, as with `DOCKER_HOST`, whose engine may be installed anywhere.
+    """
     try:
-        return bool(os.environ.get("DOCKER_HOST")) or await call_on_path(
-            FOLDERS, lambda: is_installed(engine)
-        )
-    except OSError:
+        if os.environ.get("DOCKER_HOST"):
+            return True
+        return await call_on_path(FOLDERS, lambda: is_installed(engine))
+    except OSError as error:
+        logger.debug("can't check whether %s is installed: %s", engine, type(error).__name__)
         return True
 
 
@@ -81,16 +93,19 @@ async def is_host_stopping(engine: DockerApi) -> bool:
     try:
         async with open_systemd(bus) as manager:
             return bool(await manager.get(ROOT, MANAGER, "SystemState") == "stopping")
-    except Refused:
+    except Refused as error:
+        logger.debug("can't read systemd's state: %s", error.code)
         return False
     except Unreachable:
+        logger.debug("systemd doesn't respond; assuming a shutdown")
         return True
 
 
-async def _waits_behind_socket(engine: DockerApi, first_start: bool) -> bool:
+async def _would_socket_activate(engine: DockerApi, first_start: bool) -> bool:
     """Returns True if Docker is stopped, and a request to its socket would make systemd start it."""
     if engine.is_podman:  # Podman's service is meant to run only on demand
         return False
+
     service, socket = DOCKER_UNITS
     service_properties = await _read_unit(engine, service, "Unit.ActiveState", "Unit.ActiveExitTimestamp")
     if service_properties is None:
@@ -98,8 +113,9 @@ async def _waits_behind_socket(engine: DockerApi, first_start: bool) -> bool:
     service_state, stopped_at = service_properties
     if service_state not in ("inactive", "failed", "deactivating"):
         return False
-    if first_start and not stopped_at:  # nobody stopped Docker: it hasn't run since the boot
+    if first_start and not stopped_at:  # Docker wasn't stopped: it hasn't run since the boot
         return False
+
     socket_properties = await _read_unit(engine, socket, "Unit.ActiveState", "Socket.Listen")
     if socket_properties is None:
         return False
@@ -125,8 +141,10 @@ async def read_boot_rules(engine: DockerApi, units: Collection[str]) -> BootRule
             if engine.is_podman:
                 return BootRules(await _podman_policies(manager), frozenset(enabled))
             states = [await _starts_at_boot(manager, unit) for unit in DOCKER_UNITS]
-    except (Refused, Unreachable):
+    except (Refused, Unreachable) as error:
+        logger.debug("%s: can't read which containers start at boot: %s", engine.name, type(error).__name__)
         return BootRules(default_policies)
+
     # A state of None means that the unit doesn't exist. Without units, assume that something else starts Docker.
     has_no_units = all(state is None for state in states)
     policies = DOCKER_POLICIES if has_no_units or any(states) else frozenset()
@@ -135,28 +153,35 @@ async def read_boot_rules(engine: DockerApi, units: Collection[str]) -> BootRule
 
 async def starts_again(engine: DockerApi, unit: str) -> bool:
     """Returns True if a unit is active and has a restart policy, so systemd would restart its container after a stop."""
-    found = await _read_unit(engine, unit, "Unit.ActiveState", "Service.Restart")
-    return found is not None and found[0] == "active" and found[1] != "no"
+    values = await _read_unit(engine, unit, "Unit.ActiveState", "Service.Restart")
+    if values is None:
+        return False
+    active, restart_policy = values
+    return bool(active == "active" and restart_policy != "no")
 
 
 async def is_engine_stopping(engine: DockerApi) -> bool:
     """Returns True while Docker is being stopped."""
-    found = None if engine.is_podman else await _read_unit(engine, DOCKER_UNITS[0], "Unit.ActiveState")
-    return found == ["deactivating"]
+    if engine.is_podman:
+        return False
+    return await _read_unit(engine, DOCKER_SERVICE, "Unit.ActiveState") == ["deactivating"]
 
 
 async def was_stopped_cleanly(engine: DockerApi) -> bool:
     """Returns True if systemd reports a container engine as deliberately stopped rather than failed."""
-    unit = "podman.socket" if engine.is_podman else DOCKER_UNITS[0]
-    found = await _read_unit(engine, unit, "Unit.LoadState", "Unit.ActiveState")
-    return found is not None and found[0] != "not-found" and found[1] in ("inactive", "deactivating")
+    unit = "podman.socket" if engine.is_podman else DOCKER_SERVICE
+    values = await _read_unit(engine, unit, "Unit.LoadState", "Unit.ActiveState")
+    if values is None:
+        return False
+    load, active = values
+    return load != "not-found" and active in ("inactive", "deactivating")
 
 
 async def ended_with_engine(engine: DockerApi, ended_ms: int) -> bool:
     """Returns True if a container exited because Docker was stopped or restarted. Podman's containers need no daemon."""
     if engine.is_podman:
         return False
-    times = await _read_unit(engine, DOCKER_UNITS[0], "Unit.ActiveExitTimestamp", "Unit.ActiveEnterTimestamp")
+    times = await _read_unit(engine, DOCKER_SERVICE, "Unit.ActiveExitTimestamp", "Unit.ActiveEnterTimestamp")
     if times is None:
         return False
     stopped_ms, started_ms = (time // 1000 for time in times)
@@ -168,7 +193,8 @@ async def ended_with_engine(engine: DockerApi, ended_ms: int) -> bool:
 
 async def _read_unit(engine: DockerApi, unit: str, *properties: str) -> list[Any] | None:
     """Reads properties of a unit from the systemd instance that runs `engine`; None if systemd doesn't respond."""
-    if (bus := await bus_of(engine)) is None:
+    bus = await bus_of(engine)
+    if bus is None:
         return None
     try:
         async with open_systemd(bus) as manager:
@@ -190,7 +216,7 @@ async def _podman_policies(manager: SystemdConnection) -> frozenset[str]:
     if not await _starts_at_boot(manager, PODMAN_UNIT):
         return frozenset()
     (commands,) = await manager.get_all(await manager.load_unit(PODMAN_UNIT), "Service.ExecStart")
-    arguments = {argument for command in commands for argument in command[1]}
+    arguments = {argument for _program, argv, *_ in commands for argument in argv}
     if "should-start-on-boot=true" in arguments:  # newer versions have one filter for both policies
         return DOCKER_POLICIES
     return frozenset(policy for policy in DOCKER_POLICIES if f"restart-policy={policy}" in arguments)

@@ -28,6 +28,7 @@ stop, and Podman sends no response to a log request until there is a first line.
 BODY_MAX_BYTES = 16 << 20
 HEAD_MAX_BYTES = 64 << 10
 READ_BYTES = 64 << 10
+FRAME_HEADER_BYTES = 8
 FRAME_MAX_BYTES = 1 << 20
 PIECE_BYTES = 16 << 10
 """Size of the pieces in which Docker stores a long line."""
@@ -46,7 +47,7 @@ class DockerApi:
 
     @property
     def is_libpod(self) -> bool:
-        """Returns True once the engine has said that it is Podman, whose events differ from Docker's."""
+        """True if the engine's response headers identify it as Podman. False before the first request."""
         return self._libpod_version is not None
 
     @property
@@ -56,6 +57,7 @@ class DockerApi:
 
     @property
     def is_podman(self) -> bool:
+        """True if the socket's path belongs to Podman. Unlike `is_libpod`, this needs no request."""
         return "podman" in str(self.socket)
 
     @property
@@ -76,13 +78,13 @@ class DockerApi:
 
     async def _send(self, method: str, path: str, query: dict[str, str]) -> Any:
         async with self._request(method, path, query) as body:
-            whole = b""
+            content = b""
             async for part in body:
-                whole += part
-                if len(whole) > BODY_MAX_BYTES:
+                content += part
+                if len(content) > BODY_MAX_BYTES:
                     raise Unreachable(f"{self.name}: the response is too long")
         try:
-            return host_json(whole) if whole.strip() else None
+            return host_json(content) if content.strip() else None
         except ValueError as error:
             raise Unreachable(f"{self.name}: the response is not JSON") from error
 
@@ -99,16 +101,17 @@ class DockerApi:
                 *lines, incomplete = (incomplete + part).split(b"\n")
                 for line in lines:
                     with contextlib.suppress(ValueError):
-                        if isinstance(event := host_json(line), dict):
+                        event = host_json(line)
+                        if isinstance(event, dict):
                             yield event
                 if len(incomplete) > BODY_MAX_BYTES:
                     raise Unreachable(f"{self.name}: an event is too long")
 
     async def past_events(
-        self, container: str, since_s: float, until_s: float, **more: list[str]
+        self, container: str, since_s: float, until_s: float, **extra_filters: list[str]
     ) -> list[dict[str, object]]:
-        """Returns a container's events between two Unix times, as far as the engine retains them. `more` adds filters."""
-        filters = json.dumps({"type": ["container"], "container": [container], **more})
+        """Returns a container's events between two Unix times, as far as the engine retains them."""
+        filters = json.dumps({"type": ["container"], "container": [container], **extra_filters})
         query = {"since": f"{since_s:.3f}", "until": f"{until_s:.3f}", "filters": filters}
         async with self._request("GET", "/events", query) as body:
             lines = b"".join([part async for part in body]).split(b"\n")
@@ -134,7 +137,7 @@ class DockerApi:
             async for line in _read_log_lines(body, tty):
                 yield _without_inner_times(line) if tty else line
 
-    async def _versioned(self, path: str) -> str:
+    async def _versioned_path(self, path: str) -> str:
         """Prefixes a request path with the engine's API version, because unversioned requests are deprecated."""
         if self._version is None:
             try:
@@ -145,14 +148,18 @@ class DockerApi:
             except TimeoutError as error:
                 raise Unreachable(f"{self.name}: no answer within {ANSWER_TIMEOUT_S:g} s") from error
             self._version = f"/v{version}" if version else ""
-        return (f"/v{self._libpod_version}" if path.startswith("/libpod/") else self._version) + path
+        if path.startswith("/libpod/"):
+            return f"/v{self._libpod_version}{path}"
+        return self._version + path
 
     @contextlib.asynccontextmanager
     async def _request(
         self, method: str, path: str, query: dict[str, str]
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Sends a request and yields the response body as a stream. An error status raises Refused."""
-        target = await self._versioned(path) + (f"?{urlencode(query)}" if query else "")
+        target = await self._versioned_path(path)
+        if query:
+            target += f"?{urlencode(query)}"
         async with self._exchange(method, target) as (status, _, body):
             if status == 304:  # the container is already started or stopped
                 yield _empty_body()
@@ -229,7 +236,7 @@ async def _read_body(reader: asyncio.StreamReader, parser: h11.Connection) -> As
 
 async def _empty_body() -> AsyncIterator[bytes]:
     return
-    yield b""
+    yield b""  # makes this function a generator
 
 
 async def _read_log_lines(body: AsyncIterator[bytes], tty: bool) -> AsyncIterator[bytes]:
@@ -273,12 +280,12 @@ async def _read_frames(body: AsyncIterator[bytes]) -> AsyncIterator[tuple[int, b
     buffer = b""
     async for part in body:
         buffer += part
-        while len(buffer) >= 8:
-            size = int.from_bytes(buffer[4:8], "big")
-            if len(buffer) < 8 + size:
+        while len(buffer) >= FRAME_HEADER_BYTES:
+            end = FRAME_HEADER_BYTES + int.from_bytes(buffer[4:FRAME_HEADER_BYTES], "big")
+            if len(buffer) < end:
                 break
-            yield buffer[0], buffer[8 : 8 + size]
-            buffer = buffer[8 + size :]
+            yield buffer[0], buffer[FRAME_HEADER_BYTES:end]
+            buffer = buffer[end:]
 
 
 def _error_text(text: bytes, status: int) -> str:

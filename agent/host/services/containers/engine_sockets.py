@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import grp
+import logging
 import os
 import shutil
 import stat
@@ -16,14 +16,18 @@ from agent.host.services.systemd.systemd_dbus import USER_FOLDERS, runtime_folde
 from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.system.os_info import user_home
+from discovery.error_log import log_and_ignore
 from discovery.wording import some_names
 
+logger = logging.getLogger(__name__)
+
 FOLDERS = "a folder of the container engines"
+"""Name of the engines' directories for `call_on_path`, which reports it if a file system hangs."""
 DOCKER = (Path("/run/docker.sock"), Path("/var/run/docker.sock"))
 PODMAN = Path("/run/podman/podman.sock")
 SERVER_PATH = "/usr/sbin:/usr/bin:/usr/local/bin:/snap/docker/current/bin"
 PODMAN_DATA = Path("/var/lib/containers/storage/libpod")
-"""Folder that Podman makes for its first container."""
+"""Directory that exists once root has created a Podman container."""
 
 
 class EngineSockets(NamedTuple):
@@ -36,47 +40,50 @@ class EngineSockets(NamedTuple):
 def find_engines(*, explain_missing: bool = True) -> EngineSockets:
     """Finds the sockets of Docker and Podman, or only the socket in `DOCKER_HOST` if that is set. Does blocking I/O.
 
-    `explain_missing` also searches for containers that no socket shows, which costs more than finding the sockets.
+    `explain_missing` adds notes on containers that no accessible socket serves, which takes a slower search.
     """
     if machine().is_isolated:
         return EngineSockets([], [])
-    if configured := os.environ.get("DOCKER_HOST", ""):
-        return _configured_socket(configured)
+    docker_host = os.environ.get("DOCKER_HOST", "")
+    if docker_host:
+        return _configured_socket(docker_host)
+
     uid = os.geteuid()
-    found, notes = _default_sockets(uid)
+    sockets, notes = _default_sockets(uid)
     if not explain_missing:
-        return EngineSockets(found, notes)
-    has_podman_socket = any("podman" in str(path) for path in found)
+        return EngineSockets(sockets, notes)
+
+    has_podman_socket = any("podman" in str(path) for path in sockets)
     if not has_podman_socket:
-        note = _podman_note(uid, bool(found))
+        note = _podman_note(uid, bool(sockets))
         if note:
             notes.append(note)
     if uid == 0:
         users = _users_with_containers()
         if users:
             notes.append(of_other_users(users))
-    return EngineSockets(found, notes)
+    return EngineSockets(sockets, notes)
 
 
 def _default_sockets(uid: int) -> EngineSockets:
     """Finds the engine sockets at their default paths, the user's rootless engines first."""
     runtime = runtime_folder()
-    own = [] if uid == 0 else [runtime / "docker.sock", runtime / "podman/podman.sock"]
-    found: list[Path] = []
+    rootless = [] if uid == 0 else [runtime / "docker.sock", runtime / "podman/podman.sock"]
+    sockets: list[Path] = []
     notes: list[str] = []
-    for path in (*own, *DOCKER, PODMAN):
+    for path in (*rootless, *DOCKER, PODMAN):
         try:
             # Most of these paths don't exist, and one `stat` shows that more cheaply than resolving them.
             if not stat.S_ISSOCK(path.stat().st_mode):
                 continue
             real = path.resolve(strict=True)
-            if real not in found:
-                found.append(real)
+            if real not in sockets:
+                sockets.append(real)
         except PermissionError:
             notes.append(denied_access(path))
         except OSError:
             continue
-    return EngineSockets(found, notes)
+    return EngineSockets(sockets, notes)
 
 
 def is_installed(engine: str) -> bool:
@@ -88,7 +95,7 @@ def is_installed(engine: str) -> bool:
 
 def _users_with_containers() -> list[int]:
     """Returns the uids of non-root users who have started a Podman container since the boot, or run rootless Docker."""
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "searching for rootless containers", OSError):
         folders = (
             folder for folder in USER_FOLDERS.iterdir() if folder.name.isdecimal() and folder.name != "0"
         )
@@ -124,15 +131,17 @@ def denied_access(socket: Path) -> str:
 def status_command(socket: Path) -> str:
     """Returns a hint that names the `systemctl status` command for diagnosing an unresponsive engine."""
     manager = "systemctl --user" if socket.is_relative_to("/run/user") else "systemctl"
-    return f"`{manager} status {'podman.socket' if 'podman' in str(socket) else 'docker'}` shows why"
+    unit = "podman.socket" if "podman" in str(socket) else "docker"
+    return f"`{manager} status {unit}` shows why"
 
 
-def _configured_socket(configured: str) -> EngineSockets:
-    path = Path(configured.removeprefix("unix://"))
+def _configured_socket(docker_host: str) -> EngineSockets:
+    path = Path(docker_host.removeprefix("unix://"))
     if not path.is_absolute():
         reason = "the agent reads containers only through a Unix socket of its own host"
         return EngineSockets(
-            [], [f"DOCKER_HOST is {configured}: {reason}; start it without DOCKER_HOST, or with unix:///PATH"]
+            [],
+            [f"DOCKER_HOST is {docker_host}: {reason}; start it without DOCKER_HOST, or with unix:///PATH"],
         )
     try:
         if path.resolve(strict=True).is_socket():
@@ -141,18 +150,19 @@ def _configured_socket(configured: str) -> EngineSockets:
     except OSError as error:
         reason = (error.strerror or "it can't be read").lower()
     return EngineSockets(
-        [], [f"DOCKER_HOST is {configured}: {reason}, so no containers are shown; start the agent without it"]
+        [],
+        [f"DOCKER_HOST is {docker_host}: {reason}, so no containers are shown; start the agent without it"],
     )
 
 
-def _podman_note(uid: int, other_engine: bool) -> str | None:
+def _podman_note(uid: int, has_other_engine: bool) -> str | None:
     """Returns a note on how to enable Podman's API socket; None if Podman isn't installed or seems unused."""
     home = Path(os.environ.get("XDG_DATA_HOME") or user_home() / ".local/share")
     data = PODMAN_DATA if uid == 0 else home / "containers/storage/libpod"
     if shutil.which("podman") is None:
         return None
     # Beside another engine, or for a non-root agent, Podman matters only if it has ever had a container.
-    if (other_engine or uid != 0) and not data.exists():
+    if (has_other_engine or uid != 0) and not data.exists():
         return None
     command = "systemctl" if uid == 0 else "systemctl --user"
     return (

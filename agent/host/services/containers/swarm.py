@@ -1,4 +1,8 @@
-"""Reads the tasks of Docker Swarm: those of all nodes on a manager, and on a worker those that have a container there."""
+"""Monitors the services of Docker Swarm.
+
+A *slot* is one replica of a service, and a *task* is one attempt to run a slot. A manager node reads the tasks of all
+nodes. A worker node reads only the tasks whose containers are on its own host.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +34,10 @@ logger = logging.getLogger(__name__)
 
 TASK_NAME_LABEL = "com.docker.swarm.task.name"
 ROLE_FRESH_S = 300.0
-"""Interval of asking Docker for this host's role in a swarm. That request makes Docker run several programs."""
+"""Time for which this host's Swarm role is cached. Each request for the role makes Docker run several programs."""
 TASKS_TIMEOUT_S = 10.0
 RECOVERY_SHOWN_S = 600.0
-"""Time for which a slot stays listed after its problem. An alert takes a row that disappears for a removed service."""
+"""Time for which a recovered replica stays listed. Otherwise its alert would report the service as removed."""
 _CONTAINER_STATES: Mapping[str, TaskState] = {"running": "running", "failed": "crashed"}
 _TASK_STATES: Mapping[str, TaskState] = {
     "new": "waiting",
@@ -51,19 +55,19 @@ _TASK_STATES: Mapping[str, TaskState] = {
 
 
 class _CrashCount(NamedTuple):
-    """Crashes of a slot. Swarm keeps only its last five tasks."""
+    """Running total of a replica's crashes. Counted here, because Swarm retains only the last five tasks."""
 
     crashes: int = 0
     last_created_ms: int = 0
 
 
 class Swarm:
-    """Swarm services, as far as one Docker engine knows them."""
+    """Tracks the crashes and failures of the Swarm services that one Docker engine reports."""
 
     def __init__(self, exit_causes: ExitCauses) -> None:
         self._exit_causes = exit_causes
         self.manager = Reading[list[Task] | None]("docker swarm", None)
-        """Tasks of all nodes; None if this host is no manager."""
+        """Tasks of all nodes; None if this host isn't a Swarm manager."""
         self._last_crashed: dict[str, Container] = {}
         self._role_read_at = NEVER
         self._had_local_tasks = False
@@ -76,7 +80,7 @@ class Swarm:
         if local and not self._had_local_tasks:  # the host may just have joined a swarm
             self._role_read_at = NEVER
         self._had_local_tasks = bool(local)
-        # A manager without a quorum takes long to say so, which must not delay every list of containers.
+        # A manager without a quorum responds slowly, which must not delay every list of containers.
         wait_s = 0.0 if self.manager.reason else TASKS_TIMEOUT_S
         await self.manager.refresh(partial(self._read_manager, engine), wait_s)
 
@@ -90,7 +94,7 @@ class Swarm:
         return [await self._with_log_line(row) for row in self._with_recent_problems(rows)]
 
     def log_container(self, slot: str) -> str | None:
-        """Returns the name of a slot's container that crashed last; None if `slot` is no slot.
+        """Returns the name of a slot's container that crashed last; None if no Swarm slot has that name.
 
         Raises Refused `unsupported` if no task of the slot has crashed on this host.
         """
@@ -107,19 +111,21 @@ class Swarm:
 
     @staticmethod
     def without_task_failure(container: Container, row: Service) -> Service:
-        """Shows a crashed task as stopped. Swarm keeps its container as history, and the slot reports the failure."""
+        """Marks the container of a crashed Swarm task as stopped, because the replica's own row reports the failure."""
         if row.state == "failed" and container.label(TASK_NAME_LABEL):
             return msgspec.structs.replace(row, state="stopped", bad=False)
         return row
 
-    def _row(self, local: Sequence[Task], of_manager: Sequence[Task]) -> Service:
-        """Returns a slot's row. A manager's tasks may be stale, so a problem on this host comes first."""
-        crash_count = self._counts[(local or of_manager)[0].slot].crashes
+    def _row(self, local: Sequence[Task], manager_tasks: Sequence[Task]) -> Service:
+        """Returns the row of a replica. A problem in the `local` tasks takes precedence, as the manager's may be
+        stale.
+        """
+        crash_count = self._counts[(local or manager_tasks)[0].slot].crashes
         if local:
             row = slot_row(local, crash_count, wall_ms(), has_all_nodes=False)
-            if row.bad or not of_manager:
+            if row.bad or not manager_tasks:
                 return row
-        return aged(slot_row(of_manager, crash_count, wall_ms(), has_all_nodes=True), self.manager.ago_ms)
+        return aged(slot_row(manager_tasks, crash_count, wall_ms(), has_all_nodes=True), self.manager.ago_ms)
 
     def _with_recent_problems(self, rows: Sequence[Service]) -> list[Service]:
         """Returns the rows that have a problem, or had one within RECOVERY_SHOWN_S."""
@@ -149,6 +155,7 @@ class Swarm:
         return msgspec.structs.replace(row, log_line=await self._exit_causes.cause_in_log(crashed))
 
     async def _read_manager(self, engine: DockerApi) -> None:
+        """Updates `manager` with the tasks of all nodes, or with None if this host isn't a Swarm manager."""
         was_manager = self.manager.value is not None
         if not was_manager and time.monotonic() - self._role_read_at < ROLE_FRESH_S:
             return
@@ -159,6 +166,7 @@ class Swarm:
             self.manager.succeed(await _read_tasks(engine))
         except Refused as error:
             if await self._is_manager(engine):
+                logger.debug("can't read Swarm's services: %s", error.code)
                 self.manager.value = self.manager.value or []
                 self.manager.fail(f"Swarm's services can't be read: {error}")
             else:
@@ -169,7 +177,7 @@ class Swarm:
         try:
             info = mapping(await engine.get("/info"))
         except Refused as error:  # a proxy of the socket may allow only requests for containers
-            logger.debug("can't read the role in a swarm: %s", error)
+            logger.debug("can't read the role in a swarm: %s", type(error).__name__)
             info = {}
         self._role_read_at = time.monotonic()
         return bool(mapping(info.get("Swarm")).get("ControlAvailable"))
@@ -185,16 +193,17 @@ def _by_slot(tasks: Iterable[Task]) -> dict[str, list[Task]]:
 def _last_crashed(
     slots: Mapping[str, Sequence[Task]], containers: Mapping[str, Container]
 ) -> dict[str, Container]:
-    """Returns the container on this host that crashed last, by slot. `containers` is keyed by id."""
-    return {
-        slot: containers[task.container_id]
-        for slot, tasks in slots.items()
-        for task in crashes(tasks)
-        if task.container_id in containers
-    }
+    """Returns the last crashed container on this host for each Swarm slot. `containers` is keyed by id."""
+    last_crashed = {}
+    for slot, tasks in slots.items():
+        for task in crashes(tasks):
+            if task.container_id in containers:
+                last_crashed[slot] = containers[task.container_id]
+    return last_crashed
 
 
 def _task_of_container(container: Container, row: Service) -> Task:
+    """Derives a Swarm task from its container on this host."""
     created_ms = parse_time_ms(container.details.get("Created")) or 0
     started_ms = parse_time_ms(container.state.get("StartedAt"))
     ended_ms = parse_time_ms(container.state.get("FinishedAt"))
@@ -222,7 +231,7 @@ async def _read_tasks(engine: DockerApi) -> list[Task]:
     for service in map(mapping, services):
         spec = mapping(service.get("Spec"))
         for task in _without_retired_slots(spec, by_service.get(service.get("ID"), [])):
-            tasks.append(_task_of_manager(str(spec.get("Name")), task))
+            tasks.append(_parse_task(str(spec.get("Name")), task))
     return tasks
 
 
@@ -237,7 +246,8 @@ def _without_retired_slots(
     return [task for task in tasks if task.get("Slot") in live_slots]
 
 
-def _task_of_manager(service: str, task: Mapping[str, object]) -> Task:
+def _parse_task(service: str, task: Mapping[str, object]) -> Task:
+    """Parses one entry of a Swarm manager's `/tasks` response."""
     status = mapping(task.get("Status"))
     state = _TASK_STATES.get(str(status.get("State")), "stopped")
     error = error_cause(str(status.get("Err") or ""))

@@ -1,6 +1,6 @@
-"""Evaluates Docker Swarm services by slot. Does no I/O.
+"""Derives the state of each replica (slot) of a Docker Swarm service from its tasks. Does no I/O.
 
-Swarm never restarts a container. It replaces the task in the same slot, so the tasks of a slot are the runs of one service.
+Swarm never restarts a container. It creates a new task in the same slot, so each task is one run of the replica.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from agent.host.services.service import CRASH_SHOWN_MS, Service, State, with_cra
 REPLACED_WITHIN_MS = 30_000
 """Time after a crash from which a worker assumes that the replacement runs on another node."""
 SHORT_TASK_MS = SHORT_RUN_MS + 5000
-"""A task's lifetime includes the restart delay, which is 5 s by default."""
+"""Lifetime below which a task counts towards a restart loop. Includes Swarm's default restart delay of 5 s."""
 
 TaskState = Literal["waiting", "unplaced", "starting", "running", "crashed", "completed", "stopped"]
 _SHOWN_STATES: Mapping[TaskState, State] = {
@@ -27,7 +27,7 @@ _SHOWN_STATES: Mapping[TaskState, State] = {
 
 
 class Task(NamedTuple):
-    """One attempt to run a slot. Times are Unix milliseconds."""
+    """One run of a Swarm service's replica. Times are Unix milliseconds."""
 
     slot: str
     """`SERVICE.NUMBER`, or `SERVICE.NODE_ID` for a global service, as in `docker service ps`."""
@@ -40,16 +40,16 @@ class Task(NamedTuple):
 
 def crashes(tasks: Sequence[Task]) -> list[Task]:
     """Returns the tasks of a slot that ended unintentionally. `tasks` and the result are ordered oldest first."""
-    found = []
+    crashed = []
     was_short = False
     for task in tasks:
         is_short = task.state == "completed" and task.changed_ms - task.created_ms < SHORT_TASK_MS
         if task.state == "crashed":
-            found.append(task)
+            crashed.append(task)
         elif is_short and was_short and task != tasks[-1]:  # a single short run may be a job
-            found.append(task._replace(reason=LOOP_REASON))
+            crashed.append(task._replace(reason=LOOP_REASON))
         was_short = is_short
-    return found
+    return crashed
 
 
 def slot_row(tasks: Sequence[Task], crash_count: int, now_ms: int, *, has_all_nodes: bool) -> Service:
@@ -70,15 +70,21 @@ def slot_row(tasks: Sequence[Task], crash_count: int, now_ms: int, *, has_all_no
         may_exit=True,
     )
     if current.state == "unplaced" or (current.state == "crashed" and has_all_nodes):
-        return _down(row, "failed", current.reason)
+        return _mark_down(row, "failed", current.reason)
     if current.state == "crashed":
-        return _down(row, "restarting", current.reason) if age_ms < REPLACED_WITHIN_MS else row
+        # A worker has no record of a replacement on another node, so it reports the crash only briefly.
+        return _mark_down(row, "restarting", current.reason) if age_ms < REPLACED_WITHIN_MS else row
+    return _with_previous_crash(row, current, tasks, age_ms)
+
+
+def _with_previous_crash(row: Service, current: Task, tasks: Sequence[Task], age_ms: int) -> Service:
+    """Marks a replica as restarting or degraded if its `current` task has recently replaced a crashed task."""
     crash = _crash_before(current, tasks)
     if crash is None:
         return row
     # A task that has just completed is about to be replaced, and may belong to a loop.
     if current.state == "waiting" or (current.state == "completed" and age_ms < REPLACED_WITHIN_MS):
-        return _down(row, "restarting", crash.reason)
+        return _mark_down(row, "restarting", crash.reason)
     if current.state == "starting" or age_ms < CRASH_SHOWN_MS:
         return with_crash(row, crash.reason)
     return row
@@ -93,5 +99,5 @@ def _crash_before(current: Task, tasks: Sequence[Task]) -> Task | None:
     return next((task for task in crashes(tasks) if task.created_ms == previous.created_ms), None)
 
 
-def _down(row: Service, state: State, reason: str) -> Service:
+def _mark_down(row: Service, state: State, reason: str) -> Service:
     return msgspec.structs.replace(row, state=state, reason=reason, bad=True)

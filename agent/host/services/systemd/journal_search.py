@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
 from collections.abc import AsyncGenerator
 
 from agent.host.services.systemd.journalctl import JournalLine, parse_entry, read_entries
 from agent.process.host_text import host_json
 from agent.process.machine import machine
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
 
 UNIT_FIELDS = ("UNIT", "USER_UNIT", "_SYSTEMD_USER_UNIT", "_SYSTEMD_UNIT")
 """Journal fields that name an entry's service. systemd sets the first two in its own messages about a service."""
@@ -26,7 +30,7 @@ async def search_journal(text: str, since_ms: int | None) -> AsyncGenerator[tupl
     options = ["--reverse", f"--grep={re.escape(text)}"]
     if since_ms is not None:
         options.append(f"--since=@{since_ms // 1000}")
-    with contextlib.suppress(OSError, Refused):
+    with log_and_ignore(logger, "searching the journal", OSError, Refused):
         async with contextlib.aclosing(read_entries(("CONTAINER_NAME", *UNIT_FIELDS), options)) as entries:
             async for raw in entries:
                 if raw is None:  # an oversized entry

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import re
 from collections.abc import AsyncGenerator, Iterable
@@ -21,7 +22,10 @@ from agent.process.masking import Masked, Source, mask
 from agent.process.run_program import open_output
 from agent.process.system.cause_line import LINES_READ, cause_line, names_a_fault
 from agent.process.system.path_calls import call_on_path
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
 
 ENTRY_MAX_BYTES = 1 << 20
 LINE_MAX_CHARS = 1 << 16
@@ -33,9 +37,13 @@ NO_JOURNAL = (
     "systemd-journald"
 )
 MESSAGE_TIMEOUT_S = 1.0
-MESSAGES_KEPT = 200
-_GREPPED = re.compile(r"(?!.*(  |\\))[ -~]+")
-"""Search texts that are safe for `journalctl --grep`: escaping control characters does not affect their matches."""
+CACHED_MESSAGES_MAX = 200
+_GREP_SAFE_TEXT = re.compile(r"(?!.*(  |\\))[ -~]+")
+"""Matches search texts that can be passed to `journalctl --grep`: printable ASCII without backslashes or double
+spaces.
+
+Other texts may match a line only after its control characters have been escaped.
+"""
 MESSAGE_MAX_CELLS = 160
 
 
@@ -58,16 +66,21 @@ async def read_journal(
     """
     if not await may_read_journal(own=own):
         raise Refused("not_permitted", f"{name}: {no_permission()}")
+
     # The last N lines are cheapest to find by reading from the end.
     backwards = query.limit is not None and not (query.follow or query.oldest)
-    options = [f"--{'user-' if own else ''}unit={name}", *_options(query, backwards)]
-    if uid is not None:  # --user-unit always means the caller's own units
+    if uid is None:
+        options = [f"--user-unit={name}" if own else f"--unit={name}"]
+    else:
+        # --user-unit always means the caller's own units. Match the unit's output, or systemd's messages about it.
         output = [f"_SYSTEMD_USER_UNIT={name}", f"_SYSTEMD_OWNER_UID={uid}"]
-        options[:1] = [*output, "+", f"USER_UNIT={name}", f"_UID={uid}"]
+        options = [*output, "+", f"USER_UNIT={name}", f"_UID={uid}"]
+    options += _query_options(query, backwards)
     if namespace:
         options.append(f"--namespace=+{namespace}")
+
     newest: list[JournalLine] = []
-    async with contextlib.aclosing(_matching(_read_messages(name, options), query, backwards)) as lines:
+    async with contextlib.aclosing(_matching_lines(_read_messages(name, options), query, backwards)) as lines:
         async for line in lines:
             if backwards:
                 newest.append(line)
@@ -86,27 +99,27 @@ async def read_host_journal(query: LogQuery) -> AsyncGenerator[SentLine, None]:
             yield sent if query.from_line is None else {**sent, "number": line.number}
 
 
-async def _matching(
+async def _matching_lines(
     messages: AsyncGenerator[list[JournalLine], None], query: LogQuery, backwards: bool
 ) -> AsyncGenerator[JournalLine, None]:
     """Yields the lines of `messages` that match `query`, in reading order, up to the query's limit."""
-    left = inf if query.limit is None or query.follow else query.limit
+    remaining = inf if query.limit is None or query.follow else query.limit
     async with contextlib.aclosing(messages):
         async for message in messages:
-            lines = _between(message, query)
+            lines = _lines_in_range(message, query)
             for line in reversed(lines) if backwards else lines:
                 # A line without a timestamp, or a query without a start time, is never past the range.
                 is_past_range = backwards and (line.at_ms or inf) < (query.since_ms or 0)
-                if left <= 0 or is_past_range:
+                if remaining <= 0 or is_past_range:
                     return
                 if query.matches(line.at_ms, line.line):
-                    left -= 1
+                    remaining -= 1
                     yield line
-            if left <= 0:
+            if remaining <= 0:
                 return
 
 
-def _options(query: LogQuery, backwards: bool) -> list[str]:
+def _query_options(query: LogQuery, backwards: bool) -> list[str]:
     """Returns the journalctl options for a log query. They select a superset, so the caller still filters the lines."""
     options = []
     if backwards:
@@ -120,7 +133,7 @@ def _options(query: LogQuery, backwards: bool) -> list[str]:
         options.append(f"--since=@{query.since_ms / 1000:.3f}")
     if query.until_ms is not None and not query.follow:
         options.append(f"--until=@{(query.until_ms + 1) / 1000:.3f}")
-    if _GREPPED.fullmatch(query.text):
+    if _GREP_SAFE_TEXT.fullmatch(query.text):
         options.append(f"--grep={re.escape(query.text)}")
     # Before systemd 245, --reverse with --lines omits the newest lines. The reader stops by itself instead.
     if not backwards:
@@ -141,7 +154,7 @@ def _lines_option(query: LogQuery) -> list[str]:
     return [f"--lines={query.limit}"]
 
 
-def _between(lines: list[JournalLine], query: LogQuery) -> list[JournalLine]:
+def _lines_in_range(lines: list[JournalLine], query: LogQuery) -> list[JournalLine]:
     """Returns the lines of one journal message that lie between the query's `from_line` and `to_line`."""
     first = 0
     end = len(lines)
@@ -158,21 +171,25 @@ def _message_position(position: str) -> str:
 
 async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[JournalLine], None]:
     """Yields the lines of each message that journalctl prints."""
-    any_line = in_long_entry = False
+    has_lines = False
+    in_long_entry = False
     position: Position = 0
     try:
         async with contextlib.aclosing(read_entries(("SYSLOG_IDENTIFIER",), options)) as entries:
             async for raw in entries:
-                if raw is None:
+                if raw is None:  # a chunk of an oversized entry, which gets a single placeholder
                     if not in_long_entry:
                         yield [JournalLine(None, _log_text(TOO_LONG), None, next_position(position))]
-                    any_line = in_long_entry = True
-                elif lines := parse_entry(raw):
-                    any_line = True
+                    has_lines = True
+                    in_long_entry = True
+                    continue
+                lines = parse_entry(raw)
+                if lines:
+                    has_lines = True
                     in_long_entry = False
                     position = lines[-1].number
                     yield lines
-        if not any_line and not await call_on_path(JOURNAL_FOLDERS[0], lambda: _files("*")):
+        if not has_lines and not await call_on_path(JOURNAL_FOLDERS[0], lambda: _journal_files("*")):
             raise Refused("unsupported", NO_JOURNAL)
     except OSError as error:
         raise Refused("unsupported", f"{name}: journalctl can't be run here: {error.strerror}") from error
@@ -189,7 +206,7 @@ async def read_entries(fields: Iterable[str], options: Iterable[str]) -> AsyncGe
     # without --all, fields over 4 KiB are null
     argv += ["--all", f"--output-fields=MESSAGE,{','.join(fields)}"]
     async with open_output(argv, ENTRY_MAX_BYTES) as (output, errors):
-        any_entry = False
+        has_entries = False
         while True:
             try:
                 raw = await output.readline()
@@ -197,9 +214,9 @@ async def read_entries(fields: Iterable[str], options: Iterable[str]) -> AsyncGe
                 raw = None
             if raw == b"":
                 break
-            any_entry = True
+            has_entries = True
             yield raw
-        if any_entry:
+        if has_entries:
             return
         message = host_text(await errors.read()).strip()
         if message:
@@ -214,16 +231,16 @@ async def may_read_journal(*, own: bool) -> bool:
     """
 
     def is_readable() -> bool:
-        user_files = _files(f"user-{os.getuid()}") if own else []
-        found = user_files or _files("system")
-        return not found or any(os.access(file, os.R_OK) for file in found)
+        user_files = _journal_files(f"user-{os.getuid()}") if own else []
+        files = user_files or _journal_files("system")
+        return not files or any(os.access(file, os.R_OK) for file in files)
 
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "checking the journal's permissions", OSError):
         return await call_on_path(JOURNAL_FOLDERS[0], is_readable)
     return True
 
 
-def _files(name: str) -> list[Path]:
+def _journal_files(name: str) -> list[Path]:
     return [file for folder in JOURNAL_FOLDERS for file in folder.glob(f"*/{name}.journal")]
 
 
@@ -237,7 +254,7 @@ def no_permission() -> str:
 
 
 def parse_entry(raw: bytes) -> list[JournalLine]:
-    """Lines of one message from `journalctl --output=json`; a message may have several."""
+    """Parses one entry of `journalctl --output=json` into its masked lines; empty if the entry is invalid."""
     try:
         entry = host_json(raw)
     except ValueError:
@@ -245,12 +262,13 @@ def parse_entry(raw: bytes) -> list[JournalLine]:
     message = _field_text(entry.get("MESSAGE")) if isinstance(entry, dict) else None
     if message is None:
         return []
+
     identifier = _field_text(entry.get("SYSLOG_IDENTIFIER"))
     at_ms = host_time_ms(entry.get("__REALTIME_TIMESTAMP"), 10**6)
     cursor = entry.get("__CURSOR")
     return [
-        JournalLine(at_ms, _log_text(line), identifier, f"{cursor}#{at}")
-        for at, line in enumerate(message.splitlines() or [""])
+        JournalLine(at_ms, _log_text(line), identifier, f"{cursor}#{index}")
+        for index, line in enumerate(message.splitlines() or [""])
     ]
 
 
@@ -266,7 +284,7 @@ def _log_text(line: str) -> Masked:
     return mask(Source.UNIT_LOG, text[:LINE_MAX_CHARS], is_truncated=len(text) > LINE_MAX_CHARS)
 
 
-_OWN_FAILURE = re.compile(r"Failed to load environment files: .*")
+_SYSTEMD_START_ERROR = re.compile(r"Failed to load environment files: .*")
 """Error that systemd logs itself, because the program never started."""
 
 
@@ -282,7 +300,7 @@ def _last_run_output(lines: list[JournalLine]) -> list[JournalLine]:
     """Returns the journal lines that a unit logged in its last run. systemd's own messages mark where runs begin."""
     messages: list[JournalLine] = []
     # The journal may have the first lines of a run before systemd's "Starting" or "Started".
-    early: list[JournalLine] = []
+    next_run_lines: list[JournalLine] = []
     is_auto_restart = False
     has_stopped = False
     for line in lines:
@@ -290,22 +308,22 @@ def _last_run_output(lines: list[JournalLine]) -> list[JournalLine]:
             messages.append(line)
             # systemd names a forked child "(program)" until the child executes the program.
             if has_stopped or str(line.by).startswith("("):
-                early.append(line)
+                next_run_lines.append(line)
         elif line.line.startswith(("Starting ", "Started ")):
-            messages = early
-            early = []
+            messages = next_run_lines
+            next_run_lines = []
             has_stopped = False
-        elif found := _OWN_FAILURE.search(line.line):
-            messages.append(line._replace(line=_log_text(found[0])))
+        elif match := _SYSTEMD_START_ERROR.search(line.line):
+            messages.append(line._replace(line=_log_text(match[0])))
         elif "Failed with result" in line.line:
-            early = []
+            next_run_lines = []
         elif "Scheduled restart job" in line.line:
             is_auto_restart = True
         elif line.line.startswith("Stopped "):
             # An automatic restart keeps the last run's error, in case the start limit prevents another run.
             if not is_auto_restart:
                 messages = []
-            early = []
+            next_run_lines = []
             is_auto_restart = False
             has_stopped = True
     return messages
@@ -334,11 +352,12 @@ class FailureMessages:
         key = (name, failed_at)
         if key not in self._messages:
             lines: list[JournalLine] = []
-            with contextlib.suppress(Refused, TimeoutError):
+            with log_and_ignore(logger, "reading the journal of a failed unit", Refused, TimeoutError):
                 async with asyncio.timeout(MESSAGE_TIMEOUT_S):
                     lines = [
                         line
                         async for line in read_journal(name, LogQuery(LINES_READ), own=own, uid=self._uid)
                     ]
-            self._messages = dict(list(self._messages.items())[-MESSAGES_KEPT:]) | {key: failure_line(lines)}
+            newest = list(self._messages.items())[-CACHED_MESSAGES_MAX:]
+            self._messages = dict(newest) | {key: failure_line(lines)}
         return self._messages[key]

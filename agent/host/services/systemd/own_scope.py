@@ -5,18 +5,22 @@ Inside the unit, systemd may kill a program along with the agent, and counts its
 
 from __future__ import annotations
 
+import logging
 import os
 
 from agent.host.services.own_cgroup import own_unit
 from agent.process.system.path_calls import find_program
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 
 async def scope_argv(name: str) -> list[str]:
     """Returns the argv prefix that runs a command in the scope `quarterdeck-NAME`; empty if the agent isn't a service."""
-    try:
-        program = await find_program("systemd-run") if (own_unit() or "").endswith(".service") else None
-    except OSError:
-        program = None
+    program = None
+    with log_and_ignore(logger, "finding systemd-run", OSError):
+        if (own_unit() or "").endswith(".service"):
+            program = await find_program("systemd-run")
     if program is None:
         return []
     user_option = () if os.geteuid() == 0 else ("--user",)

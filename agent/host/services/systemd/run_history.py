@@ -15,16 +15,20 @@ from agent.host.services.timer_jobs import EARLY_MS, TimerJob
 FAILED_RUNS = "failed timer runs"
 """Key of the history in the agent's journal."""
 RETRY_MS = 300_000
-"""A first failure is only a note if the job is due again within this time."""
+"""A job's first failure doesn't alert at once if the next run is scheduled within this time."""
 RETRY_WAIT_MS = RETRY_MS + 60_000
-"""Longest wait for that run to succeed. By default, systemd may start a timer a minute late."""
+"""Longest delay of an alert while a failed job awaits its next run. systemd may start a timer a minute late."""
 REPEATED_MS = 3_600_000
 """A second failure within this time alerts, even if runs have succeeded in between."""
 SHOWN_MS = 80_000
-"""Time for which a repeated failure outlasts a success, so that it exceeds the `for` of `service failed`."""
-NOTICED_MS = 30_000
-"""Time that the alert sender gets to see a failure that was found late."""
-NOTE_MS = 86_400_000
+"""Minimum time for which a repeatedly failing job is shown as failed, even if a later run succeeds.
+
+Exceeds the `for` duration of the alert rule `service failed`, so that the alert fires.
+"""
+SHOWN_AFTER_DETECTION_MS = 30_000
+"""Minimum time for which a repeated failure is shown after its detection, so that alert polling picks it up."""
+RETENTION_MS = 86_400_000
+"""Retention of a failure after a later run has succeeded or the timer was stopped."""
 NOT_STARTED = "not started at "
 
 
@@ -35,7 +39,7 @@ class Run(NamedTuple):
     at_ms: int
     ok: bool
     start_error: str = ""
-    """Why systemd didn't start the job. Such a run has no invocation, so its id begins with NOT_STARTED."""
+    """Reason why systemd couldn't start the job; empty if it started. If set, `id` begins with NOT_STARTED."""
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -47,6 +51,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     """End of the first of the consecutive failed runs."""
     reason: str
     awaits_retry: bool = False
+    """True if the alert is delayed, because the job's next run is imminent or in progress."""
     is_repeated: bool = False
     shown_until_ms: int = 0
     """Time until which the job counts as failed despite a later success."""
@@ -64,18 +69,19 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def has_expired(self, now_ms: int) -> bool:
         ended_ms = self.succeeded_ms or self.unscheduled_ms
-        return ended_ms is not None and abs(now_ms - ended_ms) > NOTE_MS
+        return ended_ms is not None and abs(now_ms - ended_ms) > RETENTION_MS
 
 
 def after_failure(last: Failure | None, run: Run, reason: str, job: TimerJob, now_ms: int) -> Failure:
-    """Returns a job's record after a further failed run."""
+    """Returns a job's failure record, updated for a new failed run. `last` is the previous record, if any."""
     is_consecutive = last is not None and last.succeeded_ms is None
     if last is None or (not is_consecutive and run.at_ms - last.at_ms > REPEATED_MS):
         is_due_soon = job.due_ms is not None and job.due_ms <= run.at_ms + RETRY_MS + EARLY_MS
         return Failure(run.id, run.at_ms, run.at_ms, reason, awaits_retry=is_due_soon or job.is_running)
+
     is_still_shown = run.at_ms < last.shown_until_ms
     since_ms = last.since_ms if is_consecutive or is_still_shown else run.at_ms
-    shown_until_ms = max(since_ms + SHOWN_MS, now_ms + NOTICED_MS)
+    shown_until_ms = max(since_ms + SHOWN_MS, now_ms + SHOWN_AFTER_DETECTION_MS)
     if is_consecutive and last.is_repeated:
         shown_until_ms = last.shown_until_ms  # The alert fires already, and should resolve promptly.
     return Failure(run.id, run.at_ms, since_ms, reason, is_repeated=True, shown_until_ms=shown_until_ms)
@@ -89,7 +95,7 @@ class StoredRuns(msgspec.Struct, frozen=True):
     since_ms: int = 0
     """Unix time at which this host began to record runs. Earlier entries of systemd's journal are ignored."""
     failures: dict[str, dict[str, Failure]] = {}
-    """By systemd instance and unit name."""
+    """Latest failure of each job, keyed by systemd instance and then by unit name."""
 
 
 class RunHistory:
@@ -102,15 +108,18 @@ class RunHistory:
         self._store = store
 
     def recorded_since_ms(self, now_ms: int) -> int:
-        """Returns the time from which runs matter. The first call on a host starts the recording."""
+        """Returns the Unix time from which to search the journal for runs: the first call on this host, at most a day
+        ago.
+        """
         if not 0 < self._stored.since_ms <= now_ms:
             self._save(replace(self._stored, since_ms=now_ms))
-        return max(self._stored.since_ms, now_ms - NOTE_MS)
+        return max(self._stored.since_ms, now_ms - RETENTION_MS)
 
     def failures(self, source: str) -> Mapping[str, Failure]:
         return self._stored.failures.get(source, {})
 
     def put(self, source: str, name: str, failure: Failure | None) -> None:
+        """Stores a job's failure record, or deletes the record if `failure` is None."""
         failures = dict(self.failures(source))
         if failures.pop(name, None) == failure:
             return

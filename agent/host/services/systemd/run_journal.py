@@ -1,4 +1,4 @@
-"""Finds the ends of runs in systemd's journal, which also has the runs between two polls and before a boot."""
+"""Reads the results of timer jobs from systemd's journal, including runs between two polls or before a reboot."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ START_ERRORS = {
     "dependency": "not started, because a unit that it requires failed to start",
     "assert": "not started, because an assertion in its unit file failed",
 }
-"""Results of a start job that leave no trace in the unit's state."""
+"""Messages for failed starts, by systemd job result. These failures appear only in the journal."""
 ENTRIES_MAX = 500
 TIMEOUT_S = 2.0
 SAME_STOP_MS = 1000
+"""Maximum time between the end of a run and a "Stopped" message for the stop to count as the cause."""
 
 
 class _Entry(NamedTuple):
@@ -45,11 +46,14 @@ async def finished_runs(bus: Bus, name: str, since_ms: int) -> list[Run]:
     """Returns a unit's runs, oldest first, except those that a stop request or a shutdown ended."""
     entries = await _read(bus, since_ms, (FAILED, START_FAILED, SUCCEEDED, STOPPED), name)
     stopped_ms = {entry.run_id: entry.at_ms for entry in entries if entry.message_id == STOPPED}
-    return [
-        Run(entry.run_id, entry.at_ms, ok=entry.message_id == SUCCEEDED, start_error=entry.start_error)
-        for entry in reversed(entries)
-        if entry.message_id != STOPPED and abs(stopped_ms.get(entry.run_id, 0) - entry.at_ms) > SAME_STOP_MS
-    ]
+    runs = []
+    for entry in reversed(entries):
+        was_aborted = abs(stopped_ms.get(entry.run_id, 0) - entry.at_ms) <= SAME_STOP_MS
+        if entry.message_id == STOPPED or was_aborted:
+            continue
+        has_succeeded = entry.message_id == SUCCEEDED
+        runs.append(Run(entry.run_id, entry.at_ms, ok=has_succeeded, start_error=entry.start_error))
+    return runs
 
 
 async def was_stopped(bus: Bus, name: str, run: Run) -> bool:
@@ -59,7 +63,7 @@ async def was_stopped(bus: Bus, name: str, run: Run) -> bool:
 
 
 async def _read(bus: Bus, since_ms: int, message_ids: tuple[str, ...], unit: str = "") -> list[_Entry]:
-    """Returns the manager's latest entries with these ids, newest first."""
+    """Returns the journal entries that systemd logged with one of `message_ids` since a Unix time, newest first."""
     prefix = "USER_" if bus.own else ""
     fields = ("MESSAGE_ID", f"{prefix}UNIT", f"{prefix}INVOCATION_ID", "JOB_RESULT")
     uid = os.geteuid() if bus.uid is None else bus.uid
@@ -68,6 +72,7 @@ async def _read(bus: Bus, since_ms: int, message_ids: tuple[str, ...], unit: str
     options += [f"MESSAGE_ID={message_id}" for message_id in message_ids]
     if unit:
         options.append(f"{prefix}UNIT={unit}")
+
     entries: list[_Entry] = []
     async with asyncio.timeout(TIMEOUT_S), contextlib.aclosing(read_entries(fields, options)) as lines:
         async for line in lines:
@@ -87,6 +92,7 @@ def _parse(line: bytes, fields: tuple[str, ...]) -> _Entry | None:
         return None
     if not isinstance(data, dict):
         return None
+
     at_ms = host_time_ms(data.get("__REALTIME_TIMESTAMP"), 10**6)
     message_id, unit, run_id, job_result = (data.get(field) for field in fields)
     if at_ms is None or not isinstance(message_id, str) or not isinstance(unit, str):

@@ -19,6 +19,7 @@ from urllib.parse import quote, unquote
 from agent.process.machine import machine
 from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
@@ -34,9 +35,10 @@ UNIT = f"{NAME}.Unit"
 LOGIND = "org.freedesktop.login1"
 PROPERTIES = "org.freedesktop.DBus.Properties"
 SOCKETS = "a folder of D-Bus"
+"""Name of the D-Bus socket directories for `call_on_path`, which reports it if a file system hangs."""
 SILENT = "systemd doesn't answer over D-Bus"
 CONNECT_TIMEOUT_S = 3.0
-CALLS_AT_ONCE = 64
+CONCURRENT_CALLS_MAX = 64
 """Limit of concurrent calls per D-Bus connection. More can fill the socket, which dbus-fast treats as a disconnect."""
 CALL_TIMEOUT_S = 10.0
 PODMAN_CHECK = re.compile(r"[0-9a-f]{64}(-startup)?(-[0-9a-f]+)?\.service")
@@ -60,7 +62,7 @@ class Bus(NamedTuple):
     own: bool
     """True for a user's manager, False for the system's."""
     uid: int | None = None
-    """The lingering user whose manager a root agent reads through its private socket; None for a real bus."""
+    """Uid of another user whose systemd a root agent reads through its private socket; None for a message bus."""
 
     @property
     def path(self) -> Path | None:
@@ -73,8 +75,8 @@ class Bus(NamedTuple):
 
 
 async def find_buses() -> list[Bus]:
-    """Buses that exist on this host: the system's, preceded by the user's own if the user is not root."""
-    with contextlib.suppress(OSError):
+    """Returns the buses that exist on this host: the user's bus for a non-root agent, and then the system bus."""
+    with log_and_ignore(logger, "finding the D-Bus sockets", OSError):
         return await call_on_path(SOCKETS, _existing_buses)
     return []
 
@@ -87,12 +89,12 @@ async def find_bus(*, own: bool) -> Bus | None:
 def _existing_buses() -> list[Bus]:
     if machine().is_isolated:
         return []
-    found = []
+    buses = []
     if os.geteuid() != 0:
-        found.append(Bus(f"unix:path={quote(str(runtime_folder()))}/bus", True))
+        buses.append(Bus(f"unix:path={quote(str(runtime_folder()))}/bus", own=True))
     system = os.environ.get("DBUS_SYSTEM_BUS_ADDRESS") or "unix:path=/run/dbus/system_bus_socket"
-    found.append(Bus(system, False))
-    return [bus for bus in found if (path := bus.path) is None or path.exists()]
+    buses.append(Bus(system, own=False))
+    return [bus for bus in buses if bus.path is None or bus.path.exists()]
 
 
 async def is_user_bus_missing() -> bool:
@@ -104,7 +106,7 @@ async def is_user_bus_missing() -> bool:
     def is_missing() -> bool:
         return (runtime_folder() / "systemd").exists() and not (runtime_folder() / "bus").exists()
 
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "checking for the user's D-Bus", OSError):
         return os.geteuid() != 0 and await call_on_path(SOCKETS, is_missing)
     return False
 
@@ -112,8 +114,8 @@ async def is_user_bus_missing() -> bool:
 def runtime_folder() -> Path:
     """Returns the runtime directory of the agent's user, normally /run/user/UID. Does blocking I/O."""
     # After `su`, the variable still names the previous user's directory.
-    of_login = os.environ.get("XDG_RUNTIME_DIR", "")
-    return Path(of_login if os.access(of_login, os.X_OK) else f"/run/user/{os.geteuid()}")
+    from_environment = os.environ.get("XDG_RUNTIME_DIR", "")
+    return Path(from_environment if os.access(from_environment, os.X_OK) else f"/run/user/{os.geteuid()}")
 
 
 class UnitRow(NamedTuple):
@@ -132,7 +134,7 @@ class SystemdConnection:
     def __init__(self, bus: Bus, connection: Any) -> None:
         self.bus = bus
         self._connection = connection
-        self._slots = asyncio.Semaphore(CALLS_AT_ONCE)
+        self._slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
         self.signal_handlers: list[SignalHandler] = []
 
     async def call(
@@ -177,6 +179,7 @@ class SystemdConnection:
         patterns = [f"*{suffix}" for suffix in suffixes]
         (listed,) = await self.call(ROOT, MANAGER, "ListUnitsByPatterns", "asas", [*states], patterns)
         return [
+            # The columns are: name, description, load state, active state, substate, followed unit, object path.
             UnitRow(row[0], row[2], row[3], row[4], row[6])
             for row in listed
             if row[2] != "not-found" and not PODMAN_CHECK.fullmatch(row[0])
@@ -188,7 +191,7 @@ class SystemdConnection:
         return {Path(path): state for path, state in listed}
 
     async def load_unit(self, name: str) -> str:
-        """Object path of a unit, which is loaded if necessary. A unit that does not exist has a path too."""
+        """Loads a unit if necessary, and returns its D-Bus object path. Even a nonexistent unit gets a path."""
         (path,) = await self.call(ROOT, MANAGER, "LoadUnit", "s", name)
         return str(path)
 
@@ -198,7 +201,7 @@ class SystemdConnection:
         return {unit: state for _, unit, _, state, *_ in listed}
 
     async def inhibitors(self) -> list[tuple[str, str, str, str]]:
-        """Lists the inhibitor locks that logind knows: what each inhibits, who has it, why, and its mode."""
+        """Returns logind's inhibitor locks, each as (inhibited operations, holder, reason, mode)."""
         (listed,) = await self._send(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager", "ListInhibitors")
         return [(what, who, why, mode) for what, who, why, mode, *_ in listed]
 
@@ -226,7 +229,9 @@ class SystemdConnection:
         """Reads several properties of a unit concurrently. Each name includes its interface, as in `Unit.ActiveState`."""
         properties = (name.partition(".") for name in names)
         return list(
-            await asyncio.gather(*(self.get(path, f"{NAME}.{of}", name) for of, _, name in properties))
+            await asyncio.gather(
+                *(self.get(path, f"{NAME}.{interface}", name) for interface, _, name in properties)
+            )
         )
 
     async def subscribe(self, *rules: str) -> None:
@@ -305,9 +310,9 @@ def _load_message_bus() -> Any:
 
 
 @contextlib.asynccontextmanager
-async def open_systemd(bus: Bus, connect_s: float | None = None) -> AsyncIterator[SystemdConnection]:
+async def open_systemd(bus: Bus, connect_timeout_s: float | None = None) -> AsyncIterator[SystemdConnection]:
     """Opens a D-Bus connection to systemd for the duration of the context."""
-    manager = await connect(bus, connect_s)
+    manager = await connect(bus, connect_timeout_s)
     try:
         yield manager
     finally:
@@ -322,5 +327,6 @@ async def is_systemd_silent() -> bool:
                 async with open_systemd(bus) as manager:
                     await manager.ping()
     except Unreachable:
+        logger.debug("systemd didn't respond to a ping")
         return True
     return False

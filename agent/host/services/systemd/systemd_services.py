@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
@@ -40,11 +41,14 @@ from agent.host.services.systemd.unit_rows import UnitDescriber, with_installed_
 from agent.process.machine import machine
 from agent.process.masking import Source, mask
 from agent.spec.unit_names import OTHER_SUFFIXES, SUFFIX
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 
 if TYPE_CHECKING:
     from agent.host.services.systemd.timer_runs import TimerRuns
     from agent.host.services.systemd.unit_watch import UnitWatch
+
+logger = logging.getLogger(__name__)
 
 LIST_TIMEOUT_S = 4.5
 """Timeout for listing units. After a timeout, the host's other services are still shown."""
@@ -67,7 +71,7 @@ class SystemdServices:
         uid: int | None = None,
         runs: RunHistory | None = None,
     ) -> None:
-        self._wanted_as = wanted_as
+        self._adopted_names = wanted_as
         """Returns a map from unit name to the daemon in the spec that manages the unit."""
         failure_messages = FailureMessages(uid)
         self._describer = UnitDescriber(failure_messages)
@@ -83,23 +87,24 @@ class SystemdServices:
     async def rows(self, every: bool, wait_s: float | None = None) -> Report[Service]:
         """Lists the failed, recently crashed and adopted services; with `every`, all installed services."""
         request = "all" if every else "short"
-        found = await self._read(request, partial(self._rows, every=every), wait_s)
+        report = await self._read(request, partial(self._list_rows, every=every), wait_s)
         for own, reading in self._readings[request].items():
             if any(row.bad for row in reading.value) and not await may_read_journal(own=own):
                 note = f"the log lines that say why a service failed are missing: {no_permission()}"
-                return found._replace(notes=[note])
-        return found
+                return report._replace(notes=[note])
+        return report
 
     async def named(self, names: Iterable[str]) -> Report[Service]:
         """Returns a row for each unit in `names` that exists, whatever its state."""
-        return await self._read("named", partial(self._named, names=names))
+        return await self._read("named", partial(self._list_named, names=names))
 
-    async def _named(self, manager: SystemdConnection, names: Iterable[str]) -> list[Service]:
+    async def _list_named(self, manager: SystemdConnection, names: Iterable[str]) -> list[Service]:
         rows = []
         for name in names:
             if not name.endswith((SUFFIX, *OTHER_SUFFIXES)):
                 continue
-            with contextlib.suppress(Refused):  # a container's name may have a unit suffix, yet be invalid
+            # A container's name may have a unit suffix, yet be invalid.
+            with log_and_ignore(logger, "reading a unit by name", Refused):
                 path = await manager.load_unit(name)
                 load, active, sub = await manager.get_all(
                     path, "Unit.LoadState", "Unit.ActiveState", "Unit.SubState"
@@ -107,11 +112,14 @@ class SystemdServices:
                 if load == "not-found" and active == "inactive":
                     continue
                 unit = UnitRow(name, load, active, sub, path)
-                rows.append(await self._describer.describe(manager, unit, self._wanted_as().get(name)))
+                rows.append(await self._describer.describe(manager, unit, self._adopted_names().get(name)))
+
         wanted = {row.name for row in rows}
         if not rows:
             return []
-        rows = await self._with_failed_runs(manager, await self._watch(manager, rows), has_all_failures=False)
+        rows = await self._with_failed_runs(
+            manager, await self._with_missing_units(manager, rows), has_all_failures=False
+        )
         return [row for row in rows if row.name in wanted]
 
     async def _with_failed_runs(
@@ -120,22 +128,25 @@ class SystemdServices:
         rows: list[Service],
         *,
         has_all_failures: bool = True,
-        is_asked: bool = False,
+        is_client_request: bool = False,
     ) -> list[Service]:
-        """Returns `rows` with the remembered failures of timer jobs marked or added."""
+        """Returns `rows` plus the timer jobs whose failed runs the agent has recorded.
+
+        New runs are recorded first if `has_all_failures` is set, which means that `rows` includes every failed unit.
+        """
         from agent.host.services.systemd.timer_runs import TimerRuns  # a host without systemd doesn't need it
 
         own = manager.bus.own
         if own not in self._timer_runs:
             self._timer_runs[own] = TimerRuns(self._source(own=own), self._run_history)
         if has_all_failures:
-            await self._timer_runs[own].update(manager, rows, is_asked=is_asked)
-        return self._timer_runs[own].apply(rows, self._wanted_as())
+            await self._timer_runs[own].update(manager, rows, is_client_request=is_client_request)
+        return self._timer_runs[own].apply(rows, self._adopted_names())
 
-    async def _watch(
+    async def _with_missing_units(
         self, manager: SystemdConnection, rows: list[Service], *, with_notes: bool = False
     ) -> list[Service]:
-        """Returns `rows` with the missing, looping and noted units marked or added."""
+        """Returns `rows` plus the units that are unexpectedly down, are in a restart loop or have a note."""
         from agent.host.services.systemd.unit_watch import UnitWatch  # a host without systemd doesn't need it
 
         own = manager.bus.own
@@ -151,7 +162,7 @@ class SystemdServices:
 
     async def states(self) -> Report[Service]:
         """Lists only the names and states of loaded services, which takes one D-Bus call per systemd instance."""
-        return await self._read("states", _states)
+        return await self._read("states", _list_states)
 
     async def failed(self, *, is_unchanged: bool = False) -> list[Service]:
         """Returns the failed units, including crashed services that systemd is about to restart or just restarted.
@@ -160,7 +171,7 @@ class SystemdServices:
         cache. Reading a failure takes ten D-Bus calls, and hosts accumulate hundreds.
         """
         report = await self._read(
-            "failed", partial(self._failed, is_unchanged=is_unchanged), READ_TIMEOUT_S + 1
+            "failed", partial(self._list_failed, is_unchanged=is_unchanged), READ_TIMEOUT_S + 1
         )
         return list(report.rows)
 
@@ -185,7 +196,10 @@ class SystemdServices:
         return "systemd --user" if own else "systemd"
 
     def _instances(self) -> tuple[bool, ...]:
-        """Returns `own` for each instance to read. A user unit comes first, and hides a system unit of the same name."""
+        """Returns the systemd instances to read: True for the user's, and False for the system's.
+
+        The user's instance comes first, so that a user unit hides a system unit of the same name.
+        """
         return (True, False) if os.geteuid() else (False,)
 
     async def _refresh(
@@ -194,13 +208,13 @@ class SystemdServices:
         await reading.refresh(partial(_query_manager, reading, list_units, own=own), wait_s)
         # Removing dbus-user-session leaves a dead socket until the next boot, which needs the same advice.
         if own and reading.is_absent:
-            reading.reason = _no_user_bus()
+            reading.reason = _missing_user_bus_note()
 
     async def _read(
         self, request: str, list_units: ListUnits, wait_s: float | None = None
     ) -> Report[Service]:
         """Runs `list_units` on each systemd instance. An unresponsive instance contributes its last known services."""
-        found: dict[str, Service] = {}
+        rows_by_name: dict[str, Service] = {}
         unread: list[UnreadSource] = []
         readings = self._readings.setdefault(request, {})
         for own in self._instances():
@@ -208,18 +222,19 @@ class SystemdServices:
             await self._refresh(reading, list_units, wait_s or LIST_TIMEOUT_S, own=own)
             failed = self._readings.get("failed", {}).get(own, reading)
             for row in _freshest_rows(reading, failed):
-                found.setdefault(row.name, row)
+                rows_by_name.setdefault(row.name, row)
             age_ms = failed.age_ms if reading.age_ms is None else reading.age_ms
             unread += [msgspec.structs.replace(each, age_ms=age_ms) for each in reading.unread()]
-        return Report(list(found.values()), unread=unread)
+        return Report(list(rows_by_name.values()), unread=unread)
 
-    async def _failed(self, manager: SystemdConnection, is_unchanged: bool) -> list[Service]:
+    async def _list_failed(self, manager: SystemdConnection, is_unchanged: bool) -> list[Service]:
         """Lists the failed and recently crashed units of one systemd instance."""
         units = await manager.services(*FAILED_STATES, suffixes=(SUFFIX, *OTHER_SUFFIXES))
         last = self._readings["failed"][manager.bus.own]
         crashes = await self._crashes.recent(manager)
         restarted, crashes = await _restarted_units(manager, crashes, last.value)
         units += restarted
+
         cached = _old_failures(last) if is_unchanged and not last.reason else {}
         rows = [
             await self._describer.describe(manager, unit, None) for unit in units if unit.name not in cached
@@ -228,11 +243,11 @@ class SystemdServices:
             cached = _old_failures(last)  # again, so that the ages include the time of the calls above
             rows += [cached[unit.name] for unit in units if unit.name in cached]
         rows = [with_crash(row, crashes.get(row.name)) for row in rows]
-        rows = await self._with_failed_runs(manager, await self._watch(manager, rows))
+        rows = await self._with_failed_runs(manager, await self._with_missing_units(manager, rows))
         return [row for row in rows if row.bad]
 
-    async def _rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
-        adopted = self._wanted_as()
+    async def _list_rows(self, manager: SystemdConnection, every: bool) -> list[Service]:
+        adopted = self._adopted_names()
         loaded = {unit.name: unit for unit in await manager.services()}
         crashes = await self._crashes.recent(manager)
 
@@ -245,19 +260,21 @@ class SystemdServices:
         detailed = filter(needs_details, loaded.values())
         rows = await asyncio.gather(*(describe(unit, adopted.get(unit.name)) for unit in detailed))
         rows = [with_crash(row, crashes.get(row.name)) for row in rows]
+
         # Mounts, sockets and timers are listed only when they have failed.
         others = await manager.services("failed", suffixes=OTHER_SUFFIXES)
         rows += await asyncio.gather(*(describe(unit, None) for unit in others))
         if every:
             rows = await with_installed_services(manager, rows, loaded)
-        rows = await self._watch(manager, rows, with_notes=True)
-        return await self._with_failed_runs(manager, rows, is_asked=True)
+        rows = await self._with_missing_units(manager, rows, with_notes=True)
+        return await self._with_failed_runs(manager, rows, is_client_request=True)
 
     async def control(self, verb: str, name: str, own_unit: str | None, node: str) -> Outcome:
         """Starts, stops or restarts a unit. Raises Refused if the command is not allowed or fails."""
         source = self._source(own=os.geteuid() != 0)
         verdict = self._expectations.verdicts(source).get(name)
         if verb == "start" and verdict is not None and verdict.is_missing and await _has_no_processes(name):
+            logger.debug("%s is active without processes; restarting it instead of starting it", name)
             verb = "restart"  # systemd ignores the start of an init script that it still considers active
         outcome = await self._control.control(verb, name, own_unit, node)
         if verb == "stop":
@@ -267,21 +284,25 @@ class SystemdServices:
     async def read_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the lines of a unit's journal that match `query`, oldest first."""
         bus = None
-        own_name = name
-        with contextlib.suppress(Refused):  # the journal may be readable while systemd doesn't respond
-            found = await find_unit(name)
-            if found is not None:
-                bus, own_name = found
+        canonical_name = name
+        # The journal may be readable while systemd doesn't respond.
+        with log_and_ignore(logger, "finding the unit of a log", Refused):
+            unit = await find_unit(name)
+            if unit is not None:
+                bus, canonical_name = unit
+
         output = UnitOutput()
-        if bus is not None and own_name.endswith(SUFFIX):
-            with contextlib.suppress(Refused, Unreachable):
+        if bus is not None and canonical_name.endswith(SUFFIX):
+            with log_and_ignore(logger, "finding a unit's log target", Refused, Unreachable):
                 async with open_systemd(bus) as manager:
-                    output = await find_output(manager, own_name)
+                    output = await find_output(manager, canonical_name)
         if output.note and not query.selects:
             yield {"at_ms": None, "line": mask(Source.UNIT_LOG, output.note)}
-        async with contextlib.aclosing(
-            read_journal(own_name, query, own=bus is not None and bus.own, namespace=output.namespace)
-        ) as lines:
+
+        lines = read_journal(
+            canonical_name, query, own=bus is not None and bus.own, namespace=output.namespace
+        )
+        async with contextlib.aclosing(lines):
             async for line in lines:
                 row: SentLine = {"at_ms": line.at_ms, "line": line.line}
                 yield row if query.from_line is None else {**row, "number": line.number}
@@ -289,10 +310,11 @@ class SystemdServices:
 
 async def _has_no_processes(name: str) -> bool:
     """Returns True if a service is active although all of its processes have exited."""
-    found = await find_unit(name)
-    if found is None:
+    location = await find_unit(name)
+    if location is None:
         return False
-    async with open_systemd(found[0]) as manager:
+    bus, _ = location
+    async with open_systemd(bus) as manager:
         return any(unit.name == name for unit in await manager.services("exited"))
 
 
@@ -305,7 +327,7 @@ async def _query_manager(reading: Reading[list[Service]], list_units: ListUnits,
     elif not own and not machine().is_isolated:
         reading.fail(NO_SYSTEMD, is_absent=reading.read_at == NEVER)
     elif await is_user_bus_missing():
-        reading.fail(_no_user_bus(), is_absent=True)
+        reading.fail(_missing_user_bus_note(), is_absent=True)
     else:  # a user's systemd exits at the last logout, so there are no user services
         reading.succeed([])
 
@@ -339,9 +361,11 @@ async def _restarted_units(
     return [unit for unit in units if unit.name in crashes], crashes
 
 
-async def _states(manager: SystemdConnection) -> list[Service]:
+async def _list_states(manager: SystemdConnection) -> list[Service]:
     states = {unit.name: unit_state(unit.active, unit.sub) for unit in await manager.services()}
-    return [Service(name=name, kind="unit", state=now, bad=now == "failed") for name, now in states.items()]
+    return [
+        Service(name=name, kind="unit", state=state, bad=state == "failed") for name, state in states.items()
+    ]
 
 
 def _old_failures(last: Reading[list[Service]]) -> dict[str, Service]:
@@ -355,10 +379,10 @@ def _old_failures(last: Reading[list[Service]]) -> dict[str, Service]:
 
 async def user_bus_notes() -> list[str]:
     """Returns a note if `systemctl --user` services can't be listed because dbus-user-session isn't installed."""
-    return [_no_user_bus()] if await is_user_bus_missing() else []
+    return [_missing_user_bus_note()] if await is_user_bus_missing() else []
 
 
-def _no_user_bus() -> str:
+def _missing_user_bus_note() -> str:
     uid = os.geteuid()
     return (
         f"the services that {user_of(uid)} starts with `systemctl --user` are not shown; install the package "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Container
@@ -28,21 +27,27 @@ from agent.host.services.timer_jobs import TimerJob
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
 SEARCH_EVERY_S = 20.0
-"""Interval of searching the journal while a client asks, or while units change and a failure is remembered."""
+"""Interval of searching the journal for failed runs during client requests, or while units change after a failure."""
 IDLE_SEARCH_EVERY_S = 300.0
-"""The interval otherwise. It finds failures between two polls, and failed starts, which change no unit."""
+"""Interval of searching the journal for failed runs on an idle host.
+
+The search finds failures between two polls, and failed starts, which don't change a unit's state.
+"""
 OVERLAP_MS = 10_000
-"""Time that journald may need to store an entry."""
+"""Overlap between consecutive searches of the journal, because journald may store an entry late."""
 EXITED_CODE = 1
 
 
 class TimerRuns:
-    """Keeps a timer's service failed until a run succeeds. `source` names the systemd instance in `history`."""
+    """Reports a timer-driven service as failed until a run succeeds. `source` is the systemd instance's key in
+    `history`.
+    """
 
     def __init__(self, source: str, history: RunHistory) -> None:
         self._source = source
@@ -57,55 +62,74 @@ class TimerRuns:
         self._tried_s = -inf
         self._searched_ms: int | None = None
 
-    async def update(self, manager: SystemdConnection, rows: list[Service], *, is_asked: bool) -> None:
-        """Records the runs since the last call. `rows` must include all failed units. `is_asked`: by a client."""
+    async def update(
+        self, manager: SystemdConnection, rows: list[Service], *, is_client_request: bool
+    ) -> None:
+        """Records the runs of timer jobs since the last call. `rows` must include all failed units."""
         async with self._lock:
             failed = {row.name for row in rows if row.state == "failed" and row.bad}
             changed_ns = await call_on_path(
                 "the folder of systemd's units", lambda: manager_changed_ns(manager.bus)
             )
-            should_search = self._is_search_due(failed, changed_ns, is_asked)
+            should_search = self._is_search_due(failed, changed_ns, is_client_request)
             if not should_search and not self._is_due(failed):
                 return
+
             now_ms = wall_ms()
             since_ms = self._history.recorded_since_ms(now_ms)
             if self._searched_ms is not None:
                 since_ms = min(self._searched_ms, now_ms) - OVERLAP_MS
-            remembered = set(self._history.failures(self._source))
             is_local = changed_ns is not None  # Otherwise this journal belongs to another systemd.
-            found = await self._search(manager, since_ms) if should_search and is_local else None
-            logged = set(found or ())
-            if found is not None and self._searched_ms is None:
+            journal_failures = None
+            remembered = set(self._history.failures(self._source))
+            if should_search and is_local:
+                journal_failures = await self._search_journal(manager, since_ms)
+            logged = set(journal_failures or ())
+            if journal_failures is not None and self._searched_ms is None:
                 logged |= remembered  # A job may have succeeded just before a shutdown.
-            for name in sorted(remembered | logged | (failed - self._failed)):
-                if name.endswith(SUFFIX) and not PODMAN_CHECK.fullmatch(name):
-                    with contextlib.suppress(Refused):  # The unit has just disappeared.
-                        await self._update_job(
-                            manager, name, since_ms if name in logged else None, name in failed
-                        )
+            await self._update_jobs(manager, remembered, logged, failed, since_ms)
+
             self._failed = failed
             if should_search:
                 self._changed_ns = changed_ns
                 self._tried_s = time.monotonic()
-            if found is not None:
+            if journal_failures is not None:
                 self._searched_ms = now_ms
 
+    async def _update_jobs(
+        self,
+        manager: SystemdConnection,
+        remembered: set[str],
+        logged: set[str],
+        failed: set[str],
+        since_ms: int,
+    ) -> None:
+        """Updates the record of each service that has a stored failure, has runs in the journal, or has newly failed."""
+        for name in sorted(remembered | logged | (failed - self._failed)):
+            if not name.endswith(SUFFIX) or PODMAN_CHECK.fullmatch(name):
+                continue
+            journal_since_ms = since_ms if name in logged else None
+            # The unit may have just disappeared.
+            with log_and_ignore(logger, "reading a timer job", Refused):
+                await self._update_job(manager, name, journal_since_ms, name in failed)
+
     def _is_due(self, failed: set[str]) -> bool:
-        """Returns True if the states of the failed and remembered jobs have to be read."""
+        """Returns True if the set of failed units has changed, or if a recorded failure is unresolved or has expired."""
         failures = self._history.failures(self._source).values()
-        # A job's state may change a moment after the folder, so a failed job is always read again.
+        # A job's state may change a moment after systemd's unit directory, so a failed job is always read again.
         has_open_failure = any(each.succeeded_ms is None and each.unscheduled_ms is None for each in failures)
         has_expired_failure = any(each.has_expired(wall_ms()) for each in failures)
         return has_open_failure or has_expired_failure or failed != self._failed
 
-    def _is_search_due(self, failed: set[str], changed_ns: int | None, is_asked: bool) -> bool:
+    def _is_search_due(self, failed: set[str], changed_ns: int | None, is_client_request: bool) -> bool:
         has_changed = changed_ns != self._changed_ns
         if has_changed and self._is_due(failed):
             return True
-        is_urgent = is_asked or (has_changed and bool(self._history.failures(self._source)))
+        is_urgent = is_client_request or (has_changed and bool(self._history.failures(self._source)))
         return time.monotonic() - self._tried_s >= (SEARCH_EVERY_S if is_urgent else IDLE_SEARCH_EVERY_S)
 
-    async def _search(self, manager: SystemdConnection, since_ms: int) -> set[str] | None:
+    async def _search_journal(self, manager: SystemdConnection, since_ms: int) -> set[str] | None:
+        """Returns the units that have failed since a Unix time according to the journal; None if it is unreadable."""
         try:
             return await failed_units(manager.bus, since_ms)
         except (OSError, Refused) as error:
@@ -121,6 +145,7 @@ class TimerRuns:
         job = await read_job(manager, path)
         if before is None and (job is None or not job.is_scheduled):
             return
+
         failure = before
         if not await _runs_to_completion(manager, path):
             failure = None
@@ -132,6 +157,12 @@ class TimerRuns:
             failure = await _with_runs(manager, name, job, before, runs)
         if failure is not None:
             failure = await _with_schedule(manager, failure, job)
+        self._store_failure(name, before, failure, job)
+
+    def _store_failure(
+        self, name: str, before: Failure | None, failure: Failure | None, job: TimerJob | None
+    ) -> None:
+        """Stores a job's failure record and schedule, or deletes both if `failure` is None or has expired."""
         if failure is not None and failure.has_expired(wall_ms()):
             failure = None
         if failure != before:
@@ -163,7 +194,9 @@ class TimerRuns:
         return True
 
     def apply(self, rows: list[Service], adopted: Container[str]) -> list[Service]:
-        """Returns `rows` with the remembered failures. A unit that the spec adopts is evaluated by its daemon."""
+        """Returns `rows` with the recorded failures of timer jobs, except for the `adopted` units that the spec
+        manages.
+        """
         by_name = {row.name: row for row in rows}
         for name, failure in self._history.failures(self._source).items():
             if name not in adopted:
@@ -173,7 +206,7 @@ class TimerRuns:
 
 
 async def _runs_to_completion(manager: SystemdConnection, path: str) -> bool:
-    """Returns False for a removed or masked unit, and for a daemon that a timer starts: neither will ever succeed."""
+    """Returns True if a service is a task that exits when done, and False if it is a daemon, removed or masked."""
     load, kind, restart, file_state = await manager.get_all(
         path, "Unit.LoadState", "Service.Type", "Service.Restart", "Unit.UnitFileState"
     )
@@ -196,7 +229,7 @@ async def _logged_runs(
 
 
 async def _latest_run(manager: SystemdConnection, path: str, job: TimerJob, is_failed: bool) -> Run | None:
-    """Returns the run whose result systemd still has, if any."""
+    """Returns a job's last finished run from the unit's properties; None if systemd no longer has its result."""
     run_id, ended_us, code, active, result = await manager.get_all(
         path,
         "Unit.InvocationID",
@@ -215,6 +248,7 @@ async def _latest_run(manager: SystemdConnection, path: str, job: TimerJob, is_f
 async def _with_runs(
     manager: SystemdConnection, name: str, job: TimerJob, failure: Failure | None, runs: list[Run]
 ) -> Failure | None:
+    """Applies finished runs, oldest first, to a job's failure record, and returns the new record."""
     reason = ""
     for run in runs:
         if failure is not None and run.id == failure.run_id:
@@ -240,7 +274,10 @@ async def _last_reason(manager: SystemdConnection, name: str, run: Run) -> str |
 
 
 async def _with_schedule(manager: SystemdConnection, failure: Failure, job: TimerJob | None) -> Failure:
-    """Records whether the job's timer was stopped. During a boot or shutdown, an inactive timer shows no intent."""
+    """Returns the failure record, updated with whether the job's timer is stopped.
+
+    An inactive timer is ignored during a boot or shutdown, because it wasn't stopped deliberately.
+    """
     if job is not None and job.is_scheduled:
         return replace(failure, unscheduled_ms=None)
     if await manager.get(ROOT, MANAGER, "SystemState") not in ("running", "degraded"):
@@ -263,6 +300,7 @@ def _with_failure(row: Service, failure: Failure, job: TimerJob | None, now_ms: 
         else:
             reason = f"{failure.reason}; no run has succeeded since"
         return replace(row, state="failed", bad=True, reason=reason, since_ms=since_ms, last_run=last_run)
+
     if row.bad and (has_succeeded or failure.unscheduled_ms is not None):
         return row  # systemd's own verdict stands.
     if has_succeeded:

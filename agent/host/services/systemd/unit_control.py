@@ -29,10 +29,11 @@ from agent.host.services.systemd.systemd_dbus import (
     open_systemd,
 )
 from agent.host.services.systemd.unit_crashes import last_crash
-from agent.host.services.systemd.unit_details import trigger_note, unmet_condition
+from agent.host.services.systemd.unit_details import read_all_names, trigger_note, unmet_condition
 from agent.host.services.systemd.unit_rows import RESULT_PROPERTIES
 from agent.process.event_log import wall_ms
 from agent.spec.unit_names import SUFFIX
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
@@ -59,12 +60,13 @@ async def find_unit(name: str) -> tuple[Bus, str] | None:
         try:
             async with open_systemd(bus) as manager:
                 path = await manager.load_unit(name)
-                state, own_name = await manager.get_all(path, "Unit.LoadState", "Unit.Id")
+                state, canonical_name = await manager.get_all(path, "Unit.LoadState", "Unit.Id")
                 if state not in ("not-found", "bad-setting", "error"):
-                    return bus, str(own_name)
+                    return bus, str(canonical_name)
         except Refused:
-            continue
+            logger.debug("a systemd instance refused to load a unit; trying the next")
         except Unreachable as error:
+            logger.debug("can't look up a unit: systemd doesn't respond (user instance: %s)", bus.own)
             # A user bus that fails at once is only a leftover socket.
             if not bus.own or isinstance(error.__cause__, TimeoutError):
                 errors.append(str(error))
@@ -88,12 +90,11 @@ async def check_controllable(name: str, own_unit: str | None, node: str) -> Bus:
             f"{name} isn't a service, so `qd` doesn't start or stop it; "
             f"`qd run {node} -- systemctl restart {name}` does",
         )
-    bus = found_unit[0]
+
+    bus, _ = found_unit
     async with open_systemd(bus) as manager:
-        names, fragment = await manager.get_all(
-            await manager.load_unit(name), "Unit.Names", "Unit.FragmentPath"
-        )
-    check_not_protected([name, *names, *([fragment] if fragment else [])], own_unit, node)
+        names = await read_all_names(manager, name)
+    check_not_protected(names, own_unit, node)
     if not bus.own and os.geteuid() != 0:
         raise Refused(
             "not_permitted",
@@ -119,6 +120,7 @@ class UnitControl:
                 systemctl = "systemctl --user" if bus.own else "systemctl"
                 fix = f"`qd run {node} -- {systemctl} unmask {name}` allows it again"
                 raise Refused("failed", f"{name} is masked on {node}, so it can't be started; {fix}")
+
             # `result` is the command's outcome (done, accepted or failed), and `state` is the unit's state
             # afterwards.
             result, state, reason = await _run_job(manager, path, verb, name)
@@ -126,12 +128,17 @@ class UnitControl:
             if verb == "stop" and result != "failed":
                 if state == "stopping":
                     self._watch_late_stop(bus, name)
-                if note := await trigger_note(manager, name, node):
-                    reason = f"{reason or f'{name} is stopped'}, but {note}"
+                note = await trigger_note(manager, name, node)
+                if note:
+                    summary = reason or f"{name} is stopped"
+                    reason = f"{summary}, but {note}"
                 return result, state, reason
+
             # systemd reports success for a start that it skipped because of a condition.
-            if state == "stopped" and (condition := await unmet_condition(manager, path)):
-                raise Refused("failed", f"{name} did not {verb}: {condition} is not met on {node}")
+            if state == "stopped":
+                condition = await unmet_condition(manager, path)
+                if condition:
+                    raise Refused("failed", f"{name} did not {verb}: {condition} is not met on {node}")
             failure = await self._find_failure(manager, path, name, result, reason)
         if failure is not None:
             raise Refused("failed", f"{name} did not {verb}: {failure}; `qd logs {node}/{name}` shows more")
@@ -149,15 +156,16 @@ class UnitControl:
         if not reason:
             # systemd may already have restarted a crashed service, in which case only the journal shows the crash.
             started_ms = wall_ms() - round(START_CHECK_S * 1000)
-            with contextlib.suppress(TimeoutError):  # then the result of the job decides
+            # After a timeout, the result of the job decides.
+            with log_and_ignore(logger, "searching the journal for a crash", TimeoutError):
                 crash = await last_crash(name, started_ms, own=manager.bus.own)
                 if crash is not None:
                     return crash
         if result != "failed":
             return None
         failure = unit_reason(*await manager.get_all(path, *RESULT_PROPERTIES)) or reason or "it exited"
-        changed = await manager.get(path, UNIT, "StateChangeTimestampMonotonic")
-        message = await self._failure_messages.message_of(name, changed, own=manager.bus.own)
+        changed_us = await manager.get(path, UNIT, "StateChangeTimestampMonotonic")
+        message = await self._failure_messages.message_of(name, changed_us, own=manager.bus.own)
         return with_message(failure, message)
 
 
@@ -167,13 +175,13 @@ async def _read_state(manager: SystemdConnection, path: str) -> State:
 
 async def _clear_failure(manager: SystemdConnection, name: str) -> None:
     """Resets the failed state of a service, as `systemctl reset-failed` does."""
-    with contextlib.suppress(Refused):
+    with log_and_ignore(logger, "resetting a failed unit", Refused):
         await manager.call(ROOT, MANAGER, "ResetFailedUnit", "s", name)
 
 
 async def _clear_failure_after_stop(bus: Bus, name: str) -> None:
     """Waits until a slow service has stopped, and resets its failed state if systemd had to kill it."""
-    with contextlib.suppress(Refused, Unreachable):
+    with log_and_ignore(logger, "waiting for a slow stop", Refused, Unreachable):
         async with open_systemd(bus) as manager:
             path = await manager.load_unit(name)
             state = "stopping"
@@ -215,6 +223,7 @@ async def _run_job(manager: SystemdConnection, path: str, verb: str, name: str) 
     await manager.keep_loaded(name)
     manager.signal_handlers.append(results.handle_signal)
     await manager.subscribe(f"interface='{MANAGER}',member='JobRemoved'")
+
     before = await _read_state(manager, path)
     if verb != "stop" and before == "failed":
         await _clear_failure(manager, name)  # allows a start after too many failures
@@ -222,6 +231,7 @@ async def _run_job(manager: SystemdConnection, path: str, verb: str, name: str) 
         return "done", "running", f"{name} is already running"
     if verb == "stop" and before in ("stopped", "failed"):
         return "done", "stopped", f"{name} was not running"
+
     (job,) = await manager.call(ROOT, MANAGER, JOB_METHODS[verb], "ss", name, "replace")
     await results.wait_for(job)
     if verb != "stop" and results.by_job.get(job) == "done":

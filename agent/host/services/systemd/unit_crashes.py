@@ -28,6 +28,7 @@ from agent.process.host_text import host_text
 from agent.process.system.cause_line import LINES_READ
 from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
@@ -50,22 +51,22 @@ class UnitCrashes:
 
     async def recent(self, manager: SystemdConnection) -> dict[str, str]:
         """Returns the reason for each service that systemd restarted after a crash within the last minute."""
-        known = self._reasons.get(manager.bus, {})
-        last_reasons = {name: reason for (name, _), reason in known.items()}
-        found = {}
+        cached = self._reasons.get(manager.bus, {})
+        last_reasons = {name: reason for (name, _), reason in cached.items()}
+        reasons = {}
         for start in await call_on_path("the folder of systemd's units", lambda: recent_starts(manager.bus)):
             try:
-                found[start] = known[start] if start in known else await _crash_before(manager, *start)
+                reasons[start] = cached[start] if start in cached else await _crash_before(manager, *start)
             except TimeoutError:
                 # A slow journal must not hide a crash loop, so assume that this exit was like the previous exit.
                 name, _ = start
                 logger.debug("%s restarted, but reading its journal timed out", name)
-                found[start] = last_reasons.get(name, UNREAD_CRASH)
-        self._reasons[manager.bus] = found
-        return {name: reason for (name, _), reason in found.items() if reason is not None}
+                reasons[start] = last_reasons.get(name, UNREAD_CRASH)
+        self._reasons[manager.bus] = reasons
+        return {name: reason for (name, _), reason in reasons.items() if reason is not None}
 
     def started(self, bus: Bus) -> list[str]:
-        """Returns the services that had started within a minute of the last call of `recent`, with or without a crash."""
+        """Returns the names of the services that had started within the minute before the last poll."""
         return [name for name, _ in self._reasons.get(bus, {})]
 
 
@@ -82,7 +83,7 @@ def units_changed_ns() -> int | None:
 
 
 def manager_changed_ns(bus: Bus) -> int | None:
-    """Returns the same as `units_changed_ns`, for one systemd instance."""
+    """Returns when a unit of one systemd instance last started or stopped; None if unreadable. Does blocking I/O."""
     with contextlib.suppress(OSError):
         return _folder_of(bus).stat().st_mtime_ns
     return None
@@ -95,11 +96,13 @@ def _folder_of(bus: Bus) -> Path:
 
 
 def recent_starts(bus: Bus) -> list[tuple[str, int]]:
-    """Returns the name and start time (Unix ms) of each service that started within the last minute. systemd writes a link
-    at each start; reading these links is much cheaper than a D-Bus call for every service. Blocks."""
+    """Returns (name, start time in Unix ms) for each service that started within the last minute. Does blocking I/O.
+
+    systemd creates a symlink at each start. Reading these is much cheaper than a D-Bus call for every service.
+    """
     folder = _folder_of(bus)
     now_ms = wall_ms()
-    found = []
+    starts = []
     with contextlib.suppress(OSError), os.scandir(folder) as links:
         for link in links:
             kind, _, name = host_text(link.name).partition(":")
@@ -107,19 +110,19 @@ def recent_starts(bus: Bus) -> list[tuple[str, int]]:
                 with contextlib.suppress(FileNotFoundError):
                     started_ms = link.stat(follow_symlinks=False).st_mtime_ns // 1_000_000
                     if abs(now_ms - started_ms) < CRASH_SHOWN_MS:
-                        found.append((name, started_ms))
-    return found
+                        starts.append((name, started_ms))
+    return starts
 
 
 async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) -> str | None:
     """Returns why a service crashed before its start at `started_ms`; None after a clean exit or a manual start."""
-    with contextlib.suppress(Refused):
+    with log_and_ignore(logger, "reading a unit's restart count", Refused):
         (restarts,) = await manager.get_all(await manager.load_unit(name), "Service.NRestarts")
         if restarts:
             reason = await last_crash(
                 name, started_ms - CRASH_SHOWN_MS, own=manager.bus.own, uid=manager.bus.uid
             )
-            # With Restart=, that limit is the usual way to restart a service regularly.
+            # With Restart=, RuntimeMaxSec= is the usual way to restart a service regularly.
             return None if reason == TIME_IS_UP else reason
     return None
 
@@ -133,7 +136,7 @@ async def last_crash(name: str, since_ms: int, *, own: bool, uid: int | None = N
     async def read(query: LogQuery) -> list[JournalLine]:
         return [line async for line in read_journal(name, query, own=own, uid=uid)]
 
-    with contextlib.suppress(Refused):
+    with log_and_ignore(logger, "reading a crash from the journal", Refused):
         async with asyncio.timeout(MESSAGE_TIMEOUT_S):
             for failure in await read(LogQuery(1, since_ms=since_ms, text=_FAILED)):
                 return crash_reason(await read(LogQuery(LINES_READ, until_ms=failure.at_ms)))
@@ -142,20 +145,23 @@ async def last_crash(name: str, since_ms: int, *, own: bool, uid: int | None = N
 
 def crash_reason(lines: list[JournalLine]) -> str | None:
     """Returns the exit status and the error line of the last crash in these journal lines; None if they have none."""
-    reason = status = code = None
-    is_time_up = False
-    for at, line in enumerate(lines):
+    reason = None
+    status = None
+    code = None
+    reached_runtime_limit = False
+    for index, line in enumerate(lines):
         if line.by != "systemd":
             continue
         if _RUNTIME_LIMIT in line.line:
-            is_time_up = True
-        elif ended := _EXIT.search(line.line):
-            status = int(ended[2])
-            code = _EXIT_CODES[ended[1]]
+            reached_runtime_limit = True
+        elif exit_match := _EXIT.search(line.line):
+            status = int(exit_match[2])
+            code = _EXIT_CODES[exit_match[1]]
         elif result := _RESULT.search(line.line):
-            reason = with_message(unit_reason(result[1], status, code), failure_line(lines[:at]))
-            if is_time_up:
+            reason = with_message(unit_reason(result[1], status, code), failure_line(lines[:index]))
+            if reached_runtime_limit:
                 reason = TIME_IS_UP
-            is_time_up = False
-            status = code = None
+            reached_runtime_limit = False
+            status = None
+            code = None
     return reason

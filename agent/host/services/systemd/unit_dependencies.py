@@ -19,7 +19,9 @@ logger = logging.getLogger(__name__)
 
 
 class _Unit(NamedTuple):
-    """Unit of any type. `left_active_us` is the monotonic time at which its last run ended or began to stop."""
+    """State of a unit in a dependency chain. `left_active_us` is the monotonic time at which it last ceased to be
+    active.
+    """
 
     name: str
     path: str
@@ -28,32 +30,36 @@ class _Unit(NamedTuple):
 
 
 async def crashed_dependency(manager: SystemdConnection, name: str, path: str) -> str | None:
-    """Returns the unit that went down without a request and took a stopped service with it, also indirectly; or None."""
+    """Returns the direct or indirect dependency whose crash made systemd stop a service; None if there is none."""
     (ready_us,) = await manager.get_all(path, "Unit.ActiveEnterTimestampMonotonic")
-    stopped = [await _read_unit(manager, name)]
+    to_visit = [await _read_unit(manager, name)]
     visited = {name}
-    while stopped:
-        dependent = stopped.pop()
+    while to_visit:
+        dependent = to_visit.pop()
         binding = await _binding_dependencies(manager, dependent.path)
-        # These pass on a stop job, but not a crash.
-        others = await dependency_names(
+        # These dependencies propagate a requested stop, but not a crash.
+        non_binding = await dependency_names(
             manager, dependent.path, "Unit.Requires", "Unit.Requisite", "Unit.PartOf"
         )
-        for other in (*binding, *others):
-            dependency = await _read_unit(manager, other)
+        for dependency_name in (*binding, *non_binding):
+            dependency = await _read_unit(manager, dependency_name)
             went_down = dependency.left_active_us > ready_us
-            if went_down and other in binding and await _has_crashed(manager, dependency, dependent):
-                logger.debug("%s was stopped because %s went down", name, other)
-                return other
-            # A unit between the two may still wait for its own stop job.
-            if (went_down or dependency.has_job) and other not in visited:
-                visited.add(other)
-                stopped.append(dependency)
+            if (
+                went_down
+                and dependency_name in binding
+                and await _has_crashed(manager, dependency, dependent)
+            ):
+                logger.debug("%s was stopped because %s went down", name, dependency_name)
+                return dependency_name
+            # A unit in the middle of the chain may still wait for its own stop job.
+            if (went_down or dependency.has_job) and dependency_name not in visited:
+                visited.add(dependency_name)
+                to_visit.append(dependency)
     return None
 
 
 async def _binding_dependencies(manager: SystemdConnection, path: str) -> list[str]:
-    """Returns the units whose end, for whatever reason, stops this unit."""
+    """Returns a unit's `BindsTo=` and `StopPropagatedFrom=` dependencies. systemd stops the unit if one goes down."""
     names = await dependency_names(manager, path, "Unit.BindsTo")
     with contextlib.suppress(Refused):  # systemd before 249 lacks this property
         names += await dependency_names(manager, path, "Unit.StopPropagatedFrom")
@@ -74,6 +80,7 @@ async def _has_crashed(manager: SystemdConnection, dependency: _Unit, dependent:
         return True  # a stop job would have waited for the dependent to stop
     if not dependency.name.endswith(SUFFIX):
         return dependency.name.endswith(".device")  # no job can stop a device
+
     service = await read_snapshot(manager, dependency.path)
     state = unit_state(service.active, service.sub)
     if state == "restarting" or cause_from_timestamps(service) == "itself":

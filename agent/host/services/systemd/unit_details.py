@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import glob
 import itertools
 import logging
@@ -18,6 +17,7 @@ from agent.host.services.timer_jobs import TimerJob
 from agent.process.host_text import host_text
 from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ REPEATING = frozenset({"OnUnitActiveUSec", "OnUnitInactiveUSec"})
 UNSET_US = 2**63
 UNIT_LINKS = Path("/etc/systemd/system")
 BY_OTHERS = frozenset({"static", "indirect", "generated"})
-"""States of unit files that are not enabled themselves, as systemctl(1) explains them. Other units may start the unit."""
+"""Unit file states of units that aren't enabled themselves, but that other units may start; see systemctl(1)."""
 RUNTIME_FOLDER = Path("/run/systemd")
 ENABLED_DURING_BOOT = ("ceph-osd@",)
 """Prefixes of units that a service enables with `--runtime` at every boot, as ceph-volume does."""
@@ -73,14 +73,15 @@ async def _can_be_pulled_in(name: str, file_state: str) -> bool:
 
 
 async def _is_wanted_at_boot(manager: SystemdConnection, path: str, seen: set[str]) -> bool:
-    """Returns True if a boot target, a device or an enabled unit pulls a unit in, also through other units.
+    """Returns True if a boot target, a device or an enabled unit depends on a unit, directly or indirectly.
 
-    A scope doesn't outlast a boot. The scope of a login wants `user@UID.service`, which requires `user-runtime-dir@`.
+    Scopes are ignored, because they don't survive a reboot. Otherwise a login would make `user@UID.service` count.
     """
     dependents = await manager.get_all(path, "Unit.WantedBy", "Unit.RequiredBy", "Unit.BoundBy")
     names = {name for name in itertools.chain(*dependents) if not name.endswith(".scope")} - seen
     if any(name in BOOT_TARGETS or not name.endswith((SUFFIX, ".target")) for name in names):
         return True
+
     seen |= names
     for name in sorted(names):
         other = await manager.load_unit(name)
@@ -98,8 +99,18 @@ async def _has_link(root: Path, folders: str, name: str) -> bool:
     try:
         return await call_on_path(root, lambda: any(root.glob(pattern)))
     except OSError as error:
-        logger.debug("can't search %s for links to %s: %s", root, name, error)
+        logger.debug("can't search %s for links to %s: %s", root, name, type(error).__name__)
         return False
+
+
+async def read_all_names(manager: SystemdConnection, name: str) -> list[str]:
+    """Returns `name`, all other names of the unit, and the path of its unit file if it has one."""
+    path = await manager.load_unit(name)
+    aliases, unit_file = await manager.get_all(path, "Unit.Names", "Unit.FragmentPath")
+    names = [name, *aliases]
+    if unit_file:
+        names.append(unit_file)
+    return names
 
 
 def _unit_name(path: str) -> str:
@@ -118,15 +129,15 @@ class UnitOutput(NamedTuple):
 
 async def find_output(manager: SystemdConnection, name: str) -> UnitOutput:
     """Finds where a service writes its output."""
-    to, pid, namespace = await manager.get_all(
+    target, pid, namespace = await manager.get_all(
         await manager.load_unit(name), "Service.StandardOutput", "Service.MainPID", "Service.LogNamespace"
     )
-    if to == "null":
+    if target == "null":
         return UnitOutput(namespace, f"… {name} discards its output, by StandardOutput=null in its unit")
-    if to not in ("file", "append", "truncate"):
+    if target not in ("file", "append", "truncate"):
         return UnitOutput(namespace)
     file = "the file that StandardOutput= in its unit names"
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "finding a unit's output file", OSError):
         file = host_text(Path(f"/proc/{pid}/fd/1").readlink())
     return UnitOutput(namespace, f"… {name} writes its output to {file}, not to the journal")
 
@@ -134,23 +145,27 @@ async def find_output(manager: SystemdConnection, name: str) -> UnitOutput:
 async def unmet_condition(manager: SystemdConnection, path: str) -> str:
     """Returns the unmet condition that prevented a service's last start, in unit file syntax; empty if there was none."""
     for kind in ("Condition", "Assert"):
-        tried_at, held, conditions = await manager.get_all(
+        tried_at, was_met, conditions = await manager.get_all(
             path, f"Unit.{kind}TimestampMonotonic", f"Unit.{kind}Result", f"Unit.{kind}s"
         )
-        if tried_at and not held:
+        if tried_at and not was_met:
             text = condition_text(conditions)
             if text:  # empty if an ExecCondition= failed
                 return text
+
     result, commands = await manager.get_all(path, "Service.Result", "Service.ExecCondition")
     if result == "exec-condition":
-        return " and ".join(f"ExecCondition={' '.join(command[1])}" for command in commands if command[-1])
+        failed_argvs = [argv for _program, argv, *_, exit_status in commands if exit_status]
+        return " and ".join(f"ExecCondition={' '.join(argv)}" for argv in failed_argvs)
     return ""
 
 
 async def has_unmet_condition(manager: SystemdConnection, path: str) -> bool:
     """Returns True if a `Condition…=` prevented the last start of a unit. An unmet `Assert…=` is an error instead."""
-    tried_at, held = await manager.get_all(path, "Unit.ConditionTimestampMonotonic", "Unit.ConditionResult")
-    return bool(tried_at) and not held
+    tried_at, was_met = await manager.get_all(
+        path, "Unit.ConditionTimestampMonotonic", "Unit.ConditionResult"
+    )
+    return bool(tried_at) and not was_met
 
 
 def condition_text(conditions: list[Any]) -> str:
@@ -158,12 +173,17 @@ def condition_text(conditions: list[Any]) -> str:
 
     Each entry is (name, is OR-ed with others, is negated, value, result). A negative result means failed.
     """
-    unmet = [row for row in conditions if row[4] < 0]
-    mandatory = [row for row in unmet if not row[1]]
-    return " and ".join(
-        f"{name}={'|' if trigger else ''}{'!' if negated else ''}{value}"
-        for name, trigger, negated, value, _ in mandatory or unmet
-    )
+    alternatives = []
+    mandatory = []
+    for name, is_alternative, is_negated, value, result in conditions:
+        if result >= 0:
+            continue
+        negation = "!" if is_negated else ""
+        if is_alternative:
+            alternatives.append(f"{name}=|{negation}{value}")
+        else:
+            mandatory.append(f"{name}={negation}{value}")
+    return " and ".join(mandatory or alternatives)
 
 
 class _Timer(NamedTuple):
@@ -191,8 +211,8 @@ async def _read_timer(manager: SystemdConnection, name: str) -> _Timer | None:
         calendar,
         monotonic,
         delay_us,
-        at_us,
-        after_us,
+        realtime_us,
+        monotonic_us,
         last_us,
     ) = await manager.get_all(
         timer,
@@ -209,23 +229,30 @@ async def _read_timer(manager: SystemdConnection, name: str) -> _Timer | None:
         activated_us=entered_us,
         last_trigger_us=last_us,
         random_delay_us=delay_us,
-        due_ms=_due_ms(at_us, after_us),
+        due_ms=_due_ms(realtime_us, monotonic_us),
     )
 
 
-async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
-    """Reads the schedule and last result of a timer-driven service; None if no timer starts the service repeatedly."""
+async def _read_timers(manager: SystemdConnection, path: str) -> list[_Timer]:
+    """Reads the repeating timers that start a service."""
     (triggers,) = await manager.get_all(path, "Unit.TriggeredBy")
     timers: list[_Timer] = []
     for name in triggers:
         if not name.endswith(".timer"):
             continue
-        with contextlib.suppress(Refused):
+        with log_and_ignore(logger, "reading a timer", Refused):
             timer = await _read_timer(manager, str(name))
             if timer is not None:
                 timers.append(timer)
+    return timers
+
+
+async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
+    """Reads the schedule and last result of a timer-driven service; None if no timer starts the service repeatedly."""
+    timers = await _read_timers(manager, path)
     if not timers:
         return None
+
     active, pid, result, status, code, began_us = await manager.get_all(
         path,
         "Unit.ActiveState",
@@ -254,31 +281,32 @@ async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
     )
 
 
-def _due_ms(at_us: int, after_us: int) -> list[int]:
-    """Converts a timer's next wall-clock (`at_us`) and monotonic (`after_us`) deadlines, where set, to Unix milliseconds."""
-    found = [at_us] if 0 < at_us < UNSET_US else []
-    if 0 < after_us < UNSET_US:
-        found.append(after_us + (time.time_ns() - time.monotonic_ns()) // 1000)
-    return [each // 1000 for each in found]
+def _due_ms(realtime_us: int, monotonic_us: int) -> list[int]:
+    """Converts a timer's next wall-clock and monotonic deadlines to Unix milliseconds, omitting unset ones."""
+    deadlines_us = [realtime_us] if 0 < realtime_us < UNSET_US else []
+    if 0 < monotonic_us < UNSET_US:
+        deadlines_us.append(monotonic_us + (time.time_ns() - time.monotonic_ns()) // 1000)
+    return [each // 1000 for each in deadlines_us]
 
 
 async def active_triggers(manager: SystemdConnection, name: str) -> list[str]:
     """Returns the sockets, timers and paths that start a service again after it was stopped."""
-    found = []
+    active = []
     (triggers,) = await manager.get_all(await manager.load_unit(name), "Unit.TriggeredBy")
     for trigger in triggers:
-        with contextlib.suppress(Refused):
+        with log_and_ignore(logger, "reading a unit's trigger", Refused):
             state, sub = await manager.get_all(
                 await manager.load_unit(trigger), "Unit.ActiveState", "Unit.SubState"
             )
             if state == "active" and sub != "elapsed":  # an elapsed timer is never due again
-                found.append(str(trigger))
-    return found
+                active.append(str(trigger))
+    return active
 
 
 async def trigger_note(manager: SystemdConnection, name: str, node: str) -> str:
     """Returns a warning that a socket, timer or path unit will reactivate a stopped service; empty if none will."""
-    if not (triggers := await active_triggers(manager, name)):
+    triggers = await active_triggers(manager, name)
+    if not triggers:
         return ""
     when = TRIGGER_TIMES.get(triggers[0].rpartition(".")[2], "later")
     systemctl = "systemctl --user" if manager.bus.own else "systemctl"

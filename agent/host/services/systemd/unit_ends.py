@@ -1,7 +1,7 @@
 """Finds out whether a systemd service was stopped on request, or ended by itself.
 
-No property says so. The journal records stop jobs, and for an agent that can't read it, the order of the unit's
-timestamps usually decides. Both also cover the time in which the agent was down.
+systemd has no property for this. The journal records stop jobs. If the journal is unreadable, the order of the unit's
+timestamps usually shows the cause. Both methods also work for exits while the agent was down.
 """
 
 from __future__ import annotations
@@ -31,12 +31,13 @@ JOURNAL_ENTRIES = 50
 SETTLED_US = 5_000_000
 """Time after which systemd's messages about a state change have reached the journal."""
 SLOW_JOURNAL_US = 120_000_000
-"""Time after a service's end for which a journal that times out is tried again."""
+"""Time after a service's exit during which reading the journal is retried after a timeout."""
 SAME_MOMENT_US = 1_000_000
 SAME_TRANSACTION_US = 5_000_000
+"""Maximum time between two state changes that are attributed to the same stop."""
 LONG_RESTART_DELAY_US = 60_000_000
-"""`RestartSec=` from which the wait for a restart is an outage, or else the schedule of a periodic task."""
-CAUSES_KEPT = 1000
+"""Minimum `RestartSec=` at which a service that waits for its restart counts as down, or as a periodic task."""
+CACHED_CAUSES_MAX = 1000
 SIGTERM_STATUS = 143
 
 
@@ -60,7 +61,9 @@ class UnitSnapshot(NamedTuple):
 
     @property
     def has_job(self) -> bool:
-        return bool(self.job[0])
+        """True if systemd has queued or is running a start, stop or other job for the unit."""
+        job_id = self.job[0]
+        return bool(job_id)
 
 
 async def read_snapshot(manager: SystemdConnection, path: str) -> UnitSnapshot:
@@ -103,9 +106,10 @@ def cause_from_journal(unit: UnitSnapshot, entries: Sequence[ManagerEntry]) -> C
     jobs = [entry.job_type for entry in recent if entry.job_type in ("start", "stop", "restart")]
     if jobs and jobs[-1] == "stop":
         return "requested"
+
     # The absence of a stop job proves nothing unless the journal was recording when the service ended.
     has_recorded_end = any(entry.at_us >= unit.ended_us - SAME_MOMENT_US for entry in recent)
-    # Jobs are logged at the level `info`. With `LogLevelMax=notice` or a like filter, only the failure is recorded.
+    # Jobs are logged at the level `info`. With `LogLevelMax=notice` or a similar filter, only the failure is recorded.
     has_recorded_jobs = bool(jobs) or any(entry.priority >= syslog.LOG_INFO for entry in recent)
     return "itself" if has_recorded_end and has_recorded_jobs else "unknown"
 
@@ -116,6 +120,7 @@ def cause_from_timestamps(unit: UnitSnapshot) -> Cause:
         return "unknown"  # the last start didn't complete
     if unit.remains_after_exit and unit.result == "success":
         return "requested"  # such a unit would have stayed active
+
     exited_first = 0 <= unit.stopping_us - unit.main_exit_us < SAME_TRANSACTION_US
     if unit.stopping_us == unit.ended_us or (unit.main_exit_us and exited_first):
         return "itself"
@@ -130,16 +135,19 @@ def cause_from_timestamps(unit: UnitSnapshot) -> Cause:
 
 
 class UnitEnds:
-    """Finds why services ended. The journal is read once for each end."""
+    """Determines whether services were stopped on request or exited by themselves, and caches the result per exit."""
 
     def __init__(self) -> None:
         self._causes: dict[tuple[Bus, str, int], Cause] = {}
 
     async def cause(self, bus: Bus, name: str, unit: UnitSnapshot) -> Cause | None:
-        """Returns why a service ended; None if that is unknown, but the journal may still tell."""
+        """Returns why a service ended. Returns None if the cause is unknown so far, but may still appear in the
+        journal.
+        """
         key = (bus, name, unit.changed_us)
         if key in self._causes:
             return self._causes[key]
+
         age_us = monotonic_us() - unit.changed_us
         try:
             cause = cause_from_journal(unit, await read_manager_entries(bus, name))
@@ -151,15 +159,19 @@ class UnitEnds:
         if cause == "unknown":
             cause = cause_from_timestamps(unit)
         logger.debug("cause of the end of %s: %s", name, cause)
+
         if not is_final:
             return None if cause == "unknown" else cause
-        if len(self._causes) >= CAUSES_KEPT:
+        if len(self._causes) >= CACHED_CAUSES_MAX:
             del self._causes[next(iter(self._causes))]
         self._causes[key] = cause
         return cause
 
     async def failed_on_request(self, manager: SystemdConnection, name: str, path: str) -> bool:
-        """Returns True if a service is `failed` only because of how it exited at a requested stop, as Java does."""
+        """Returns True if a service is `failed` only because it exited uncleanly at a requested stop.
+
+        For example, Java programs exit with status 143 on SIGTERM.
+        """
         unit = await read_snapshot(manager, path)
         if unit.active != "failed" or not unit.started_us or cause_from_timestamps(unit) == "itself":
             return False
@@ -184,7 +196,7 @@ async def read_manager_entries(bus: Bus, name: str) -> list[ManagerEntry]:
 
 
 async def dependency_names(manager: SystemdConnection, path: str, *properties: str) -> list[str]:
-    """Returns the units that the given properties of a unit name, without slices."""
+    """Returns the unit names in a unit's dependency `properties`, such as `Unit.Requires`, except for slices."""
     names = set(itertools.chain(*await manager.get_all(path, *properties)))
     # An empty slice stops because its service did, not the other way round.
     return sorted(name for name in names if not name.endswith(".slice"))

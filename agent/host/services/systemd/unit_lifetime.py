@@ -9,8 +9,13 @@ from agent.host.services.systemd.systemd_dbus import SystemdConnection
 from agent.host.services.systemd.unit_details import active_triggers, read_job, starts_with_host
 
 Lifetime = Literal["long_running", "ad_hoc", "may_exit", "temporary"]
-"""`ad_hoc`: started by `systemd-run` without a restart policy, so either a server or a single task. `may_exit`: a oneshot,
-or a service that exits when idle. `temporary`: serves one login, connection or scheduled run."""
+"""How long a service is designed to run.
+
+- `long_running`: until it is stopped.
+- `ad_hoc`: unknown. `systemd-run` started it without a restart policy, so it may be a server or a single task.
+- `may_exit`: until its work is done. It is a oneshot, or exits when idle.
+- `temporary`: for one login, connection or scheduled run.
+"""
 
 TEMPORARY_UNITS = (
     "user@*",
@@ -43,11 +48,13 @@ async def read_lifetime(manager: SystemdConnection, name: str, path: str) -> Lif
         return "temporary"
     if service_type == "oneshot" or stops_when_unneeded:
         return "may_exit"
+
     is_part_of_a_target = any(unit.endswith(".target") for unit in (*wanted_by, *required_by))
     if is_part_of_a_target:
         return "long_running"
     if await read_job(manager, path) is not None:
         return "temporary"
+
     (file_state,) = await manager.get_all(path, "Unit.UnitFileState")
     if file_state == "transient":
         (restart_policy,) = await manager.get_all(path, "Service.Restart")
@@ -57,7 +64,10 @@ async def read_lifetime(manager: SystemdConnection, name: str, path: str) -> Lif
 
 
 async def is_lost_at_reboot(manager: SystemdConnection, name: str, path: str) -> bool:
-    """Returns True if a service that isn't enabled is long-running, and has no enabled socket, timer or path either."""
+    """Returns True if a long-running service that isn't enabled would stay down after a reboot.
+
+    An enabled socket, timer or path unit would start the service again.
+    """
     if await read_lifetime(manager, name, path) not in ("long_running", "ad_hoc"):
         return False
     (triggers,) = await manager.get_all(path, "Unit.TriggeredBy")
@@ -76,9 +86,10 @@ async def is_idle(manager: SystemdConnection, name: str) -> bool:
     # A trigger can outlive its service, but can't start a masked or removed one.
     if load_state != "loaded" or not await active_triggers(manager, name):
         return False
+
     # A service that exits by itself, as CUPS does when idle, becomes inactive without a phase of stopping.
     was_stopped = left_active_at != became_inactive_at
-    # A socket doesn't show that the service can start again, so it doesn't excuse one that normally runs all the time.
+    # An active socket doesn't prove that the service can start, so a stopped service that starts at boot isn't idle.
     return not (was_stopped and await starts_with_host(manager, path))
 
 

@@ -6,7 +6,6 @@ A D-Bus connection stays open as long as any such unit is watched.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import time
@@ -27,8 +26,14 @@ from agent.host.services.systemd.systemd_dbus import (
     connect,
     find_buses,
 )
-from agent.host.services.systemd.unit_details import active_triggers, read_job, unmet_condition
+from agent.host.services.systemd.unit_details import (
+    active_triggers,
+    read_all_names,
+    read_job,
+    unmet_condition,
+)
 from agent.process.event_log import wall_ms
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
@@ -93,13 +98,16 @@ class SystemdManager(ManagerWatch):
         """Subscribes to the changes of exactly the watched units."""
         paths: dict[str, frozenset[str]] = {}
         for name in tuple(self._callbacks):
-            with contextlib.suppress(Refused):  # not a valid name
+            # Systemd refuses an invalid unit name.
+            with log_and_ignore(logger, "subscribing to a unit", Refused):
                 path = await manager.load_unit(name)
                 (triggers,) = await manager.get_all(path, "Unit.TriggeredBy")
                 timers = [each for each in triggers if each.endswith(".timer")]
                 for unit in (name, *timers):
                     await manager.keep_loaded(unit)
-                paths[name] = frozenset([path, *[await manager.load_unit(each) for each in timers]])
+                timer_paths = [await manager.load_unit(timer) for timer in timers]
+                paths[name] = frozenset([path, *timer_paths])
+
         before = set[str]().union(*self._paths.values())
         after = set[str]().union(*paths.values())
         for path in before ^ after:
@@ -126,23 +134,24 @@ class SystemdManager(ManagerWatch):
                 if path in self._paths.get(name, ()):
                     callback()
 
-    def _connected(self) -> SystemdConnection:
+    def _require_connection(self) -> SystemdConnection:
         if self._manager is None:
             raise Unreachable(SILENT)
         return self._manager
 
     async def observe(self, name: str) -> ObservedState:
-        manager = self._connected()
+        manager = self._require_connection()
         path = await manager.load_unit(name)
         # `own_name` is the unit's canonical name; `name` may be an alias. `job_id` is systemd's pending operation on
-        # the unit (0 if none), and `changed` is the time of the last state change (0 if never).
-        own_name, load, active, sub, changed, (job_id, _) = await manager.get_all(
+        # the unit (0 if none), and `changed_us` is the time of the last state change (0 if never).
+        own_name, load, active, sub, changed_us, (job_id, _) = await manager.get_all(
             path,
             *("Unit.Id", "Unit.LoadState", "Unit.ActiveState", "Unit.SubState"),
             *("Unit.StateChangeTimestampMonotonic", "Unit.Job"),
         )
         if load == "not-found":
-            return ObservedState(False)
+            return ObservedState(exists=False)
+
         result, status, code, pid, restarts = await manager.get_all(
             path,
             *("Service.Result", "Service.ExecMainStatus", "Service.ExecMainCode"),
@@ -151,14 +160,15 @@ class SystemdManager(ManagerWatch):
         state = unit_state(active, sub)
         if job_id and state == "stopped":
             state = "starting"  # the start is queued, or a restart is between its stop and its start
-        since_ms = (
-            round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000 - changed / 1000) if changed else None
-        )
-        clean = state not in ("failed", "restarting") and result in ("success", "exec-condition")
+        since_ms = None
+        if changed_us:
+            since_ms = round(time.clock_gettime(time.CLOCK_MONOTONIC) * 1000 - changed_us / 1000)
+        is_clean = state not in ("failed", "restarting") and result in ("success", "exec-condition")
         reason = unit_reason(result, status, code) or ""
         if state in ("failed", "restarting"):
-            message = await self._failure_messages.message_of(own_name, changed, own=manager.bus.own)
+            message = await self._failure_messages.message_of(own_name, changed_us, own=manager.bus.own)
             reason = with_message(reason, message)
+
         observed = ObservedState(
             exists=True,
             state=state,
@@ -167,13 +177,15 @@ class SystemdManager(ManagerWatch):
             since_ms=since_ms,
             restarts=restarts,
             restart_expected=state == "restarting",
-            clean=clean,
+            clean=is_clean,
             masked=load == "masked",
             own_name=own_name,
-            ended_at=str(changed) if state in ("failed", "stopped") else "",
+            ended_at=str(changed_us) if state in ("failed", "stopped") else "",
         )
+
         # Unlike `job_id`, `job` is the schedule of a timer-driven service; None for any other service.
-        if (job := await read_job(manager, path)) is not None:
+        job = await read_job(manager, path)
+        if job is not None:
             self._jobs[name] = job.timers
             return as_job(observed, job._replace(failure=reason if job.failure else ""), wall_ms())
         if state == "stopped":
@@ -182,7 +194,8 @@ class SystemdManager(ManagerWatch):
 
     async def _idle_reason(self, manager: SystemdConnection, path: str) -> str:
         """Returns why a service is inactive without a stop: an unmet condition or a finished oneshot. Otherwise empty."""
-        if condition := await unmet_condition(manager, path):
+        condition = await unmet_condition(manager, path)
+        if condition:
             return UNMET.format(condition)
         kind, began_at = await manager.get_all(
             path, "Service.Type", "Service.ExecMainStartTimestampMonotonic"
@@ -191,30 +204,28 @@ class SystemdManager(ManagerWatch):
 
     async def start(self, name: str, triggers: Sequence[str] = ()) -> None:
         await self._check_allowed(name)
-        with contextlib.suppress(Refused):
-            await self._connected().call(ROOT, MANAGER, "ResetFailedUnit", "s", name)
+        with log_and_ignore(logger, "resetting a failed unit", Refused):
+            await self._require_connection().call(ROOT, MANAGER, "ResetFailedUnit", "s", name)
         # A timer-driven service is started through its timers, so that it doesn't run off schedule.
         units = self._jobs.get(name) or (name,)
         for unit in dict.fromkeys([*triggers, *units]):
             logger.debug("starting %s", unit)
-            await self._connected().call(ROOT, MANAGER, "StartUnit", "ss", unit, "replace")
+            await self._require_connection().call(ROOT, MANAGER, "StartUnit", "ss", unit, "replace")
 
     async def stop(self, name: str) -> Sequence[str]:
         await self._check_allowed(name)
-        triggers = await active_triggers(self._connected(), name)
+        triggers = await active_triggers(self._require_connection(), name)
         for unit in (*triggers, name):
             logger.debug("stopping %s", unit)
-            await self._connected().call(ROOT, MANAGER, "StopUnit", "ss", unit, "replace")
+            await self._require_connection().call(ROOT, MANAGER, "StopUnit", "ss", unit, "replace")
         return triggers
 
     async def kill(self, name: str) -> None:
         await self._check_allowed(name)
         logger.debug("killing %s", name)
-        await self._connected().call(ROOT, MANAGER, "KillUnit", "ssi", name, "all", 9)
+        await self._require_connection().call(ROOT, MANAGER, "KillUnit", "ssi", name, "all", 9)
 
     async def _check_allowed(self, name: str) -> None:
-        manager = self._connected()
-        names, fragment = await manager.get_all(
-            await manager.load_unit(name), "Unit.Names", "Unit.FragmentPath"
-        )
-        check_not_protected([name, *names, *([fragment] if fragment else [])], own_unit(), self._node)
+        """Raises Refused `off_limits` if a unit is protected from remote starts and stops."""
+        manager = self._require_connection()
+        check_not_protected(await read_all_names(manager, name), own_unit(), self._node)

@@ -1,6 +1,6 @@
 """Finds stopped timers, hanging timer jobs and failed reloads.
 
-These never alert, so they are read only when a client or report asks.
+These never alert, so they are read only for a client's request or a report.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ HOUR_US = 60 * MINUTE_US
 DAY_US = 25 * HOUR_US
 """The longest day, at the end of daylight saving time."""
 LONG_RUN_US = 3 * MINUTE_US
-"""A shorter run gets no note, however frequent its timer is."""
+"""Minimum duration of a run before the job is reported as hanging, however often its timer fires."""
 CALENDAR_GAPS_US = {
     r"\*-\*-\* \*:\*:": MINUTE_US,
     r"\*-\*-\* \*:": HOUR_US,
     r"\*-\*-\* ": DAY_US,
     r"\S+ \*-\*-\* ": 7 * DAY_US,
 }
-"""Upper bounds of the time between two runs, by the start of a normalized `OnCalendar=`; see systemd.time(7)."""
+"""Maximum time between two runs of a timer, keyed by a pattern for its `OnCalendar=`; see systemd.time(7)."""
 
 
 async def read_notes(manager: SystemdConnection, now_us: int) -> dict[str, str]:
-    """Returns the notes by unit name. `now_us` is the monotonic time."""
+    """Returns a message for each stopped timer, hanging job and failed reload, by unit name. `now_us` is monotonic."""
     services, timers = await asyncio.gather(
         manager.services("active", "activating"), manager.services("inactive", suffixes=(".timer",))
     )
@@ -52,12 +52,13 @@ async def _read_note(manager: SystemdConnection, unit: UnitRow, now_us: int) -> 
             return RUNS_MISSED if await _has_missed_a_run(manager, unit, now_us) else None
         (result,) = await manager.get_all(unit.path, "Service.ReloadResult")
     except Refused as error:
-        logger.debug("can't read %s: %s", unit.name, error)
+        logger.debug("can't read %s: %s", unit.name, type(error).__name__)
         return None
     return None if result == "success" else RELOAD_FAILED
 
 
 async def _should_be_active(manager: SystemdConnection, path: str) -> bool:
+    """Returns True if an inactive timer is enabled, and no pending job or unmet condition explains its state."""
     file_state, (job_id, _), wanted_by = await manager.get_all(
         path, "Unit.UnitFileState", "Unit.Job", "Unit.WantedBy"
     )
@@ -86,7 +87,10 @@ async def _has_missed_a_run(manager: SystemdConnection, unit: UnitRow, now_us: i
 
 
 async def _gaps_us(manager: SystemdConnection, timer: str) -> list[int]:
-    """Returns durations within which a timer should fire. systemd reports no next run while the job is running."""
+    """Returns upper bounds for the interval between a timer's runs; empty if the timer is inactive.
+
+    They are derived from the timer's settings, because systemd reports no next run while the job is running.
+    """
     state, calendar, monotonic, delay_us = await manager.get_all(
         await manager.load_unit(timer),
         "Unit.ActiveState",

@@ -1,4 +1,4 @@
-"""Classifies a systemd service that was seen running and no longer does, for the model in `expectations`."""
+"""Determines why a systemd service that used to run is down, so that `Expectations` can decide whether to alert."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from agent.host.services.systemd.unit_dependencies import crashed_dependency
 from agent.host.services.systemd.unit_details import active_triggers, has_unmet_condition, starts_with_host
 from agent.host.services.systemd.unit_ends import (
     LONG_RESTART_DELAY_US,
+    Cause,
     UnitSnapshot,
     cause_from_timestamps,
     inactive_dependency,
@@ -29,7 +30,7 @@ from discovery.errors import Refused
 logger = logging.getLogger(__name__)
 
 NEVER_IDLE = ("docker.service",)
-"""Services that have to run although they have a socket. While Docker is down, nothing reports its missing containers."""
+"""Socket-activated services that must run all the time. While Docker is down, its containers aren't monitored."""
 REQUIRES = "it requires {}, which is not active"
 STRANDED = "systemd stopped it when {} went down, and has not started it again"
 UNKNOWN_INTENT = "the agent can't tell from the journal whether the stop was requested"
@@ -43,84 +44,98 @@ class UnitObserver:
         self._describer = describer
         self._boot = boot
 
-    async def observe(self, name: str, known: Remembered) -> Observation:
+    async def observe(self, name: str, tracked: Remembered) -> Observation:
+        """Classifies the current state of a service. `tracked` is the state that earlier polls have stored."""
         try:
             path = await self._manager.load_unit(name)
             unit = await read_snapshot(self._manager, path)
-            observation = await self._classify(name, path, unit, known)
+            observation = await self._classify(name, path, unit, tracked)
             (changed_us,) = await self._manager.get_all(path, "Unit.StateChangeTimestampMonotonic")
         except Refused as error:
-            logger.debug("can't observe %s: %s", name, error)
+            logger.debug("can't observe %s: %s", name, type(error).__name__)
             return Observation("unknown")
         # If the unit changed meanwhile, the readings may mix two states, such as both halves of a restart.
         return observation if changed_us == unit.changed_us else Observation("unknown")
 
-    async def _classify(self, name: str, path: str, unit: UnitSnapshot, known: Remembered) -> Observation:
+    async def _classify(self, name: str, path: str, unit: UnitSnapshot, tracked: Remembered) -> Observation:
         state = unit_state(unit.active, unit.sub)
         if state == "running" and unit.sub != "exited":
             return Observation("running")
         if not await self._is_meant_to_run(name, path):
             return Observation("released")
+
         if state == "restarting":
             (delay_us,) = await self._manager.get_all(path, "Service.RestartUSec")
             if delay_us >= LONG_RESTART_DELAY_US:
-                return await self._ended(name, unit, known)
+                return await self._exit_observation(name, unit, tracked)
         if state in ("starting", "stopping", "restarting"):
             return Observation("pending", reason=f"still {state}")
-        if unit.has_job and not self._is_settled(unit, known):
+        if unit.has_job and not self._is_stop_classified(unit, tracked):
             return Observation("pending", reason="waiting for other units; see `systemctl list-jobs`")
         if _is_finished_task(unit):
             return Observation("released")
         if unit.sub == "exited":  # systemd keeps an init script active after its daemon has died
-            return await self._ended(name, unit, known)
-        return await self._classify_inactive(name, path, unit, known)
+            return await self._exit_observation(name, unit, tracked)
+        return await self._classify_inactive(name, path, unit, tracked)
 
     async def _classify_inactive(
-        self, name: str, path: str, unit: UnitSnapshot, known: Remembered
+        self, name: str, path: str, unit: UnitSnapshot, tracked: Remembered
     ) -> Observation:
+        """Classifies an inactive or failed service that is configured to run all the time."""
         if unit.result == "exec-condition" or await has_unmet_condition(self._manager, path):
             return Observation("released")
-        if self._is_settled(unit, known):
-            status: Status = "stranded" if known.is_expected else "stopped"
-            return _down_since(known.stopped_us, status, known.missing or known.note)
+        if self._is_stop_classified(unit, tracked):
+            # An earlier poll classified this stop. Only a service that lost a dependency is still expected then.
+            status: Status = "stranded" if tracked.is_expected else "stopped"
+            return _down_observation(tracked.stopped_us, status, tracked.missing or tracked.note)
+
         cause = await self._describer.ends.cause(self._manager.bus, name, unit)
         if cause == "requested":
             return await self._classify_stop(name, path, unit)
-        if not unit.started_us and known.boot != self._boot.id:
-            return await self._not_started(path)
+        if not unit.started_us and tracked.boot != self._boot.id:
+            return await self._classify_not_started(path)
+        return await self._classify_exit(name, path, unit, tracked, cause)
+
+    async def _classify_exit(
+        self, name: str, path: str, unit: UnitSnapshot, tracked: Remembered, cause: Cause | None
+    ) -> Observation:
+        """Classifies a service that went down without any evidence of a stop request."""
         if cause == "itself" and cause_from_timestamps(unit) != "itself":
             # A restart may have stopped the service, and then been unable to start it.
             dependency = await inactive_dependency(self._manager, path)
             if dependency is not None:
                 return Observation("ended", reason=REQUIRES.format(dependency))
         if cause == "itself" or unit.active == "failed":
-            return await self._ended(name, unit, known)
+            return await self._exit_observation(name, unit, tracked)
         if cause is None:
+            # The journal may still show the cause at a later poll.
             return Observation("unknown")
-        if not known.is_established:
+        if not tracked.is_established:
             return Observation("released")
-        return _down_since(unit.changed_us, "noted", UNKNOWN_INTENT)
+        return _down_observation(unit.changed_us, "noted", UNKNOWN_INTENT)
 
-    def _is_settled(self, unit: UnitSnapshot, known: Remembered) -> bool:
-        """Returns True if a service hasn't started since a stop whose cause is known."""
-        return known.boot == self._boot.id and unit.started_us < known.stopped_us
+    def _is_stop_classified(self, unit: UnitSnapshot, tracked: Remembered) -> bool:
+        """Returns True if an earlier poll has classified a service's last stop, and the service hasn't started since."""
+        return tracked.boot == self._boot.id and unit.started_us < tracked.stopped_us
 
     async def _classify_stop(self, name: str, path: str, unit: UnitSnapshot) -> Observation:
         """Classifies a service that a stop job has ended. systemd also creates such jobs by itself, for dependents."""
         dependency = await crashed_dependency(self._manager, name, path)
         if dependency is not None:
-            return _down_since(unit.changed_us, "stranded", STRANDED.format(dependency))
+            return _down_observation(unit.changed_us, "stranded", STRANDED.format(dependency))
         dependency = await stopped_dependency(self._manager, path, unit)
         if dependency is not None:
-            return _down_since(unit.changed_us, "noted", f"systemd stopped it along with {dependency}")
-        return _down_since(unit.changed_us, "stopped")
+            return _down_observation(unit.changed_us, "noted", f"systemd stopped it along with {dependency}")
+        return _down_observation(unit.changed_us, "stopped")
 
     async def _is_meant_to_run(self, name: str, path: str) -> bool:
         """Returns True if a service is configured to start at boot, and is neither a task nor activated on demand."""
         manager = self._manager
-        own_name, load, bus_name = await manager.get_all(path, "Unit.Id", "Unit.LoadState", "Service.BusName")
+        canonical_name, load, bus_name = await manager.get_all(
+            path, "Unit.Id", "Unit.LoadState", "Service.BusName"
+        )
         # An upgrade can rename a unit, and keep the old name as an alias.
-        if own_name != name or load in ("not-found", "masked"):
+        if canonical_name != name or load in ("not-found", "masked"):
             return False
         if not await starts_with_host(manager, path):
             return False
@@ -129,11 +144,13 @@ class UnitObserver:
         # CUPS and libvirtd start at boot, but exit when idle.
         if name not in NEVER_IDLE and await active_triggers(manager, name):
             return False
-        if manager.bus.uid is not None:  # a direct connection can't ask the user's bus what it activates
+        if (
+            manager.bus.uid is not None
+        ):  # a direct connection can't list the activatable names of the user's bus
             return not bus_name
         return not (bus_name and bus_name in await manager.activatable_names())
 
-    async def _not_started(self, path: str) -> Observation:
+    async def _classify_not_started(self, path: str) -> Observation:
         """Classifies a service that systemd hasn't started since the boot, and isn't about to start."""
         if not await self._is_wanted_in_this_boot(path):
             return Observation("released")
@@ -155,11 +172,12 @@ class UnitObserver:
                 return True
         return False
 
-    async def _ended(self, name: str, unit: UnitSnapshot, known: Remembered) -> Observation:
+    async def _exit_observation(self, name: str, unit: UnitSnapshot, tracked: Remembered) -> Observation:
+        """Returns the observation of an unrequested exit, with the length of the run and the reason from the journal."""
         run_end_us = unit.changed_us if unit.sub == "exited" else unit.stopping_us
         run_ms = max(0, run_end_us - unit.ready_us) // 1000
         message = ""
-        if known.is_established or run_ms >= EXPECTED_AFTER_MS:
+        if tracked.is_established or run_ms >= EXPECTED_AFTER_MS:
             messages = self._describer.failure_messages
             message = await messages.message_of(name, unit.changed_us, own=self._manager.bus.own)
         # The last line that a killed or vanished process logged is rarely the cause.
@@ -168,7 +186,7 @@ class UnitObserver:
         return Observation("ended", run_ms, with_message(_end_text(unit), message if is_relevant else ""))
 
 
-def _down_since(stopped_us: int, status: Status, reason: str = "") -> Observation:
+def _down_observation(stopped_us: int, status: Status, reason: str = "") -> Observation:
     down_ms = (monotonic_us() - stopped_us) // 1000
     return Observation(status, reason=reason, down_ms=down_ms, stopped_us=stopped_us)
 

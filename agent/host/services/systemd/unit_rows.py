@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,7 +19,10 @@ from agent.host.services.systemd.unit_lifetime import is_lost_at_reboot
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
 from agent.spec.unit_names import SUFFIX
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
 
 UNSET_COUNT = 2**63
 LISTED_STATES = frozenset(
@@ -54,7 +57,7 @@ class UnitDescriber:
             wanted_as=wanted_as,
             bad=state in ("failed", "restarting"),
         )
-        with contextlib.suppress(Refused):
+        with log_and_ignore(logger, "describing a unit", Refused):
             if unit.name.endswith(SUFFIX):
                 return await self._describe_service(manager, unit, row)
             if row.bad:
@@ -64,19 +67,18 @@ class UnitDescriber:
     async def _describe_service(self, manager: SystemdConnection, unit: UnitRow, row: Service) -> Service:
         """Adds the reason, age, process and boot behaviour to the row of a `.service` unit."""
         changed_us, pid, restarts = await manager.get_all(unit.path, *_STATE_PROPERTIES)
-        failure = None
-        if row.bad:
-            failure = unit_reason(*await manager.get_all(unit.path, *RESULT_PROPERTIES))
-        if failure and row.state == "restarting" and await _reached_runtime_limit(manager, unit.path):
-            failure = None
+        failure = await _read_failure(manager, unit.path, row.state) if row.bad else None
         if row.state == "restarting" and pid:  # systemd restarted the service after it was listed
             row = msgspec.structs.replace(row, state="running")
+
+        # systemd also marks a service as failed if it exits uncleanly at a requested stop.
         may_be_stopped = row.state == "failed" and row.wanted_as is None
         was_stopped = may_be_stopped and await self.ends.failed_on_request(manager, unit.name, unit.path)
         if was_stopped:
             row = msgspec.structs.replace(row, state="stopped", bad=False)
         has_failed = not was_stopped and (row.state == "failed" or failure is not None)
-        with contextlib.suppress(Refused):
+
+        with log_and_ignore(logger, "reading the details of a service", Refused):
             reason = None
             if has_failed:
                 message = await self.failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
@@ -86,12 +88,10 @@ class UnitDescriber:
             elif unit.sub == "exited" or row.state == "restarting":
                 reason = EXITED
             reason = await _with_inactive_reason(manager, unit.path, row.state, reason)
+
             since_ms = _age_ms(changed_us) if changed_us else None
             enabled = await starts_with_host(manager, unit.path)
-            has_processes = row.state == "running" and unit.sub != "exited"
-            was_started_manually = (
-                has_processes and not enabled and await is_lost_at_reboot(manager, unit.name, unit.path)
-            )
+            was_started_manually = not enabled and await _runs_until_reboot(manager, unit, row.state)
             return msgspec.structs.replace(
                 row,
                 reason=reason,
@@ -112,8 +112,22 @@ class UnitDescriber:
             unit.path, "Unit.StateChangeTimestampMonotonic", f"{kind}.Result"
         )
         message = await self.failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
-        reason = message or unit_reason(result, 1, 1)
+        reason = message or unit_reason(result, status=1, code=1)
         return msgspec.structs.replace(row, reason=reason, since_ms=_age_ms(changed_us))
+
+
+async def _read_failure(manager: SystemdConnection, path: str, state: State) -> str | None:
+    """Returns why a service's last run failed; None after a clean exit or a planned restart by `RuntimeMaxSec=`."""
+    failure = unit_reason(*await manager.get_all(path, *RESULT_PROPERTIES))
+    if failure and state == "restarting" and await _reached_runtime_limit(manager, path):
+        return None
+    return failure
+
+
+async def _runs_until_reboot(manager: SystemdConnection, unit: UnitRow, state: State) -> bool:
+    """Returns True if a service that isn't enabled has running processes, and would stay down after a reboot."""
+    has_processes = state == "running" and unit.sub != "exited"
+    return has_processes and await is_lost_at_reboot(manager, unit.name, unit.path)
 
 
 async def _reached_runtime_limit(manager: SystemdConnection, path: str) -> bool:
@@ -152,12 +166,13 @@ async def with_installed_services(
     paths = {path: state for path, state in unit_files.items() if not _is_masked_by_package(path, state)}
     files = {path.name: state for path, state in paths.items()}
     aliases = await _read_aliases(paths)
+
     names = {name for name in (*loaded, *files) if not name.endswith("@.service")}  # without templates
     inactive = names.difference(row.name for row in rows)
-    found = await asyncio.gather(
+    inactive_rows = await asyncio.gather(
         *(_inactive_row(manager, name, _file_state(name, files), loaded.get(name)) for name in inactive)
     )
-    rows = rows + [row for row in found if row is not None]
+    rows = rows + [row for row in inactive_rows if row is not None]
     return [msgspec.structs.replace(row, aliases=aliases.get(row.name, ())) for row in rows]
 
 
@@ -193,7 +208,7 @@ async def _inactive_row(
         row = msgspec.structs.replace(row, reason="masked: it can't be started")
     if unit is None:  # not loaded, so only its file is known
         return None if file_state == "static" else row
-    with contextlib.suppress(Refused):
+    with log_and_ignore(logger, "describing an inactive unit", Refused):
         job = await read_job(manager, unit.path)
         if job is None and file_state == "static":
             return None  # a helper that only other units start
@@ -201,8 +216,10 @@ async def _inactive_row(
             row = msgspec.structs.replace(row, enabled=await starts_with_host(manager, unit.path))
         if job is not None:
             row = msgspec.structs.replace(row, reason=job.status(wall_ms()))
-        elif row.enabled and (condition := await unmet_condition(manager, unit.path)):
-            row = msgspec.structs.replace(row, reason=f"{condition} is not met")
+        elif row.enabled:
+            condition = await unmet_condition(manager, unit.path)
+            if condition:
+                row = msgspec.structs.replace(row, reason=f"{condition} is not met")
     return row
 
 

@@ -34,8 +34,10 @@ _PATH = re.compile(r"(?<![\w/.])(?:-\w)?(/[\w.@+-]+(?:/[\w.@+-]+)+)")
 
 
 class UnitSources(NamedTuple):
+    """The files and the package on which a unit depends."""
+
     paths: frozenset[str] = frozenset()
-    """Files, and folders with all their contents."""
+    """Paths on which the unit depends. A directory stands for all files below it."""
     package: str | None = None
 
     def includes(self, kind: str, subject: str) -> bool:
@@ -48,7 +50,7 @@ class UnitSources(NamedTuple):
 
 
 class FailedUnitSources:
-    """Cache of the sources of one host's failed units."""
+    """Links a host's recent changes to its failed units, and caches the files and package of each unit."""
 
     def __init__(self) -> None:
         self._lookups: dict[str, tuple[float, asyncio.Task[UnitSources]]] = {}
@@ -56,14 +58,20 @@ class FailedUnitSources:
     async def annotate(self, changes: list[Row], units: Mapping[str, str]) -> list[Row]:
         """Adds `affects` to the changes that concern a failed unit. `units` maps each unit to its name in alerts."""
         now = time.monotonic()
-        self._lookups = {unit: each for unit, each in self._lookups.items() if now - each[0] < FRESH_S}
+        self._lookups = {
+            unit: (started_at, task)
+            for unit, (started_at, task) in self._lookups.items()
+            if now - started_at < FRESH_S
+        }
         tasks = {}
         for unit in list(units)[:UNITS_MAX]:
             if unit not in self._lookups:
                 self._lookups[unit] = (now, asyncio.create_task(read_sources(unit)))
-            tasks[units[unit]] = self._lookups[unit][1]
+            _, task = self._lookups[unit]
+            tasks[units[unit]] = task
         await asyncio.wait(tasks.values(), timeout=WAIT_S)
         sources = {name: task.result() for name, task in tasks.items() if task.done()}
+
         rows = []
         for row in changes:
             affects = [
@@ -74,13 +82,14 @@ class FailedUnitSources:
 
 
 async def read_sources(unit: str) -> UnitSources:
-    """Returns the paths in a service's commands, its environment files, and its package with its configuration."""
+    """Returns a service's package, and the paths of its commands, environment files and packaged configuration."""
     try:
-        found = await find_unit(unit)
-        if found is None:
+        location = await find_unit(unit)
+        if location is None:
             return UnitSources()
-        async with open_systemd(found[0]) as manager:
-            fragment, script, before, commands, environment = await manager.get_all(
+        bus, _ = location
+        async with open_systemd(bus) as manager:
+            fragment, script, pre_commands, commands, environment = await manager.get_all(
                 await manager.load_unit(unit),
                 *("Unit.FragmentPath", "Unit.SourcePath"),
                 *("Service.ExecStartPre", "Service.ExecStart", "Service.EnvironmentFiles"),
@@ -88,21 +97,25 @@ async def read_sources(unit: str) -> UnitSources:
     except (Refused, Unreachable) as error:
         logger.debug("can't read the files of %s: %s", unit, type(error).__name__)
         return UnitSources()
+
     paths = {path for path, _is_optional in environment}
-    for _program, argv, *_ in (*before, *commands):
+    for _program, argv, *_ in (*pre_commands, *commands):
         paths.update(_PATH.findall(" ".join(argv)))
     package, files = await _package_of(script or fragment)
     return UnitSources(frozenset(paths | configuration_paths(files)), package)
 
 
 def configuration_paths(files: Iterable[str]) -> set[str]:
-    """Returns a package's own folders in /etc, and its files in shared folders."""
-    found = set()
+    """Reduces a package's configuration files to their top-level directories in /etc.
+
+    A file in a directory that several packages share, such as /etc/default, is returned as it is.
+    """
+    paths = set()
     for file in files:
         if file.startswith("/etc/"):
             top = file.split("/")[2]
-            found.add(file if SHARED_FOLDER.fullmatch(top) else f"/etc/{top}")
-    return found
+            paths.add(file if SHARED_FOLDER.fullmatch(top) else f"/etc/{top}")
+    return paths
 
 
 async def _package_of(file: str) -> tuple[str | None, list[str]]:

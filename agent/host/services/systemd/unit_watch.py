@@ -1,4 +1,4 @@
-"""Finds the units that are down although systemd doesn't call them failed: missing services and restart loops."""
+"""Detects problems that systemd doesn't report as failures: services that exited unexpectedly, and restart loops."""
 
 from __future__ import annotations
 
@@ -31,11 +31,14 @@ from discovery.errors import Refused
 logger = logging.getLogger(__name__)
 
 UNWATCHED_UNITS = (*TEMPORARY_UNITS, "quarterdeck")
-"""The agent's own unit is still starting at the first poll, and `host down` covers its absence."""
+"""Name patterns of units that are never expected to keep running.
+
+The agent's own unit is included: it is still starting at the first poll, and the alert `host down` covers it.
+"""
 
 
 class UnitWatch:
-    """Watches the services of one systemd instance, which `expectations` knows as `source`."""
+    """Detects missing and looping services of one systemd instance. `source` is the instance's key in `expectations`."""
 
     def __init__(self, source: str, expectations: Expectations, describer: UnitDescriber) -> None:
         self._source = source
@@ -48,7 +51,7 @@ class UnitWatch:
 
     @property
     def is_due(self) -> bool:
-        """True if a poll may change an expectation, even if no unit has started or stopped."""
+        """True if the services should be polled now, even if no unit has started or stopped."""
         return monotonic_us() >= self._due_us
 
     async def apply(
@@ -59,7 +62,7 @@ class UnitWatch:
         *,
         with_notes: bool = False,
     ) -> list[Service]:
-        """Polls the services, and returns `rows` with the missing, looping and noted ones marked or added.
+        """Polls the services, and returns `rows` plus the units that are unexpectedly down, looping or have a note.
 
         `started` names the services that started within the last minute. `with_notes` also looks for stopped timers,
         hanging timer jobs and failed reloads, at one request per unit.
@@ -72,16 +75,17 @@ class UnitWatch:
 
             for name, note in (await read_notes(manager, monotonic_us())).items():
                 verdicts.setdefault(name, Verdict(is_missing=False, reason=note))
-        found = {row.name: row for row in rows}
+
+        rows_by_name = {row.name: row for row in rows}
         for name in sorted({*verdicts, *self._looping}):
-            row = found.get(name)
+            row = rows_by_name.get(name)
             if row is not None and row.wanted_as is not None:
                 continue
             if row is None or row.state == "stopped":  # a list has few details of inactive units
                 aliases = () if row is None else row.aliases
                 row = msgspec.structs.replace(await self._describe(manager, name), aliases=aliases)
-            found[name] = with_verdict(await self._with_loop(manager, row), verdicts.get(name))
-        return list(found.values())
+            rows_by_name[name] = with_verdict(await self._with_loop(manager, row), verdicts.get(name))
+        return list(rows_by_name.values())
 
     async def _describe(self, manager: SystemdConnection, name: str) -> Service:
         path = await manager.load_unit(name)
@@ -104,41 +108,42 @@ class UnitWatch:
         )
         running = [unit for unit in listed if unit.sub == "running"]
         observations = await self._observe_running(manager, running)
-        down = await self._observe_others(manager, boot, observations)
+        down = await self._observe_down(manager, boot, observations)
         # Checked last, so that a shutdown that began during this poll counts too.
         if down and await _is_out_of_service(manager):
             logger.debug("%s is shutting down or in rescue mode; expectations are kept", self._source)
             down = dict.fromkeys(down, Observation("unknown"))
         observations |= down
         self._expectations.update(self._source, boot, observations)
-        self._schedule(observations)
+        self._schedule_next_poll(observations)
+
         restarting = {unit.name for unit in listed if unit.sub != "running"}
         await self._find_loops(manager, {*started, *restarting, *self._loops.suspects()})
 
     def _is_expected(self, name: str) -> bool:
-        known = self._expectations.remembered(self._source).get(name)
-        return known is not None and known.is_expected
+        tracked = self._expectations.remembered(self._source).get(name)
+        return tracked is not None and tracked.is_expected
 
     async def _observe_running(
         self, manager: SystemdConnection, units: Iterable[UnitRow]
     ) -> dict[str, Observation]:
-        """Observes the running services. Only those that aren't expected yet cost a request."""
+        """Returns an observation for each running service. Uptime is read only until a service is expected to run."""
         observations = {}
-        young = []
+        new_units = []
         for unit in units:
             if self._is_expected(unit.name):
                 observations[unit.name] = Observation("running")
             elif not matches_any(unit.name, UNWATCHED_UNITS):
-                young.append(unit)
-        uptimes_ms = await asyncio.gather(*(_read_uptime_ms(manager, unit) for unit in young))
-        for unit, uptime_ms in zip(young, uptimes_ms, strict=True):
+                new_units.append(unit)
+        uptimes_ms = await asyncio.gather(*(_read_uptime_ms(manager, unit) for unit in new_units))
+        for unit, uptime_ms in zip(new_units, uptimes_ms, strict=True):
             observations[unit.name] = Observation("running", uptime_ms)
         return observations
 
-    async def _observe_others(
+    async def _observe_down(
         self, manager: SystemdConnection, boot: Boot, running: Collection[str]
     ) -> dict[str, Observation]:
-        """Observes the remembered services that aren't in `running`."""
+        """Returns an observation for each service that ran at an earlier poll, and isn't in `running`."""
         remembered = self._expectations.remembered(self._source)
         names = [name for name in remembered if name not in running]
         if not names:
@@ -148,20 +153,24 @@ class UnitWatch:
         observer = UnitObserver(manager, self._describer, boot)
         return {name: await observer.observe(name, remembered[name]) for name in names}
 
-    def _schedule(self, observations: Mapping[str, Observation]) -> None:
-        """Requests a poll for when a service becomes expected, and at once while an expected one is in transition."""
+    def _schedule_next_poll(self, observations: Mapping[str, Observation]) -> None:
+        """Sets the time of the next poll.
+
+        A poll is due when a service's uptime reaches EXPECTED_AFTER_MS, and at once while the state of a service that
+        should be running is undecided.
+        """
         wait_ms = inf
-        for name, seen in observations.items():
-            if seen.status == "running" and not self._is_expected(name):
-                wait_ms = min(wait_ms, EXPECTED_AFTER_MS - seen.run_ms)
-            elif seen.status in ("pending", "stranded", "unknown") and self._is_expected(name):
+        for name, observation in observations.items():
+            if observation.status == "running" and not self._is_expected(name):
+                wait_ms = min(wait_ms, EXPECTED_AFTER_MS - observation.run_ms)
+            elif observation.status in ("pending", "stranded", "unknown") and self._is_expected(name):
                 wait_ms = 0
         self._due_us = monotonic_us() + wait_ms * 1000
 
     async def _find_loops(self, manager: SystemdConnection, candidates: Iterable[str]) -> None:
         names = [name for name in candidates if not matches_any(name, UNWATCHED_UNITS)]
-        found = await asyncio.gather(*(self._read_run(manager, name) for name in names))
-        runs = {name: run for name, run in zip(names, found, strict=True) if run is not None}
+        latest_runs = await asyncio.gather(*(self._read_run(manager, name) for name in names))
+        runs = {name: run for name, run in zip(names, latest_runs, strict=True) if run is not None}
         looping = self._loops.update(runs)
         if looping != self._looping.keys():
             logger.debug("units in a restart loop are now: %s", sorted(looping))
@@ -183,8 +192,9 @@ class UnitWatch:
                 "Service.RestartUSec",
             )
         except Refused as error:
-            logger.debug("can't read the restarts of %s: %s", name, error)
+            logger.debug("can't read the restarts of %s: %s", name, type(error).__name__)
             return None
+
         has_stopped = active in ("inactive", "failed") and not job_id
         is_periodic_task = delay_us >= LONG_RESTART_DELAY_US and not self._is_expected(name)
         if has_stopped or is_periodic_task:
@@ -205,7 +215,7 @@ async def _read_uptime_ms(manager: SystemdConnection, unit: UnitRow) -> int:
     try:
         (ready_us,) = await manager.get_all(unit.path, "Unit.ActiveEnterTimestampMonotonic")
     except Refused as error:
-        logger.debug("can't read the uptime of %s: %s", unit.name, error)
+        logger.debug("can't read the uptime of %s: %s", unit.name, type(error).__name__)
         return 0
     return (monotonic_us() - ready_us) // 1000 if ready_us else 0
 
@@ -217,6 +227,7 @@ async def _read_boot(manager: SystemdConnection) -> Boot:
 
 
 async def _is_out_of_service(manager: SystemdConnection) -> bool:
+    """Returns True if systemd is shutting down or in rescue mode."""
     (state,) = await manager.get_all(ROOT, "Manager.SystemState")
     if state in ("stopping", "maintenance"):
         return True

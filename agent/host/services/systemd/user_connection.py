@@ -20,10 +20,11 @@ from dbus_fast._private.unmarshaller import Unmarshaller
 HEADER_BYTES = 16
 MESSAGE_MAX_BYTES = 1 << 20
 SIGNAL = 4
+"""D-Bus message type of a signal. The type is the second byte of the header."""
 
 
 class UserConnection:
-    """The part of dbus-fast's `MessageBus` that queries need. One call is in flight at a time."""
+    """Minimal replacement for dbus-fast's `MessageBus` that supports only method calls, one at a time."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -49,11 +50,12 @@ class UserConnection:
                 raise
 
     async def _receive(self) -> Message | None:
-        """Reads one message. Returns None for a signal, which systemd sends to direct connections unasked."""
+        """Reads one message. Returns None for a signal, which systemd sends even without a subscription."""
         header = await self._reader.readexactly(HEADER_BYTES)
         byte_order = "<" if header.startswith(b"l") else ">"
         body_bytes, _serial, field_bytes = struct.unpack_from(f"{byte_order}III", header, 4)
-        size = field_bytes + -field_bytes % 8 + body_bytes
+        padding_bytes = -field_bytes % 8  # the body starts at a multiple of 8
+        size = field_bytes + padding_bytes + body_bytes
         if size > MESSAGE_MAX_BYTES:
             raise ConnectionError("the response is too long")
         rest = await self._reader.readexactly(size)

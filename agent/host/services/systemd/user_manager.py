@@ -24,7 +24,10 @@ logger = logging.getLogger(__name__)
 
 
 class UserManager(SystemdServices):
-    """Services of one user. Lists use systemd's own unit names; the methods about one unit take `USER+UNIT`."""
+    """Reads the systemd services of one lingering user.
+
+    Returned lists have plain unit names. `find`, `control_refusal` and `read_log` take names of the form `USER+UNIT`.
+    """
 
     def __init__(
         self, user: str, bus: Bus, source: str, expectations: Expectations, runs: RunHistory | None = None
@@ -67,6 +70,7 @@ class UserManager(SystemdServices):
         if boots and not any(boot.startswith(boot_id()[:8]) for boot in boots):
             logger.debug("%s hasn't come back since the boot", self._name)
             return False
+
         system = await find_bus(own=False)
         if system is None:
             return True
@@ -75,7 +79,8 @@ class UserManager(SystemdServices):
                 path = await manager.load_unit(f"user@{self.bus.uid}.service")
                 (state,) = await manager.get_all(path, "Unit.ActiveState")
                 (system_state,) = await manager.get_all(ROOT, "Manager.SystemState")
-        except (Refused, Unreachable):
+        except (Refused, Unreachable) as error:
+            logger.debug("can't check whether %s was stopped: %s", self._name, type(error).__name__)
             return False
         return state in ("inactive", "deactivating") and system_state in ("running", "degraded")
 
@@ -87,6 +92,7 @@ class UserManager(SystemdServices):
         return FoundService("unit", self.prefix + report.rows[0].name) if report.rows else None
 
     def control_refusal(self, name: str, node: str) -> Refused:
+        """Returns the error for an attempt to start or stop a user's unit, with a command to run on the host instead."""
         unit = name.removeprefix(self.prefix)
         # The shorter `systemctl --user -M USER@` needs a user bus, which servers often lack.
         login = ["runuser", "-u", self._user, "--", "env", f"XDG_RUNTIME_DIR=/run/user/{self.bus.uid}"]

@@ -28,17 +28,20 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 USER_SOURCE = "systemd of "
-"""Start of the name of a user's service manager, in `qd unwatched` and in the stored expectations."""
+"""Prefix of the name of a user's systemd instance, as shown by `qd unwatched` and used as a storage key."""
 
 
 class UserUnits:
-    """Units of all lingering users. Each method extends the result of the same query to the system's manager."""
+    """Lists the units of all lingering users, whose services run without a login.
+
+    Each query takes `system`, the pending result for the system's units, and appends the users' units to it.
+    """
 
     def __init__(self, expectations: Expectations, runs: RunHistory | None = None) -> None:
         self._runs = runs
         self._expectations = expectations
         self._managers: dict[str, UserManager] = {}
-        self._search = Reading[None]("lingering users", None)
+        self._discovery = Reading[None]("lingering users", None)
 
     async def rows(self, system: Awaitable[Report[Service]], every: bool) -> Report[Service]:
         return await self._extend(system, lambda manager: manager.rows(every))
@@ -63,7 +66,7 @@ class UserUnits:
         return list(report.rows)
 
     def unread(self, request: str | None) -> list[UnreadSource]:
-        return self._search.unread() + [
+        return self._discovery.unread() + [
             gap for each in self._managers.values() for gap in each.unread(request)
         ]
 
@@ -85,13 +88,14 @@ class UserUnits:
         return report._replace(rows=[*report.rows, *users.rows], unread=[*report.unread, *users.unread])
 
     async def _read_all(self, read: Callable[[UserManager], Awaitable[Report[Service]]]) -> Report[Service]:
-        with self._search.attempt():
+        with self._discovery.attempt():
             self._set_users(await find_user_buses())
-            self._search.succeed(None)
+            self._discovery.succeed(None)
         managers = list(self._managers.values())
         rows: list[Service] = []
-        unread = self._search.unread()
-        for manager, report in zip(managers, await asyncio.gather(*map(read, managers)), strict=True):
+        unread = self._discovery.unread()
+        reports = await asyncio.gather(*map(read, managers))
+        for manager, report in zip(managers, reports, strict=True):
             for row in report.rows:
                 aliases = tuple(manager.prefix + alias for alias in row.aliases)
                 rows.append(msgspec.structs.replace(row, name=manager.prefix + row.name, aliases=aliases))
@@ -99,10 +103,11 @@ class UserUnits:
         return Report(rows, unread=unread)
 
     def _set_users(self, buses: dict[str, Bus]) -> None:
+        """Creates a manager for each new lingering user, and drops the state of users who no longer linger."""
         self._managers = {user: each for user, each in self._managers.items() if buses.get(user) == each.bus}
         for user in buses.keys() - self._managers.keys():
             from agent.host.services.systemd.user_manager import (
-                UserManager,  # late: most hosts have no lingering user
+                UserManager,  # lazy: most hosts have no lingering user
             )
 
             logger.debug("watching the units of the lingering user %s", user)
@@ -123,18 +128,22 @@ async def find_user_buses() -> dict[str, Bus]:
 
 
 async def find_named_buses() -> list[tuple[str, Bus]]:
-    """Returns all service managers, each with the prefix that its units have in lists."""
+    """Returns (unit name prefix, bus) for each systemd instance. The prefix is `USER+` for a lingering user, else
+    empty.
+    """
     buses = [("", bus) for bus in await find_buses()]
     try:
         return buses + [(user + USER_SEPARATOR, bus) for user, bus in (await find_user_buses()).items()]
     except OSError as error:
-        logger.debug("can't list the lingering users: %s", error)
+        logger.debug("can't list the lingering users: %s", type(error).__name__)
         return buses
 
 
 def _lingering_users() -> dict[str, Bus]:
+    if not LINGER.is_dir():
+        return {}
     buses = {}
-    for file in LINGER.iterdir() if LINGER.is_dir() else ():
+    for file in LINGER.iterdir():
         try:
             uid = pwd.getpwnam(file.name).pw_uid
         except KeyError:
