@@ -57,7 +57,7 @@ async def _play(minutes: int, waking: list[int]) -> dict[str, Any]:
     from agent.host.disks.disk_watch import LOOK_EVERY_S, DiskWatch
     from agent.host.hardware.monitor import DRIVES_EVERY_S, READER
     from agent.host.hardware.readings import HardwareRequest
-    from agent.host.services.host_services import ProcessOwners
+    from agent.host.services.process_owners import ProcessOwners
     from agent.host.services.usage_sampler import UsageSampler
     from agent.host.vitals import SAMPLE_INTERVAL_S, VitalsSampler
     from bench.idle import memory_mb

@@ -12,7 +12,7 @@ import msgspec
 from agent.core.lists.suggestions import Suggestion
 from agent.core.ops.endpoint import Endpoint, parse_check_url
 from agent.core.ops.probe_result import Expectation
-from agent.host.services.listeners import EVERY_ADDRESS, SYSTEMD, Listener
+from agent.host.services.listeners import SYSTEMD, WILDCARD_ADDRESSES, Listener
 from agent.mesh.network.probe import ProbeFailed, probe
 from agent.mesh.network.probe.connection import connect
 from discovery.member import addr_text
@@ -64,7 +64,9 @@ def speaks_no_http(listener: Listener) -> bool:
 def own_address(listener: Listener) -> str:
     """Returns the address at which this host reaches a listener, preferring 127.0.0.1 and then other loopback
     addresses."""
-    found = [ipaddress.ip_address(LOOPBACK if each in EVERY_ADDRESS else each) for each in listener.addresses]
+    found = [
+        ipaddress.ip_address(LOOPBACK if each in WILDCARD_ADDRESSES else each) for each in listener.addresses
+    ]
     return str(min(found, key=lambda each: (str(each) != LOOPBACK, not each.is_loopback, each.version)))
 
 

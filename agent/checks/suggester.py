@@ -26,7 +26,7 @@ from agent.core.lists.listing import Query, Report
 from agent.core.lists.suggestions import Suggestion
 from agent.core.ops.endpoint import parse_check_url
 from agent.host.services.host_services import HostServices
-from agent.host.services.listeners import EVERY_ADDRESS, Listener, read_listeners
+from agent.host.services.listeners import WILDCARD_ADDRESSES, Listener, read_listeners
 from agent.process.system.addresses import is_numeric
 from agent.process.system.interfaces import interface_addresses
 from agent.programs.node_chains import NodeChains
@@ -162,7 +162,7 @@ def is_covered(listener: Listener, checked: Iterable[tuple[str, int]], own: Coll
     """Returns True if one of the `checked` (address, port) pairs reaches the listener.
 
     An address that no local interface has is assumed to be a router's, which forwards the port to this host."""
-    takes_all = any(each in EVERY_ADDRESS for each in listener.addresses)
+    takes_all = any(each in WILDCARD_ADDRESSES for each in listener.addresses)
     return any(
         takes_all
         or address in listener.addresses

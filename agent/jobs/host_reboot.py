@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from agent.host.services.own_cgroup import own_unit
-from agent.host.services.systemd.systemd_dbus import SILENT, is_systemd_silent
+from agent.host.services.systemd.systemd_dbus import SYSTEMD_UNRESPONSIVE, is_systemd_silent
 from agent.process.reader import Reader, ReaderFailed
 from agent.process.run_program import run_program
 from discovery.errors import Refused
@@ -40,14 +40,14 @@ async def _main_pid(unit: str) -> int | None:
     """Returns the pid of a systemd service's main process, or None if unknown. Raises Refused if systemd hangs."""
     status, output = await run_quietly(["systemctl", "show", "--property=MainPID", "--value", unit])
     if status != 0 and await is_systemd_silent():
-        raise Refused("no_reboot", f"its host can't be rebooted: {SILENT}")
+        raise Refused("no_reboot", f"its host can't be rebooted: {SYSTEMD_UNRESPONSIVE}")
     return int(output) if status == 0 and output.strip().isdigit() else None
 
 
 async def with_cause(failure: str) -> str:
     """Returns the error message of a failed reboot, with a hint appended if systemd isn't responding."""
     if await is_systemd_silent():
-        return f"{failure}; {SILENT}, see `systemctl status dbus` on the host"
+        return f"{failure}; {SYSTEMD_UNRESPONSIVE}, see `systemctl status dbus` on the host"
     return failure
 
 

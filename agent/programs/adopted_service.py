@@ -22,8 +22,8 @@ from agent.host.services.adoption_rules import (
     AdoptionNote,
     ObservedState,
     as_job,
-    is_stopped_for_good,
-    remembered_job,
+    must_stay_stopped,
+    restore_timer_job,
     transition,
 )
 from agent.host.services.manager_watch import ServiceManager
@@ -377,7 +377,7 @@ class AdoptedService:
             self._health.publish()
 
     def _apply_observation(self, observed: ObservedState) -> None:
-        job = remembered_job(observed, self._note if self._note and self._note.what == self._id else None)
+        job = restore_timer_job(observed, self._note if self._note and self._note.what == self._id else None)
         is_disabled = job is not None and observed.job is None
         observed = self._look_for_missed_run(observed if job is None else as_job(observed, job, wall_ms()))
         previous, previous_state = self.observed, (self.present, self.hold_reason)
@@ -386,7 +386,7 @@ class AdoptedService:
             self.stopped_on_host = (
                 bool(observed.idle_reason)
                 or (is_disabled and not self._triggers)
-                or is_stopped_for_good(self._note, self._id, boot_id(), observed)
+                or must_stay_stopped(self._note, self._id, boot_id(), observed)
             )
         starting = observed.state == "starting" or (
             self._start_task is not None and observed.state not in UP_STATES

@@ -16,7 +16,7 @@ from agent.host.past_failures import PastFailures
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.services.own_cgroup import own_unit
-from agent.host.services.service import KILLED_UNWARNED, FoundService, parse_cgroup
+from agent.host.services.service import ABRUPT_KILL_REASONS, FoundService, parse_cgroup
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.path_calls import call_on_path
@@ -109,14 +109,14 @@ class HostFailures:
             return [self._host_services.daemon_of(found) or found.name]
         failed = list(self._crashes())
         if not kill.cgroup:
-            await self._failed_services.check(asked=True)
+            await self._failed_services.check(force=True)
             rows = await self._failed_services.rows(brief=True)
             failed += [(row["at_ms"], row["target"], row["reason"]) for row in rows]
         near = [
             (abs(at_ms - kill.at_ms), name)
             for at_ms, name, reason in failed
             if -NEAR_MS - kill.within_ms <= at_ms - kill.at_ms <= NEAR_MS
-            and (kill.is_own or any(sign in reason for sign in KILLED_UNWARNED))
+            and (kill.is_own or any(sign in reason for sign in ABRUPT_KILL_REASONS))
         ]
         return [name for _, name in sorted(near)[: kill.times]]
 

@@ -23,7 +23,7 @@ from agent.host.log_query import YIELD_EVERY, LogQuery
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService
 from agent.host.services.systemd.journal_search import search_journal
-from agent.host.services.systemd.journalctl import JournalLine, may_read_journal, no_permission
+from agent.host.services.systemd.journalctl import JournalLine, journal_permission_message, may_read_journal
 from agent.process.event_log import wall_ms
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
@@ -168,7 +168,7 @@ class HostSearch:
 
     async def _search_journal(self, found: Hits) -> None:
         if not await may_read_journal(own=False):
-            found.notes.append(f"the logs of its services are not searched: {no_permission()}")
+            found.notes.append(f"the logs of its services are not searched: {journal_permission_message()}")
             return
         newest_first: list[tuple[str, JournalLine]] = []
         try:

@@ -21,8 +21,8 @@ from agent.core.api.logs import (
 from agent.core.formatting import finite_number
 from agent.core.ops.message import Service
 from agent.host.log_query import LogQuery, messages, select_lines
-from agent.host.services.containers.container_ends import ENDS, WatchedEnds
-from agent.host.services.expectations import EXPECTED, Expectations, Stored
+from agent.host.services.containers.container_ends import CONTAINER_EXITS_KEY, ExitTracker
+from agent.host.services.expectations import EXPECTATIONS_KEY, Expectations, StoredExpectations
 from agent.host.services.host_services import HostServices
 from agent.host.services.systemd.journalctl import read_host_journal
 from agent.host.services.systemd.run_history import FAILED_RUNS, RunHistory, StoredRuns
@@ -162,7 +162,12 @@ def make_host_services(
         adopted=lambda: engine.adopting.daemon_names(),
         stopped_by=lambda name: wanted.stopped_daemons().get(name, {}).get(me.id),
         ignored=("*",) if me.settings.workstation else me.settings.ignore_services,
-        ends=WatchedEnds(me.journal.get(ENDS, [], list[str]), partial(me.journal.set, ENDS)),
+        ends=ExitTracker(
+            me.journal.get(CONTAINER_EXITS_KEY, [], list[str]), partial(me.journal.set, CONTAINER_EXITS_KEY)
+        ),
         runs=RunHistory(me.journal.get(FAILED_RUNS, None, StoredRuns), partial(me.journal.set, FAILED_RUNS)),
-        expectations=Expectations(me.journal.get(EXPECTED, {}, Stored), partial(me.journal.set, EXPECTED)),
+        expectations=Expectations(
+            me.journal.get(EXPECTATIONS_KEY, {}, StoredExpectations),
+            partial(me.journal.set, EXPECTATIONS_KEY),
+        ),
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.chain.journal.journal import read_facts
-from agent.host.services.expectations import EXPECTED
+from agent.host.services.expectations import EXPECTATIONS_KEY
 from tests.agent.host.services.fake_systemd import FakeSystemd, systemd
 from tests.fleet.harness import Fleet
 from tests.needs import needs
@@ -37,7 +37,7 @@ def test_missing_service_is_a_problem_across_a_killed_agent_and_a_stopped_timer_
         wait_until(is_shown, f"`qd status` shows {text}", 60)
 
     def is_stored() -> bool:
-        return any(EXPECTED in read_facts(path) for path in tmp_path.rglob("journal.db"))
+        return any(EXPECTATIONS_KEY in read_facts(path) for path in tmp_path.rglob("journal.db"))
 
     def play(fleet: Fleet, manager: FakeSystemd) -> None:
         fleet.init()

@@ -98,7 +98,7 @@ class AdoptionNote(msgspec.Struct, frozen=True):
     """Start time of the last failed run. Identifies that run after `systemctl reset-failed` makes it look successful."""
 
 
-def remembered_job(observed: ObservedState, note: AdoptionNote | None) -> TimerJob | None:
+def restore_timer_job(observed: ObservedState, note: AdoptionNote | None) -> TimerJob | None:
     """Returns the timer schedule and last result of a service, or None if no timer starts the service.
 
     systemd loses failed runs and disabled timers at a reboot, so both are restored from `note`.
@@ -136,9 +136,7 @@ class Transition(NamedTuple):
     """True if the service stopped without a crash or a request from Quarterdeck, and must not be restarted."""
 
 
-def is_stopped_for_good(
-    note: AdoptionNote | None, service_id: str, boot: str, observed: ObservedState
-) -> bool:
+def must_stay_stopped(note: AdoptionNote | None, service_id: str, boot: str, observed: ObservedState) -> bool:
     """Returns True if a service must stay stopped, because it was stopped manually before this agent started.
 
     Either the previous agent saw the stop, or the stop happened while no agent ran. Stops before a reboot don't count.

@@ -16,7 +16,7 @@ from agent.host.services.service import Service
 
 logger = logging.getLogger(__name__)
 
-EXPECTED = "expected services"
+EXPECTATIONS_KEY = "expected services"
 """Key under which the agent's journal stores the expectations."""
 EXPECTED_AFTER_MS = 600_000
 """Uptime after which a service is expected to keep running, so that an unrequested exit alerts."""
@@ -26,7 +26,7 @@ STRANDED_GRACE_MS = 300_000
 """Time for which a service may stay down without an alert after one of its dependencies has crashed."""
 RESUME_WITHIN_MS = 3_600_000
 """Time after a stop within which a start makes a service expected again at once, as after an upgrade."""
-NOT_BACK = "not running since the boot"
+DOWN_SINCE_BOOT = "not running since the boot"
 
 Status = Literal["running", "pending", "ended", "stranded", "stopped", "noted", "released", "unknown"]
 """
@@ -71,7 +71,7 @@ class Verdict(NamedTuple):
     reason: str
 
 
-class Remembered(msgspec.Struct, frozen=True, omit_defaults=True):
+class TrackedService(msgspec.Struct, frozen=True, omit_defaults=True):
     """Stored state of a service that was seen running."""
 
     boot: str
@@ -95,21 +95,23 @@ class Remembered(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.is_expected or self.was_expected
 
 
-Stored = dict[str, dict[str, Remembered]]
+StoredExpectations = dict[str, dict[str, TrackedService]]
 """Stored state of each service, keyed by service manager and then by service name."""
 
 
 class Expectations:
     """Expected services of one host. `store` persists them, and the next agent process gets them back as `stored`."""
 
-    def __init__(self, stored: Stored | None = None, store: Callable[[Stored], object] = dict) -> None:
-        self._sources: Stored = dict(stored or {})
+    def __init__(
+        self, stored: StoredExpectations | None = None, store: Callable[[StoredExpectations], object] = dict
+    ) -> None:
+        self._sources: StoredExpectations = dict(stored or {})
         self._store = store
 
     def sources(self) -> list[str]:
         return list(self._sources)
 
-    def remembered(self, source: str) -> Mapping[str, Remembered]:
+    def remembered(self, source: str) -> Mapping[str, TrackedService]:
         """Returns the tracked services of a service manager. `update` needs an observation of each, running or not."""
         return self._sources.get(source, {})
 
@@ -145,14 +147,14 @@ class Expectations:
         services = dict(self.remembered(source))
         state = services.pop(name, None)
         if state is not None and state.is_established:
-            services[name] = Remembered(state.boot, was_expected=True, stopped_us=stopped_us)
+            services[name] = TrackedService(state.boot, was_expected=True, stopped_us=stopped_us)
         self._replace(source, services)
 
     def forget(self, source: str) -> None:
         """Stops tracking all services of a service manager that was removed."""
         self._replace(source, {})
 
-    def _replace(self, source: str, services: dict[str, Remembered]) -> None:
+    def _replace(self, source: str, services: dict[str, TrackedService]) -> None:
         if services == self.remembered(source):
             return
         before = self._persistent_state()
@@ -164,9 +166,9 @@ class Expectations:
         if after != before:
             self._store(after)
 
-    def _persistent_state(self) -> Stored:
+    def _persistent_state(self) -> StoredExpectations:
         """Returns the state to write to disk. Most recently started services are left out, to save writes."""
-        persistent: Stored = {}
+        persistent: StoredExpectations = {}
         for source, services in self._sources.items():
             for name, state in services.items():
                 if state.is_established or state.note or state.ends_at_boot:
@@ -174,12 +176,12 @@ class Expectations:
         return persistent
 
 
-def _next_state(state: Remembered | None, observed: Observation, boot: Boot) -> Remembered | None:
+def _next_state(state: TrackedService | None, observed: Observation, boot: Boot) -> TrackedService | None:
     """Returns what to remember about a service after an observation; None to forget the service."""
     is_established = state is not None and state.is_established
     is_expected = is_established or observed.run_ms >= EXPECTED_AFTER_MS
     if observed.status == "running":
-        return Remembered(boot.id, is_expected, ends_at_boot=observed.ends_at_boot)
+        return TrackedService(boot.id, is_expected, ends_at_boot=observed.ends_at_boot)
     if state is None or observed.status == "released":
         return None
     if state.was_expected and state.boot != boot.id:
@@ -188,13 +190,13 @@ def _next_state(state: Remembered | None, observed: Observation, boot: Boot) -> 
 
 
 def _state_while_down(
-    state: Remembered, observed: Observation, boot: Boot, *, is_expected: bool
-) -> Remembered | None:
+    state: TrackedService, observed: Observation, boot: Boot, *, is_expected: bool
+) -> TrackedService | None:
     """Returns the next state of a tracked service that isn't running; None to stop tracking the service."""
     if observed.status == "ended":
         if not is_expected:
             return None
-        return Remembered(
+        return TrackedService(
             state.boot, is_expected=True, missing=observed.reason or "ended without a stop request"
         )
     if observed.status == "stranded" and is_expected:
@@ -210,32 +212,34 @@ def _state_while_down(
 
 
 def _state_while_pending(
-    state: Remembered, observed: Observation, boot: Boot, *, is_expected: bool
-) -> Remembered | None:
+    state: TrackedService, observed: Observation, boot: Boot, *, is_expected: bool
+) -> TrackedService | None:
     """Returns the next state of a service that is yet to start. The service is missing if a boot's grace period is over."""
     is_overdue = state.boot != boot.id and boot.age_ms >= BOOT_GRACE_MS
     if not is_overdue:
         return state
     if not is_expected:
         return None
-    reason = f"{NOT_BACK}: {observed.reason}" if observed.reason else NOT_BACK
-    return Remembered(state.boot, is_expected=True, missing=reason)
+    reason = f"{DOWN_SINCE_BOOT}: {observed.reason}" if observed.reason else DOWN_SINCE_BOOT
+    return TrackedService(state.boot, is_expected=True, missing=reason)
 
 
-def _state_after_dependency_crash(state: Remembered, observed: Observation, boot: Boot) -> Remembered:
+def _state_after_dependency_crash(state: TrackedService, observed: Observation, boot: Boot) -> TrackedService:
     """Returns the state of a service whose dependency crashed: a note at first, an alert after STRANDED_GRACE_MS."""
     if state.missing or observed.down_ms >= STRANDED_GRACE_MS:
-        return Remembered(boot.id, is_expected=True, missing=observed.reason, stopped_us=observed.stopped_us)
-    return Remembered(boot.id, is_expected=True, note=observed.reason, stopped_us=observed.stopped_us)
+        return TrackedService(
+            boot.id, is_expected=True, missing=observed.reason, stopped_us=observed.stopped_us
+        )
+    return TrackedService(boot.id, is_expected=True, note=observed.reason, stopped_us=observed.stopped_us)
 
 
-def _state_after_stop(state: Remembered, observed: Observation, boot: Boot) -> Remembered | None:
+def _state_after_stop(state: TrackedService, observed: Observation, boot: Boot) -> TrackedService | None:
     """Returns the state of a stopped service that should not alert; None if the service needs no more tracking."""
     is_recent = state.boot == boot.id and observed.down_ms < RESUME_WITHIN_MS
     was_expected = state.is_established and is_recent
     if not was_expected and not observed.reason:
         return None
-    return Remembered(
+    return TrackedService(
         state.boot, note=observed.reason, was_expected=was_expected, stopped_us=observed.stopped_us
     )
 

@@ -95,14 +95,16 @@ class FailedServices:
         """Polls for failed services as long as the node runs."""
         while True:
             has_failed_container = any(not row.one_off and not is_only_noted(row) for row in self._containers)
-            await self.check(asked=has_failed_container)
-            await self._host_services.note_ports((self._units_changed_ns, self._containers_changed_ns))
+            await self.check(force=has_failed_container)
+            await self._host_services.update_port_owners(
+                (self._units_changed_ns, self._containers_changed_ns)
+            )
             await tick(POLL_INTERVAL_S)
 
     async def services(self) -> Report[Service]:
         """Returns the failed services as of the last poll. Waits for the first poll: an empty list would resolve alerts."""
         if self._services is None:
-            await self.check_soon(FIRST_POLL_TIMEOUT_S)
+            await self.request_poll(FIRST_POLL_TIMEOUT_S)
         return Report(self._services or (), unread=self.unread())
 
     def unread(self) -> list[UnreadSource]:
@@ -114,7 +116,7 @@ class FailedServices:
     async def rows(self, *, brief: bool = False) -> list[ServiceFailure]:
         """Returns a `qd failures` row for each failed service, oldest first. With `brief`, reuses the last poll."""
         if not brief or self._services is None:
-            await self.check_soon(REQUEST_TIMEOUT_S)
+            await self.request_poll(REQUEST_TIMEOUT_S)
         now_ms = wall_ms()
         rows: list[ServiceFailure] = [
             {**row, "age_ms": max(0, now_ms - row["at_ms"])} for row in self._failed.values()
@@ -129,10 +131,10 @@ class FailedServices:
             for row in units
         }
 
-    async def check_soon(self, wait_s: float) -> None:
+    async def request_poll(self, wait_s: float) -> None:
         """Starts a poll for failed services and waits up to `wait_s`. A slower poll continues in the background."""
         if self._requested_poll is None or self._requested_poll.done():
-            self._requested_poll = asyncio.create_task(self.check(asked=True))
+            self._requested_poll = asyncio.create_task(self.check(force=True))
         await asyncio.wait([self._requested_poll], timeout=wait_s)
 
     def invalidate(self) -> None:
@@ -150,15 +152,15 @@ class FailedServices:
         gaps = [each for each in unread if not (each.is_absent and each.reason.startswith(absence_reasons))]
         return [*gaps, *unread_if_stuck("services", self._checked_at, STUCK_S)]
 
-    async def check(self, *, asked: bool) -> None:
-        """Polls for failed services, unless the last result is fresh. `asked` overrides the regular polling intervals."""
+    async def check(self, *, force: bool) -> None:
+        """Polls for failed services, unless the last result is fresh. `force` overrides the regular polling intervals."""
         async with self._lock:
             if time.monotonic() - self._checked_at > FRESH_S:
-                services = await self._poll_failed(asked) if self.is_reporter() else []
+                services = await self._poll_failed(force) if self.is_reporter() else []
                 self._update(services)
                 self._checked_at = time.monotonic()
 
-    async def _poll_failed(self, asked: bool) -> list[Service]:
+    async def _poll_failed(self, force: bool) -> list[Service]:
         """Polls the units and containers that are due, and returns the failed ones that the spec doesn't manage."""
         now = time.monotonic()
         containers_ns = None
@@ -168,20 +170,20 @@ class FailedServices:
                 FOLDERS, lambda: (_containers_changed_ns(), units_changed_ns())
             )
         await asyncio.gather(
-            self._poll_containers(containers_ns, now, asked), self._poll_units(units_ns, now, asked)
+            self._poll_containers(containers_ns, now, force), self._poll_units(units_ns, now, force)
         )
         failed = [*self._units, *self._containers]
         return [
             row for row in failed if self._host_services.daemon_of(FoundService(row.kind, row.name)) is None
         ]
 
-    async def _poll_containers(self, changed_ns: int | None, now: float, asked: bool) -> None:
+    async def _poll_containers(self, changed_ns: int | None, now: float, force: bool) -> None:
         """Rereads the failed containers if they may have changed.
 
         `changed_ns` is the time at which a container last started or exited, or None if that time is unknown.
         """
         needs_polling = changed_ns is None or self._host_services.needs_polling
-        is_due = asked or now - self._containers_at >= CONTAINERS_INTERVAL_S
+        is_due = force or now - self._containers_at >= CONTAINERS_INTERVAL_S
         if not needs_polling and now - self._pinged_at >= CONTAINERS_INTERVAL_S:
             # Neither `podman start` of a failed container nor a hung engine changes a directory.
             may_run_again = any(row.failing for row in self._containers)
@@ -197,15 +199,15 @@ class FailedServices:
             # -1 matches no timestamp, so an exit that isn't classified yet is read again at the next poll.
             self._containers_changed_ns = -1 if self._host_services.is_unsettled else changed_ns
 
-    async def _poll_units(self, changed_ns: int | None, now: float, asked: bool) -> None:
+    async def _poll_units(self, changed_ns: int | None, now: float, force: bool) -> None:
         """Rereads the failed units if they may have changed. `changed_ns` is when a unit last started or stopped."""
         is_unchanged = changed_ns is not None and changed_ns == self._units_changed_ns
         has_problem = not all(map(is_only_noted, self._units)) or any(
             not each.is_absent for each in self._host_services.unread(None)
         )
-        is_due = asked or now - self._units_at >= UNITS_INTERVAL_S or self._host_services.are_units_due
+        is_due = force or now - self._units_at >= UNITS_INTERVAL_S or self._host_services.are_units_due
         if is_due or has_problem or not is_unchanged:
-            self._units = await self._host_services.failed_units(is_unchanged=is_unchanged and not asked)
+            self._units = await self._host_services.failed_units(is_unchanged=is_unchanged and not force)
             self._units_changed_ns = changed_ns
             self._units_at = now
 

@@ -23,33 +23,31 @@ from agent.core.ops.message import Service as ServiceArgs
 from agent.host.log_query import LogQuery, select_lines
 from agent.host.services.adoption_rules import STOPPED_ON_HOST
 from agent.host.services.containers.container_control import ContainerControl, check_not_own
-from agent.host.services.containers.container_ends import WatchedEnds
+from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_inspection import Container
-from agent.host.services.containers.container_services import Containers, LookUp
-from agent.host.services.containers.engine_sockets import of_other_users
+from agent.host.services.containers.container_services import Containers, LookupResult
+from agent.host.services.containers.engine_sockets import other_users_note
 from agent.host.services.expectations import Expectations
 from agent.host.services.failing import FailingServices
 from agent.host.services.listening_ports import PortOwners
 from agent.host.services.own_cgroup import own_unit
+from agent.host.services.process_owners import ProcessOwners
 from agent.host.services.process_table import (
     Process,
     ProcessScan,
     ProcessTable,
-    Usage,
     age_ms,
     command_of,
-    process_tree,
     user_of,
 )
 from agent.host.services.service import (
     DAEMON_STATES,
     INTERNAL_FIELDS,
-    USER_SEPARATOR,
     FoundService,
     Outcome,
     Service,
     find_service,
-    not_looked_up,
+    lookup_error,
     short_list,
     sort_services,
 )
@@ -65,7 +63,10 @@ from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
-HIDDEN = "/proc hides the processes of other users (hidepid), so they are not shown; an agent that runs as root shows them"
+HIDEPID_NOTE = (
+    "/proc hides the processes of other users (hidepid), so they are not shown; "
+    "an agent that runs as root shows them"
+)
 
 
 class UnknownService(Refused):
@@ -92,7 +93,7 @@ class HostServices:
         adopted: Callable[[], Mapping[tuple[str, str], str]],
         stopped_by: Callable[[str], str | None],
         ignored: Iterable[str] = (),
-        ends: WatchedEnds | None = None,
+        ends: ExitTracker | None = None,
         expectations: Expectations | None = None,
         runs: RunHistory | None = None,
     ) -> None:
@@ -180,7 +181,7 @@ class HostServices:
             scan = await self._processes.sample(cpu=is_any_running)
             owners = ProcessOwners(scan, self._containers.names, daemons)
             shown = [owners.with_usage(row) for row in shown]
-            notes += unseen_notes(scan, self._containers.names)
+            notes += visibility_notes(scan, self._containers.names)
         return Report(
             self._failing.evaluate(shown, time.monotonic()),
             notes,
@@ -244,7 +245,7 @@ class HostServices:
             return (memory, cpu) if query.by == "mem" else (cpu, memory)
 
         largest = sorted(scan.processes.values(), key=weight, reverse=True)[:limit]
-        unread = await self._containers.learn_names({each.container for each in largest if each.container})
+        unread = await self._containers.refresh_names({each.container for each in largest if each.container})
         owners = self.owners(scan)
         rows = [
             ListedProcess(
@@ -260,7 +261,7 @@ class HostServices:
             for process in largest
         ]
         truncation: OwnExtras = {CUT: {self._node: limit}} if len(scan.processes) > limit else {}
-        notes = [HIDDEN] if _hides_processes(scan) else []
+        notes = [HIDEPID_NOTE] if _hides_processes(scan) else []
         return Report(rows, notes, truncation, unread)
 
     def owners(self, scan: ProcessScan) -> ProcessOwners:
@@ -293,7 +294,7 @@ class HostServices:
     async def has_unresponsive_engine(self) -> bool:
         return await self._containers.has_unresponsive_engine()
 
-    async def note_ports(self, starts: object = None) -> None:
+    async def update_port_owners(self, starts: object = None) -> None:
         """Updates the map from monitored ports to their services, if a new socket listens on such a port.
 
         `starts` is an opaque value that changes whenever a service starts.
@@ -497,17 +498,17 @@ async def _find_first_unit(candidates: Iterable[str]) -> dict[str, str]:
     return {}
 
 
-async def _not_found_error(name: str, error: Refused, containers: LookUp | None) -> Refused:
+async def _not_found_error(name: str, error: Refused, containers: LookupResult | None) -> Refused:
     """Builds the error for a service name without a match, mentioning the places that could not be searched."""
-    if containers is not None and not containers.answered:
-        return not_looked_up(f"container {name}", containers.notes)
+    if containers is not None and not containers.all_responded:
+        return lookup_error(f"container {name}", containers.notes)
     notes = await user_bus_notes()
     if containers is not None:
         notes += containers.notes
     return UnknownService(error.sentence, notes)
 
 
-def unseen_notes(scan: ProcessScan, container_names: Mapping[str, str]) -> list[str]:
+def visibility_notes(scan: ProcessScan, container_names: Mapping[str, str]) -> list[str]:
     """Returns warnings about the containers and processes that the agent lacks the permission to list.
 
     `container_names` maps the id of each accessible container to its name.
@@ -523,9 +524,9 @@ def unseen_notes(scan: ProcessScan, container_names: Mapping[str, str]) -> list[
     notes = []
     # A root agent gets this note from engine discovery, which also finds exited containers.
     if users and os.geteuid() != 0:
-        notes.append(of_other_users(users))
+        notes.append(other_users_note(users))
     if _hides_processes(scan):
-        notes.append(HIDDEN)
+        notes.append(HIDEPID_NOTE)
     return notes
 
 
@@ -549,82 +550,3 @@ def _daemon_service(row: OwnDaemon, stopped_by: Callable[[str], str | None]) -> 
         enabled=row.get("intent") == "run" and hold_reason != STOPPED_ON_HOST and not stopped_by(row["name"]),
         health=row.get("health"),
     )
-
-
-class ProcessOwners:
-    """Maps each process of a scan to its daemon, unit or container.
-
-    `container_names` is keyed by container id. `adopted` maps the (kind, name) of each unit or container that the spec
-    manages to the name of its daemon.
-    """
-
-    def __init__(
-        self,
-        scan: ProcessScan,
-        container_names: Mapping[str, str],
-        daemons: Iterable[Service],
-        adopted: Mapping[tuple[str, str], str] | None = None,
-    ) -> None:
-        self._scan = scan
-        self._adopted = adopted or {}
-        self._members: dict[tuple[str, str], list[Process]] = {}
-        self._names: dict[int, str] = {}
-        own_manager = f"user@{os.geteuid()}.service" if os.geteuid() != 0 else ""
-        for process in scan.processes.values():
-            if process.container is not None:
-                self._add(
-                    ("container", container_names.get(process.container, process.container[:12])), process
-                )
-            elif process.unit is not None:
-                self._add_to_unit(process, process.unit, own_manager)
-
-        for daemon in daemons:
-            if daemon.pid is not None and daemon.pid != os.getpid():
-                for process in process_tree(scan.processes, daemon.pid):
-                    self._add(("daemon", daemon.name), process)
-
-    def _add_to_unit(self, process: Process, unit_path: str, own_manager: str) -> None:
-        """Assigns a process to its unit. `own_manager` is the `user@UID.service` of a non-root agent, or else empty."""
-        manager, _, unit = unit_path.rpartition("/")
-        if manager == own_manager:
-            self._add(("unit", unit), process)
-        elif manager:
-            # Another user's process counts both for that user's manager and for its own unit.
-            self._add(("unit", manager), process)
-            uid = manager.removeprefix("user@").removesuffix(".service")
-            if uid.isdecimal():
-                self._add(("unit", user_of(int(uid)) + USER_SEPARATOR + unit), process)
-        else:
-            # For a non-root agent, a user unit hides a system unit of the same name, so the two are kept apart.
-            self._add(("system unit", unit), process)
-        self._names[process.pid] = unit
-
-    def _add(self, key: tuple[str, str], process: Process) -> None:
-        _kind, name = key
-        self._members.setdefault(key, []).append(process)
-        self._names[process.pid] = name
-
-    def service_of(self, process: Process) -> str | None:
-        return self._names.get(process.pid)
-
-    def _members_of(self, kind: str, name: str) -> list[Process]:
-        return self._members.get((kind, name)) or self._members.get((f"system {kind}", name), [])
-
-    def by_service(self) -> dict[str, list[Process]]:
-        """Returns the processes of each service, keyed by `KIND:NAME`."""
-        services = {}
-        for scoped_kind, name in self._members:
-            kind = scoped_kind.removeprefix("system ")
-            members = self._members_of(kind, name)
-            services[f"{kind}:{name}"] = members
-        for (kind, name), daemon in self._adopted.items():
-            members = self._members_of(kind, name)
-            if members:
-                services[f"daemon:{daemon}"] = members
-        return services
-
-    def with_usage(self, row: Service) -> Service:
-        """Returns a service's row with its CPU and memory use. Both are unknown for daemons inside the agent process."""
-        members = [] if row.state == "stopped" else self._members_of(row.kind, row.name)
-        usage: Usage = self._scan.usage_of(members)
-        return msgspec.structs.replace(row, cpu=usage.cpu, mem_bytes=usage.mem_bytes)

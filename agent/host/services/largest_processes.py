@@ -33,10 +33,10 @@ YIELD_EVERY = 64
 CACHE_MAX_AGE_S = 900.0
 """Maximum age of the cached memory use of a sleeping process. The kernel can reclaim memory while it sleeps."""
 PROC = Path("/proc")
-TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
+TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
-class Use(NamedTuple):
+class ProcessCounters(NamedTuple):
     """Resource use of a process: resident memory in pages, total CPU time and start time in clock ticks."""
 
     pages: int
@@ -46,18 +46,18 @@ class Use(NamedTuple):
     """CPU time of the process's exited children, in clock ticks."""
 
 
-class UseReader:
+class CounterReader:
     """Reads the CPU and memory use of every process. Results for sleeping processes are cached, which halves the work."""
 
     def __init__(self, proc: Path = PROC) -> None:
         self._proc = proc
         self._kernel_threads: set[str] = set()
         """Pids of kernel threads, which later scans skip. They are often the majority of all processes."""
-        self._last: dict[int, tuple[int | None, Use]] = {}
+        self._last: dict[int, tuple[int | None, ProcessCounters]] = {}
         """CPU clock and resource use of each process at the last scan, by pid."""
         self._all_read_at = 0.0
 
-    async def read(self) -> dict[int, Use]:
+    async def read(self) -> dict[int, ProcessCounters]:
         """Returns the resource use of each process except kernel threads, by pid."""
         last = self._last
         current = {}
@@ -98,8 +98,8 @@ class LargestProcesses:
 
     def __init__(self, proc: Path = PROC) -> None:
         self._proc = proc
-        self._uses: dict[int, Use] = {}
-        self._reader = UseReader(proc)
+        self._uses: dict[int, ProcessCounters] = {}
+        self._reader = CounterReader(proc)
         self._read_at = time.monotonic()
 
     async def rows(self) -> list[Row]:
@@ -108,7 +108,7 @@ class LargestProcesses:
         elapsed_s = max(0.001, time.monotonic() - self._read_at)
         uses = self._uses = await self._reader.read()
         self._read_at = time.monotonic()
-        available_ticks = elapsed_s * TICKS_A_SECOND * machine().cores()
+        available_ticks = elapsed_s * TICKS_PER_SECOND * machine().cores()
         cpu = {}
         if before:  # the first call has no baseline for CPU time
             cpu = {pid: _ticks_since(before.get(pid), use) / available_ticks for pid, use in uses.items()}
@@ -138,14 +138,14 @@ def _process_row(process: Process, cpu: float | None) -> Row:
     }
 
 
-def _read_use(path: str) -> Use | None:
+def _read_use(path: str) -> ProcessCounters | None:
     """Parses a /proc/PID/stat file. Returns None for a kernel thread or a process that has exited."""
     try:
         # The indexes are the field numbers of proc_pid_stat(5) minus 3.
         fields = read_text(path).rpartition(")")[2].split(None, 22)
         if int(fields[6]) & KERNEL_THREAD:
             return None
-        return Use(
+        return ProcessCounters(
             pages=int(fields[21]),
             ticks=int(fields[11]) + int(fields[12]),  # utime + stime
             start=int(fields[19]),
@@ -155,7 +155,7 @@ def _read_use(path: str) -> Use | None:
         return None
 
 
-def _ticks_since(before: Use | None, use: Use) -> int:
+def _ticks_since(before: ProcessCounters | None, use: ProcessCounters) -> int:
     """Returns the CPU ticks that a process has used since the reading `before`, or in total if the process is new."""
     if before is None or before.start != use.start:
         return max(0, use.ticks)

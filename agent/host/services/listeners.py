@@ -10,13 +10,14 @@ from typing import NamedTuple
 
 from agent.host.services.containers.container_inspection import Container
 from agent.host.services.containers.container_state import mapping
-from agent.host.services.host_services import HostServices, ProcessOwners
-from agent.host.services.listening_ports import PROXIES, Bound, ListeningPorts
+from agent.host.services.host_services import HostServices
+from agent.host.services.listening_ports import PROXIES, ListeningPorts, ListeningSocket
+from agent.host.services.process_owners import ProcessOwners
 from agent.host.services.process_table import Process, ProcessScan, command_matches, scan_processes
 from agent.process.system.addresses import is_numeric
 from discovery.wording import some_names
 
-EVERY_ADDRESS = ("0.0.0.0", "::")
+WILDCARD_ADDRESSES = ("0.0.0.0", "::")
 SYSTEMD = "systemd"
 """Service name for a socket that only systemd holds. Connecting to such a socket activates a service."""
 _AGENT = re.compile(r"(?:^|[ /])qd-agent(?: |$)")
@@ -84,9 +85,11 @@ def find_listeners(
         published += _container_listeners(container, ports, holders.by_socket)
     on_host, unowned = _host_listeners(ports, holders, published)
     merged = _merge_addresses([*published, *on_host])
-    listeners = [each for each in merged if each.port < ports.first_random]
-    ephemeral = [f"{each.port} of {each.service}" for each in merged if each.port >= ports.first_random]
-    return listeners, sorted(port for port in unowned if port < ports.first_random), ephemeral
+    listeners = [each for each in merged if each.port < ports.first_ephemeral_port]
+    ephemeral = [
+        f"{each.port} of {each.service}" for each in merged if each.port >= ports.first_ephemeral_port
+    ]
+    return listeners, sorted(port for port in unowned if port < ports.first_ephemeral_port), ephemeral
 
 
 class _SocketHolders:
@@ -97,7 +100,7 @@ class _SocketHolders:
     ) -> None:
         self._ports = ports
         self._owners = owners
-        self.by_socket: dict[Bound, list[Process]] = {}
+        self.by_socket: dict[ListeningSocket, list[Process]] = {}
         self._oldest_pid: dict[str | None, int] = {}
         for process in sorted(processes.values(), key=lambda process: process.start):
             self._oldest_pid.setdefault(owners.service_of(process), process.pid)
@@ -111,7 +114,7 @@ class _SocketHolders:
             if not name or _USER_MANAGER.fullmatch(name) or self._ports.program(process.pid) in PROXIES:
                 continue
             # Logins and cron jobs can run in a service's cgroup, but have another audit session.
-            if self._ports.has_session_of(process.pid, self._oldest_pid[name]):
+            if self._ports.is_same_session(process.pid, self._oldest_pid[name]):
                 return name
         if [process.pid for process in holders] == [1] and self._ports.program(1) == SYSTEMD:
             return SYSTEMD
@@ -125,7 +128,7 @@ def _host_listeners(
     published = {(address, each.port) for each in container_listeners for address in each.addresses}
     listeners = []
     unowned = set()
-    for socket in ports.seen_by(os.getpid()):
+    for socket in ports.in_namespace_of(os.getpid()):
         processes = holders.by_socket.get(socket, [])
         if published & {(socket.address, socket.port), ("0.0.0.0", socket.port)}:
             continue  # already listed for its container
@@ -154,7 +157,7 @@ def _merge_addresses(listeners: Sequence[Listener]) -> list[Listener]:
 
 
 def _container_listeners(
-    container: Container, ports: ListeningPorts, holders: Mapping[Bound, list[Process]]
+    container: Container, ports: ListeningPorts, holders: Mapping[ListeningSocket, list[Process]]
 ) -> Iterator[Listener]:
     """Yields a listener for each TCP port that a container publishes on the host.
 
@@ -162,7 +165,7 @@ def _container_listeners(
     """
     image = str(mapping(container.details.get("Config")).get("Image"))
     image = image.partition("@")[0].rpartition("/")[2].partition(":")[0]  # without digest, registry and tag
-    container_sockets = ports.seen_by(container.pid) if container.pid else []
+    container_sockets = ports.in_namespace_of(container.pid) if container.pid else []
     network_settings = mapping(container.details.get("NetworkSettings"))
     for key, bindings in mapping(network_settings.get("Ports")).items():
         container_port, _, protocol = key.partition("/")

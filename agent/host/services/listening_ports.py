@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 LISTEN = "0A"
 """Value of the column `st` in /proc/net/tcp for a listening socket (TCP_LISTEN)."""
-FIRST_RANDOM_PORT = 32768
+FIRST_EPHEMERAL_PORT = 32768
 """Start of the kernel's default range of ephemeral ports."""
 BINDS_WITHIN_S = 25.0
 """Time after a service's start within which the service is expected to open its ports."""
@@ -34,7 +34,7 @@ class Ports(NamedTuple):
     """Ports of all processes in the network namespaces of the service."""
 
 
-class Bound(NamedTuple):
+class ListeningSocket(NamedTuple):
     """A listening socket."""
 
     link: str
@@ -48,9 +48,9 @@ class ListeningPorts:
 
     def __init__(self, proc: Path = Path("/proc")) -> None:
         self._proc = proc
-        self._sockets: dict[str, dict[str, Bound]] = {}
+        self._sockets: dict[str, dict[str, ListeningSocket]] = {}
         fields = _read(proc / "sys/net/ipv4/ip_local_port_range").split()
-        self.first_random = int(fields[0]) if fields else FIRST_RANDOM_PORT
+        self.first_ephemeral_port = int(fields[0]) if fields else FIRST_EPHEMERAL_PORT
 
     def of_service(self, main_pid: int, pids: Iterable[int]) -> Ports:
         """Returns the listening ports of a service, given its main pid and all its pids.
@@ -60,17 +60,17 @@ class ListeningPorts:
         own: set[int] = set()
         visible: set[int] = set()
         for pid in pids:
-            visible.update(each.port for each in self.seen_by(pid))
+            visible.update(each.port for each in self.in_namespace_of(pid))
             ports = {each.port for each in self.held_by(pid)}
-            if ports and self.has_session_of(pid, main_pid) and self.program(pid) not in PROXIES:
+            if ports and self.is_same_session(pid, main_pid) and self.program(pid) not in PROXIES:
                 own |= ports
-        return Ports(frozenset(port for port in own if port < self.first_random), frozenset(visible))
+        return Ports(frozenset(port for port in own if port < self.first_ephemeral_port), frozenset(visible))
 
-    def seen_by(self, pid: int) -> list[Bound]:
+    def in_namespace_of(self, pid: int) -> list[ListeningSocket]:
         """Returns the sockets in the network namespace of a process."""
         return list(self._namespace_sockets(self._proc / str(pid)).values())
 
-    def held_by(self, pid: int) -> list[Bound]:
+    def held_by(self, pid: int) -> list[ListeningSocket]:
         """Returns the listening sockets that a process has open."""
         sockets = self._namespace_sockets(self._proc / str(pid))
         return [sockets[link] for link in _read_links(self._proc / f"{pid}/fd") if link in sockets]
@@ -78,11 +78,11 @@ class ListeningPorts:
     def program(self, pid: int) -> str:
         return _read(self._proc / f"{pid}/comm")
 
-    def has_session_of(self, pid: int, main_pid: int) -> bool:
+    def is_same_session(self, pid: int, main_pid: int) -> bool:
         """Returns True if two processes have the same audit session. Each login and cron job has its own."""
         return _read(self._proc / f"{pid}/sessionid") == _read(self._proc / f"{main_pid}/sessionid")
 
-    def _namespace_sockets(self, process: Path) -> dict[str, Bound]:
+    def _namespace_sockets(self, process: Path) -> dict[str, ListeningSocket]:
         """Returns the listening sockets in a process's network namespace, keyed by `socket:[INODE]`."""
         namespace = _read_link(process / "ns/net")
         if not namespace:
@@ -147,7 +147,7 @@ class PortOwners:
         self._owners = self._owners | owners
 
 
-def _read_table(path: Path) -> dict[str, Bound]:
+def _read_table(path: Path) -> dict[str, ListeningSocket]:
     """Parses the listening sockets in /proc/net/tcp or tcp6. The kernel lists them first, so the rest isn't read."""
     sockets = {}
     with contextlib.suppress(OSError, IndexError, ValueError), path.open() as lines:
@@ -158,7 +158,7 @@ def _read_table(path: Path) -> dict[str, Bound]:
                 break
             link = f"socket:[{fields[9]}]"
             address, port = fields[1].split(":")
-            sockets[link] = Bound(link, _parse_address(address), int(port, 16))
+            sockets[link] = ListeningSocket(link, _parse_address(address), int(port, 16))
     return sockets
 
 

@@ -120,8 +120,8 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
 
 INTERNAL_FIELDS = ("bad", "one_off", "may_exit", "health_check", "is_looping")
 """Fields of `Service` that are not sent to other nodes or clients."""
-CRASHED = "restarted after a crash: "
-UNREAD_CRASH = "its exit status could not be read"
+CRASH_PREFIX = "restarted after a crash: "
+UNKNOWN_CRASH_REASON = "its exit status could not be read"
 """Reason shown for a restart whose cause is unreadable. Counts as a crash, unless the last readable exit was clean."""
 
 
@@ -132,7 +132,7 @@ def with_crash(row: Service, reason: str | None) -> Service:
     """
     if reason is None or row.bad or row.state not in ("running", "starting"):
         return row
-    return msgspec.structs.replace(row, reason=CRASHED + reason, health="degraded", bad=True)
+    return msgspec.structs.replace(row, reason=CRASH_PREFIX + reason, health="degraded", bad=True)
 
 
 def is_only_noted(row: Service) -> bool:
@@ -140,7 +140,7 @@ def is_only_noted(row: Service) -> bool:
     return bool(row.note) and not row.bad
 
 
-def aged(row: Service, ago_ms: int | None) -> Service:
+def mark_stale(row: Service, ago_ms: int | None) -> Service:
     """Returns the row marked as stale by `ago_ms` milliseconds, or unchanged if that is None."""
     return row if ago_ms is None else msgspec.structs.replace(row, ago_ms=ago_ms)
 
@@ -203,7 +203,7 @@ def find_service(text: str, units: Collection[str], containers: Collection[str],
     )
 
 
-def not_looked_up(name: str, notes: Iterable[str]) -> Refused:
+def lookup_error(name: str, notes: Iterable[str]) -> Refused:
     """Returns the error for a service lookup that failed because systemd or an engine, named in `notes`, didn't respond."""
     return Refused("no_answer", f"{name} can't be looked up: {'; '.join(notes)}")
 
@@ -249,7 +249,7 @@ _FAILURE_TEXTS = {
 }
 START_FAILED = "a command of its start failed"
 """Reason shown when systemd has no exit status: for ExecStartPre=, and for the ExecStart= of a forking service."""
-KILLED_UNWARNED = ("killed by SIGKILL", _FAILURE_TEXTS["oom-kill"], _FAILURE_TEXTS["watchdog"])
+ABRUPT_KILL_REASONS = ("killed by SIGKILL", _FAILURE_TEXTS["oom-kill"], _FAILURE_TEXTS["watchdog"])
 """Failure reasons of a process that was killed abruptly, and so had no time to log a cause."""
 
 

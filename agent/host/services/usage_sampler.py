@@ -14,8 +14,8 @@ from heapq import nlargest
 
 from agent.chain.journal.service_rollup import Period, ServiceUsage
 from agent.chain.journal.usage_records import KEY, Usage, UsageWriter
-from agent.host.services.host_services import ProcessOwners
-from agent.host.services.largest_processes import TICKS_A_SECOND, Use, UseReader
+from agent.host.services.largest_processes import TICKS_PER_SECOND, CounterReader, ProcessCounters
+from agent.host.services.process_owners import ProcessOwners
 from agent.host.services.process_table import Process, ProcessScan, read_process, read_text
 from agent.process.event_log import wall_ms
 from agent.process.machine import machine
@@ -66,10 +66,10 @@ class UsageSampler:
         self._owners = owners
         self._on_minute = on_minute
         self._records_top = records_top
-        self._reader = UseReader()
+        self._reader = CounterReader()
         self._writer = UsageWriter()
         self._tasks = Tasks("reports")
-        self._uses: dict[int, Use] = {}
+        self._uses: dict[int, ProcessCounters] = {}
         self._processes: Mapping[int, Process] = {}
         self._names: dict[int, str] = {}
         self._top = _Totals()
@@ -120,7 +120,7 @@ class UsageSampler:
         self._names = names
         self._read_at = scan.at
 
-    def _scan(self, uses: Mapping[int, Use], survivors: set[int]) -> ProcessScan:
+    def _scan(self, uses: Mapping[int, ProcessCounters], survivors: set[int]) -> ProcessScan:
         """Reads the details of each process in `uses`, reusing the last scan's for a process whose memory is unchanged."""
         processes = {}
         for pid, use in uses.items():
@@ -151,7 +151,7 @@ class UsageSampler:
         if not self._uses or span_s <= 0:
             return {}
 
-        available_ticks = span_s * TICKS_A_SECOND * machine().cores()
+        available_ticks = span_s * TICKS_PER_SECOND * machine().cores()
         top = _top_services(self._top, available_ticks)
         services = _service_usages(self._services, available_ticks, span_s)
         self._top = _Totals()
@@ -185,7 +185,7 @@ def _service_usages(totals: _Totals, available_ticks: float, span_s: float) -> d
 
 
 def used_ticks(
-    before: Mapping[int, Use], now: Mapping[int, Use], parents: Mapping[int, int]
+    before: Mapping[int, ProcessCounters], now: Mapping[int, ProcessCounters], parents: Mapping[int, int]
 ) -> dict[int, int]:
     """Returns each process's CPU ticks between two scans, including those of its children that exited meanwhile.
 
@@ -203,7 +203,7 @@ def used_ticks(
     return ticks
 
 
-def _surviving_pids(before: Mapping[int, Use], now: Mapping[int, Use]) -> set[int]:
+def _surviving_pids(before: Mapping[int, ProcessCounters], now: Mapping[int, ProcessCounters]) -> set[int]:
     """Returns the pids of processes that are in both scans. Comparing start times rules out reused pids."""
     return {pid for pid, use in now.items() if pid in before and before[pid].start == use.start}
 

@@ -241,7 +241,7 @@ def test_failure_names_broken_copies_on_other_hosts():
 def test_port_of_a_real_process_is_recorded_and_has_to_be_open_again(monkeypatch):
     def count_random_ports_too():
         ports = ListeningPorts()
-        ports.first_random = 2**16
+        ports.first_ephemeral_port = 2**16
         return ports
 
     monkeypatch.setattr("agent.jobs.service_scan.ListeningPorts", count_random_ports_too)

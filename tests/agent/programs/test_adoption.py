@@ -196,7 +196,7 @@ def test_adopted_unit_keeps_running_after_agent_end_or_removal_from_spec(
 def test_bus_that_hangs_is_named_by_adopted_unit_and_failed_reboot(
     tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unit_manager, "PING_EVERY_S", 0.05)
+    monkeypatch.setattr(unit_manager, "PING_INTERVAL_S", 0.05)
     monkeypatch.setattr(manager_watch, "RETRY_BACKOFF_S", Backoff(0.05, 0.05))
 
     async def scenario(there: FakeSystemd) -> None:

@@ -27,7 +27,7 @@ from agent.core.lists.checks import ANSWERED, CONNECT, REFUSED
 from agent.core.lists.listing import Listing, Query
 from agent.core.reading import Reading
 from agent.host.services.failing import FailingServices
-from agent.host.services.service import UNREAD_CRASH, Service, aged, with_crash
+from agent.host.services.service import UNKNOWN_CRASH_REASON, Service, mark_stale, with_crash
 from agent.jobs.job_rows import MeshView, job_rows
 from agent.jobs.job_state import Progress, turns_of
 from agent.rpc.unwatched import source_rows
@@ -176,14 +176,14 @@ class FullAgent(Agent):
         if "loop" in host.wrong:
             restarts, run_ms = divmod(self._lasted_ms("loop"), round(CRASH_EVERY_S * 1000))
             shop = msgspec.structs.replace(shop, restarts=restarts + 1, since_ms=run_ms)
-            shop = with_crash(shop, UNREAD_CRASH if host.is_slow else "exit status 1")
+            shop = with_crash(shop, UNKNOWN_CRASH_REASON if host.is_slow else "exit status 1")
         for reading, row, what in ((self.units, nginx, "unit"), (self.containers, shop, "loop")):
             is_late = host.is_slow and rng.random() < 0.6 and now_s - reading.read_at < SLOW_GAP_S
             if is_late or (reading is self.units and "systemd" in host.wrong):
                 reading.fail(f"{reading.source}: no answer in time")
             else:
                 reading.succeed([row] * (what not in host.removed))
-        found = [aged(row, each.ago_ms) for each in (self.units, self.containers) for row in each.value]
+        found = [mark_stale(row, each.ago_ms) for each in (self.units, self.containers) for row in each.value]
         return self.failing.evaluate(found, now_s)
 
     # --- what the mesh says

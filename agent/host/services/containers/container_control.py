@@ -11,7 +11,7 @@ from agent.host.services.containers.container_inspection import Container, inspe
 from agent.host.services.containers.container_owner import find_managing_unit
 from agent.host.services.containers.container_services import Containers
 from agent.host.services.containers.container_state import container_state
-from agent.host.services.containers.container_units import starts_again
+from agent.host.services.containers.container_units import unit_will_restart
 from agent.host.services.own_cgroup import own_containers
 from agent.host.services.service import START_CHECK_S, Outcome, State
 from agent.process.event_log import wall_ms
@@ -150,7 +150,7 @@ class ContainerControl:
         """Returns a note if something will start the container again after a stop."""
         name = container.name
         unit = container.unit
-        if unit and await starts_again(container.engine, unit):
+        if unit and await unit_will_restart(container.engine, unit):
             return f"{name} is stopped, but {unit} starts it again; `qd stop {self._node}/{unit}` stops both"
         if container.policy != "always":
             return None

@@ -13,7 +13,7 @@ from agent.process.event_log import wall_ms
 
 logger = logging.getLogger(__name__)
 
-ENDS = "container ends"
+CONTAINER_EXITS_KEY = "container ends"
 """Key under which the agent's journal stores the container exits that alert."""
 LONG_RUN_MS = 600_000
 SHUTDOWN_MS = 30_000
@@ -41,7 +41,7 @@ def is_meant_to_run(details: Mapping[str, object], *, is_established: bool = Fal
     return is_established or ended_ms - started_ms >= LONG_RUN_MS
 
 
-class WatchedEnds:
+class ExitTracker:
     """Tracks the container exits that happened while both the agent and the container engine were running.
 
     `store` persists the exits, and the next agent process gets them back as `stored`.

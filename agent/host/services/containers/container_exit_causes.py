@@ -10,20 +10,20 @@ import logging
 from collections.abc import Set
 from typing import NamedTuple
 
-from agent.host.services.containers.container_ends import WatchedEnds
+from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_inspection import Container, age_ms
 from agent.host.services.containers.container_logs import parse_log_line
 from agent.host.services.containers.container_state import (
     container_state,
     crash_reason,
     end_event,
-    ended_as_if_stopped,
     ended_on_request,
     error_cause,
+    looks_like_requested_stop,
     mapping,
     parse_time_ms,
 )
-from agent.host.services.service import CRASH_SHOWN_MS, UNREAD_CRASH
+from agent.host.services.service import CRASH_SHOWN_MS, UNKNOWN_CRASH_REASON
 from agent.process.event_log import wall_ms
 from agent.process.system.cause_line import LINES_READ, cause_line
 from discovery.bounded_dict import BoundedDict
@@ -61,7 +61,7 @@ class _Exit(NamedTuple):
 class ExitCauses:
     """Looks up why containers exited, and caches the results so that polling doesn't repeat the requests."""
 
-    def __init__(self, ends: WatchedEnds) -> None:
+    def __init__(self, ends: ExitTracker) -> None:
         self._ends = ends
         self._exits: dict[str, _Exit] = {}
         """Last unsuccessful exit of each container, by container id."""
@@ -141,7 +141,7 @@ class ExitCauses:
         events = await _past_events(container, since_s, wall_ms() / 1000)
         if events is not None:
             self._crashes[container.id] = crash_reason(events)
-        return self._crashes.get(container.id, UNREAD_CRASH)
+        return self._crashes.get(container.id, UNKNOWN_CRASH_REASON)
 
     async def was_stopped(self, container: Container) -> bool:
         """Returns True if a container's unsuccessful exit was caused by a stop request rather than a crash."""
@@ -169,7 +169,7 @@ class ExitCauses:
             # The events are lost or unreadable, so guess. Podman starts no container after a boot,
             # which makes its restart policy useless as evidence.
             policy = "no" if container.engine.is_libpod else container.policy
-            stopped = ended_as_if_stopped(container.state, policy)
+            stopped = looks_like_requested_stop(container.state, policy)
         elif not events:
             return False
         else:
@@ -214,7 +214,7 @@ class ExitCauses:
                 logger.debug("container %s: can't verify Podman's stop flag", container.name)
                 self._unverified_stops[key] = True
                 # The flag may stem from a reload signal, so trust it only with the exit status of a forced stop.
-                return self._may_infer_cause(container) and ended_as_if_stopped(container.state, "no")
+                return self._may_infer_cause(container) and looks_like_requested_stop(container.state, "no")
             self._podman_stops[key] = has_flag
         return self._podman_stops[key]
 

@@ -16,8 +16,8 @@ from agent.host.services.containers.container_state import FIRST_CLEANUP_MS, POD
 from agent.host.services.containers.container_units import BootRules, ended_with_engine, is_host_stopping
 from agent.host.services.expectations import (
     BOOT_GRACE_MS,
+    DOWN_SINCE_BOOT,
     EXPECTED_AFTER_MS,
-    NOT_BACK,
     Boot,
     Expectations,
     Observation,
@@ -163,8 +163,8 @@ def _classify_after_boot(container: Container, rules: BootRules, boot: Boot) -> 
         was_stopped = policy == "unless-stopped" and container.state.get("ExitCode") != LOST_STATUS
         return Observation("released" if was_stopped else "pending")
     if policy == "no":
-        return Observation("noted", reason=f"{NOT_BACK}: no restart policy")
+        return Observation("noted", reason=f"{DOWN_SINCE_BOOT}: no restart policy")
     if rules.policies is None and boot.age_ms < BOOT_GRACE_MS:
         return Observation("unknown")  # systemd is often too busy to respond during a boot
-    reason = f"{NOT_BACK}: {container.engine.name} doesn't apply the restart policy {policy} at boot"
+    reason = f"{DOWN_SINCE_BOOT}: {container.engine.name} doesn't apply the restart policy {policy} at boot"
     return Observation("noted", reason=reason)

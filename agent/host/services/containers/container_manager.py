@@ -27,7 +27,7 @@ from agent.host.services.containers.container_units import (
     is_engine_stopping,
     running_engines,
 )
-from agent.host.services.containers.docker_api import ANSWER_TIMEOUT_S, DockerApi
+from agent.host.services.containers.docker_api import RESPONSE_TIMEOUT_S, DockerApi
 from agent.host.services.manager_watch import ManagerWatch
 from agent.host.services.service import State
 from agent.process.event_log import wall_ms
@@ -81,8 +81,8 @@ class ContainerManager(ManagerWatch):
 
     async def _find(self, name: str) -> Container | None:
         """Finds a container by name. Raises Unreachable if an engine that may have the container doesn't respond."""
-        lookup = await self._containers.look_up(name, ANSWER_TIMEOUT_S, first_start=True)
-        if lookup.container is None and not (lookup.answered and lookup.has_engine):
+        lookup = await self._containers.look_up(name, RESPONSE_TIMEOUT_S, first_start=True)
+        if lookup.container is None and not (lookup.all_responded and lookup.has_engine):
             raise Unreachable("; ".join(lookup.notes) or "this host has no container engine")
         return lookup.container
 

@@ -26,7 +26,7 @@ from agent.host.services.containers.compose import (
     start_orders,
     with_dependencies,
 )
-from agent.host.services.containers.container_ends import WatchedEnds
+from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_exit_causes import ExitCauses, is_just_created
 from agent.host.services.containers.container_inspection import (
     STORAGE_ID,
@@ -53,9 +53,16 @@ from agent.host.services.containers.container_units import (
     was_stopped_cleanly,
 )
 from agent.host.services.containers.docker_api import DockerApi
-from agent.host.services.containers.engine_sockets import status_command
+from agent.host.services.containers.engine_sockets import status_hint
 from agent.host.services.expectations import Expectations
-from agent.host.services.service import KILLED_UNWARNED, Service, State, aged, not_looked_up, with_crash
+from agent.host.services.service import (
+    ABRUPT_KILL_REASONS,
+    Service,
+    State,
+    lookup_error,
+    mark_stale,
+    with_crash,
+)
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import find_program
 from discovery.errors import Refused, Unreachable
@@ -84,13 +91,13 @@ class _CachedContainer(NamedTuple):
     storage_ids: tuple[str, ...]
 
 
-class LookUp(NamedTuple):
+class LookupResult(NamedTuple):
     """Result of searching all container engines for a container name."""
 
     container: Container | None
     notes: list[str]
     """If no container was found: a message for each engine that could not be queried."""
-    answered: bool
+    all_responded: bool
     """False if an engine is stopped or unresponsive, so the container may exist although it wasn't found."""
     has_engine: bool = True
 
@@ -101,8 +108,8 @@ class LookUp(NamedTuple):
         """
         if self.container is not None:
             return self.container
-        if not self.answered:
-            raise not_looked_up(name, self.notes)
+        if not self.all_responded:
+            raise lookup_error(name, self.notes)
         raise Refused("unknown", "; ".join([f"{name}: no such container", *self.notes]))
 
 
@@ -113,7 +120,7 @@ class Containers:
         self,
         wanted_as: Callable[[], dict[str, str]],
         stopped_by: Callable[[str], str | None],
-        ends: WatchedEnds | None = None,
+        ends: ExitTracker | None = None,
         expectations: Expectations | None = None,
     ) -> None:
         self._expectations = expectations or Expectations()
@@ -121,7 +128,7 @@ class Containers:
         self._swarms: dict[Path, Swarm] = {}
         self._had_program: dict[Path, bool] = {}
         """True for each engine whose executable was found at its first response. An agent in a container finds none."""
-        self._watched_ends = ends or WatchedEnds()
+        self._watched_ends = ends or ExitTracker()
         self._adopted_names = wanted_as
         """Returns a map from container name to the daemon in the spec that manages the container."""
         self._stopped_by = stopped_by
@@ -172,7 +179,7 @@ class Containers:
         self.names = {}
         for reading in self._engines.values():
             for each in reading.value:
-                rows.setdefault(each.row.name, each._replace(row=aged(each.row, reading.ago_ms)))
+                rows.setdefault(each.row.name, each._replace(row=mark_stale(each.row, reading.ago_ms)))
                 if each.id:
                     self.names[each.id] = each.row.name
         self.images = {name: each.image for name, each in rows.items() if each.id}
@@ -208,7 +215,7 @@ class Containers:
             return
         try:
             if engine is None:
-                raise Unreachable(f"{reading.source}: it has stopped; {status_command(socket)}")
+                raise Unreachable(f"{reading.source}: it has stopped; {status_hint(socket)}")
             containers = await inspect_all(engine)
         except Unreachable as error:
             logger.debug("%s: can't list containers: %s", reading.source, type(error).__name__)
@@ -328,7 +335,7 @@ class Containers:
                 return True
         return False
 
-    async def learn_names(self, ids: Set[str]) -> list[UnreadSource]:
+    async def refresh_names(self, ids: Set[str]) -> list[UnreadSource]:
         """Refreshes the cached container names if they are stale, or if one of `ids` is unknown.
 
         Returns the unreadable engines if an id stays unknown. The cache avoids requests, which start Podman's service.
@@ -409,7 +416,7 @@ class Containers:
         if row.health == "unhealthy":  # the reason already quotes the health check
             return row
         # A program that was killed without warning had no time to log a cause.
-        if row.bad and row.reason and not row.reason.endswith(KILLED_UNWARNED):
+        if row.bad and row.reason and not row.reason.endswith(ABRUPT_KILL_REASONS):
             return msgspec.structs.replace(row, log_line=await self.exit_causes.cause_in_log(container))
         return row
 
@@ -470,16 +477,16 @@ class Containers:
 
     async def look_up(
         self, name: str, timeout_s: float = LIST_TIMEOUT_S, *, first_start: bool = False
-    ) -> LookUp:
+    ) -> LookupResult:
         """Searches all engines for a container name, with a timeout of `timeout_s` per engine.
 
         With `first_start`, the request may socket-activate a Docker that hasn't run since the boot.
         """
         try:
-            engines, notes, answered = await running_engines(first_start=first_start)
+            engines, notes, all_responded = await running_engines(first_start=first_start)
         except OSError as error:
             logger.debug("can't find the container engines: %s", type(error).__name__)
-            return LookUp(None, [str(error)], answered=False)
+            return LookupResult(None, [str(error)], all_responded=False)
 
         uninstalled_count = 0
         for engine in engines:
@@ -493,19 +500,17 @@ class Containers:
                     uninstalled_count += 1
                     continue
                 if not isinstance(error, Refused):
-                    answered = False
+                    all_responded = False
                 notes.append(str(error))
             except TimeoutError:
                 logger.debug("%s: looking up a container timed out", engine.name)
-                answered = False
-                notes.append(
-                    f"{engine.name}: no answer within {timeout_s:g} s; {status_command(engine.socket)}"
-                )
+                all_responded = False
+                notes.append(f"{engine.name}: no answer within {timeout_s:g} s; {status_hint(engine.socket)}")
             else:
                 # The engine also matches id prefixes, so compare the name.
                 if container is not None and container.name == name:
-                    return LookUp(container, [], answered=True)
-        return LookUp(None, notes, answered, has_engine=len(engines) > uninstalled_count)
+                    return LookupResult(container, [], all_responded=True)
+        return LookupResult(None, notes, all_responded, has_engine=len(engines) > uninstalled_count)
 
     async def read_log(
         self, name: str, limit: int, follow: bool, since_ms: int | None = None

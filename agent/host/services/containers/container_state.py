@@ -238,7 +238,7 @@ def _is_stop_request(kill: EndEvent, details: Mapping[str, object]) -> bool:
     return kill.signal in (*ENDING_SIGNALS, stop_signal, killed_by)
 
 
-def ended_as_if_stopped(state: Mapping[str, object], policy: str) -> bool:
+def looks_like_requested_stop(state: Mapping[str, object], policy: str) -> bool:
     """Guesses, without events, whether an exited container was stopped on request.
 
     Docker keeps only 256 events, and loses them when it restarts. Two signs remain: `docker stop` sends SIGKILL to a

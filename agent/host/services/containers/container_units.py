@@ -48,7 +48,7 @@ class RunningEngines(NamedTuple):
     engines: list[DockerApi]
     notes: list[str]
     """A message for each engine whose containers can't be shown."""
-    all_run: bool
+    are_all_running: bool
     """False if an engine was left out because it is stopped."""
 
 
@@ -62,13 +62,13 @@ async def running_engines(*, first_start: bool = False) -> RunningEngines:
         engine for engine in map(DockerApi, sockets) if not await _would_socket_activate(engine, first_start)
     ]
     # docker.socket can stay active after its package was removed.
-    all_run = len(engines) == len(sockets) or not await has_program("docker")
-    if not all_run:
+    are_all_running = len(engines) == len(sockets) or not await has_program("docker")
+    if not are_all_running:
         notes = [
             *notes,
             "docker is stopped, so its containers are not shown; `systemctl start docker` starts it",
         ]
-    return RunningEngines(engines, notes, all_run)
+    return RunningEngines(engines, notes, are_all_running)
 
 
 async def has_program(engine: str) -> bool:
@@ -151,7 +151,7 @@ async def read_boot_rules(engine: DockerApi, units: Collection[str]) -> BootRule
     return BootRules(policies, frozenset(enabled))
 
 
-async def starts_again(engine: DockerApi, unit: str) -> bool:
+async def unit_will_restart(engine: DockerApi, unit: str) -> bool:
     """Returns True if a unit is active and has a restart policy, so systemd would restart its container after a stop."""
     values = await _read_unit(engine, unit, "Unit.ActiveState", "Service.Restart")
     if values is None:

@@ -15,13 +15,13 @@ import h11
 
 from agent.host.log_query import ALL_LINES
 from agent.host.services.containers.container_state import error_cause
-from agent.host.services.containers.engine_sockets import denied_access, status_command
+from agent.host.services.containers.engine_sockets import access_denied_message, status_hint
 from agent.process.host_text import host_json
 from discovery.errors import Refused, Unreachable
 
 CONNECT_TIMEOUT_S = 5.0
 """Timeout for connecting to an engine's socket. The first connection has to wait for Podman's service to start."""
-ANSWER_TIMEOUT_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 """Timeout for an engine's response to a query. Commands and streams have no timeout: a container may take minutes to
 stop, and Podman sends no response to a log request until there is a first line.
 """
@@ -67,10 +67,10 @@ class DockerApi:
     async def get(self, path: str, **query: str) -> Any:
         """Sends a GET request and returns the decoded JSON, or None for an empty body. An error status raises Refused."""
         try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 return await self._send("GET", path, query)
         except TimeoutError as error:
-            raise Unreachable(f"{self.name}: no answer within {ANSWER_TIMEOUT_S:g} s") from error
+            raise Unreachable(f"{self.name}: no answer within {RESPONSE_TIMEOUT_S:g} s") from error
 
     async def post(self, path: str, **query: str) -> None:
         """Sends a command and returns when the engine has carried it out, however long that takes."""
@@ -141,12 +141,12 @@ class DockerApi:
         """Prefixes a request path with the engine's API version, because unversioned requests are deprecated."""
         if self._version is None:
             try:
-                async with asyncio.timeout(ANSWER_TIMEOUT_S), self._exchange("GET", "/_ping") as response:
+                async with asyncio.timeout(RESPONSE_TIMEOUT_S), self._exchange("GET", "/_ping") as response:
                     _, headers, _ = response
                     version = headers.get("api-version", "")
                     self._libpod_version = headers.get("libpod-api-version")
             except TimeoutError as error:
-                raise Unreachable(f"{self.name}: no answer within {ANSWER_TIMEOUT_S:g} s") from error
+                raise Unreachable(f"{self.name}: no answer within {RESPONSE_TIMEOUT_S:g} s") from error
             self._version = f"/v{version}" if version else ""
         if path.startswith("/libpod/"):
             return f"/v{self._libpod_version}{path}"
@@ -185,10 +185,10 @@ class DockerApi:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 reader, writer = await asyncio.open_unix_connection(self.socket)
         except PermissionError as error:
-            raise Refused("not_permitted", f"{self.name}: {denied_access(self.socket)}") from error
+            raise Refused("not_permitted", f"{self.name}: {access_denied_message(self.socket)}") from error
         except (OSError, TimeoutError) as error:
             raise Unreachable(
-                f"{self.name}: no answer at {self.socket}; {status_command(self.socket)}"
+                f"{self.name}: no answer at {self.socket}; {status_hint(self.socket)}"
             ) from error
         try:
             writer.write(request)

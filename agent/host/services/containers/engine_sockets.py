@@ -61,7 +61,7 @@ def find_engines(*, explain_missing: bool = True) -> EngineSockets:
     if uid == 0:
         users = _users_with_containers()
         if users:
-            notes.append(of_other_users(users))
+            notes.append(other_users_note(users))
     return EngineSockets(sockets, notes)
 
 
@@ -80,7 +80,7 @@ def _default_sockets(uid: int) -> EngineSockets:
             if real not in sockets:
                 sockets.append(real)
         except PermissionError:
-            notes.append(denied_access(path))
+            notes.append(access_denied_message(path))
         except OSError:
             continue
     return EngineSockets(sockets, notes)
@@ -107,13 +107,13 @@ def _users_with_containers() -> list[int]:
     return []
 
 
-def of_other_users(uids: Iterable[int]) -> str:
+def other_users_note(uids: Iterable[int]) -> str:
     """Returns the note that the rootless containers of the users `uids` are not shown."""
     names = sorted(set(map(user_of, uids)))
     return f"containers of user {some_names(names)} are not shown; an agent that runs as that user shows them"
 
 
-def denied_access(socket: Path) -> str:
+def access_denied_message(socket: Path) -> str:
     """Returns the error message, with a fix, for an engine socket that the agent's user may not open."""
     problem = f"{host_text(socket)} can't be opened by the agent's user, so its containers are not shown"
     try:
@@ -128,7 +128,7 @@ def denied_access(socket: Path) -> str:
     return f"{problem}; run `usermod -aG {group} {user}` (equivalent to root access) and restart the agent"
 
 
-def status_command(socket: Path) -> str:
+def status_hint(socket: Path) -> str:
     """Returns a hint that names the `systemctl status` command for diagnosing an unresponsive engine."""
     manager = "systemctl --user" if socket.is_relative_to("/run/user") else "systemctl"
     unit = "podman.socket" if "podman" in str(socket) else "docker"

@@ -26,7 +26,7 @@ from agent.host.services.containers.container_state import (
 )
 from agent.host.services.containers.docker_api import DockerApi
 from agent.host.services.containers.swarm_slots import Task, TaskState, crashes, slot_row
-from agent.host.services.service import Service, aged
+from agent.host.services.service import Service, mark_stale
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
 
@@ -125,7 +125,9 @@ class Swarm:
             row = slot_row(local, crash_count, wall_ms(), has_all_nodes=False)
             if row.bad or not manager_tasks:
                 return row
-        return aged(slot_row(manager_tasks, crash_count, wall_ms(), has_all_nodes=True), self.manager.ago_ms)
+        return mark_stale(
+            slot_row(manager_tasks, crash_count, wall_ms(), has_all_nodes=True), self.manager.ago_ms
+        )
 
     def _with_recent_problems(self, rows: Sequence[Service]) -> list[Service]:
         """Returns the rows that have a problem, or had one within RECOVERY_SHOWN_S."""

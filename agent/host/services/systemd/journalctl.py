@@ -15,7 +15,7 @@ from typing import NamedTuple
 from agent.core.api.logs import Position, SentLine
 from agent.host.log_query import LogQuery, escape_controls, next_position, split_position
 from agent.host.services.process_table import user_of
-from agent.host.services.service import KILLED_UNWARNED, START_FAILED
+from agent.host.services.service import ABRUPT_KILL_REASONS, START_FAILED
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Masked, Source, mask
@@ -65,7 +65,7 @@ async def read_journal(
     `uid` selects the unit of another user.
     """
     if not await may_read_journal(own=own):
-        raise Refused("not_permitted", f"{name}: {no_permission()}")
+        raise Refused("not_permitted", f"{name}: {journal_permission_message()}")
 
     # The last N lines are cheapest to find by reading from the end.
     backwards = query.limit is not None and not (query.follow or query.oldest)
@@ -221,7 +221,9 @@ async def read_entries(fields: Iterable[str], options: Iterable[str]) -> AsyncGe
         message = host_text(await errors.read()).strip()
         if message:
             first_line = mask(Source.HOST_COMMAND, message.splitlines()[0], max_chars=200)
-            raise Refused("not_permitted", no_permission() if "permission" in message else first_line)
+            raise Refused(
+                "not_permitted", journal_permission_message() if "permission" in message else first_line
+            )
 
 
 async def may_read_journal(*, own: bool) -> bool:
@@ -244,7 +246,7 @@ def _journal_files(name: str) -> list[Path]:
     return [file for folder in JOURNAL_FOLDERS for file in folder.glob(f"*/{name}.journal")]
 
 
-def no_permission() -> str:
+def journal_permission_message() -> str:
     """Returns the error message, with a fix, for an agent whose user may not read the journal."""
     user = user_of(os.geteuid())
     return (
@@ -334,7 +336,7 @@ def with_message(reason: str | None, message: str) -> str:
     if message and reason == START_FAILED:
         return message
     is_killed = (reason or "").startswith(("killed by", "crashed"))
-    is_unrelated = reason in KILLED_UNWARNED or (is_killed and not names_a_fault(message))
+    is_unrelated = reason in ABRUPT_KILL_REASONS or (is_killed and not names_a_fault(message))
     if is_unrelated:
         return reason or ""
     return ": ".join(filter(None, (reason, message)))

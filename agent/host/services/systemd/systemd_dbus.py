@@ -36,7 +36,7 @@ LOGIND = "org.freedesktop.login1"
 PROPERTIES = "org.freedesktop.DBus.Properties"
 SOCKETS = "a folder of D-Bus"
 """Name of the D-Bus socket directories for `call_on_path`, which reports it if a file system hangs."""
-SILENT = "systemd doesn't answer over D-Bus"
+SYSTEMD_UNRESPONSIVE = "systemd doesn't answer over D-Bus"
 CONNECT_TIMEOUT_S = 3.0
 CONCURRENT_CALLS_MAX = 64
 """Limit of concurrent calls per D-Bus connection. More can fill the socket, which dbus-fast treats as a disconnect."""

@@ -18,11 +18,11 @@ from agent.core.reading import NEVER, READ_TIMEOUT_S, Reading
 from agent.host.log_query import LogQuery
 from agent.host.services.expectations import Expectations
 from agent.host.services.process_table import user_of
-from agent.host.services.service import CRASHED, Outcome, Service, aged, unit_state, with_crash
+from agent.host.services.service import CRASH_PREFIX, Outcome, Service, mark_stale, unit_state, with_crash
 from agent.host.services.systemd.journalctl import (
     FailureMessages,
+    journal_permission_message,
     may_read_journal,
-    no_permission,
     read_journal,
 )
 from agent.host.services.systemd.run_history import RunHistory
@@ -90,7 +90,9 @@ class SystemdServices:
         report = await self._read(request, partial(self._list_rows, every=every), wait_s)
         for own, reading in self._readings[request].items():
             if any(row.bad for row in reading.value) and not await may_read_journal(own=own):
-                note = f"the log lines that say why a service failed are missing: {no_permission()}"
+                note = (
+                    f"the log lines that say why a service failed are missing: {journal_permission_message()}"
+                )
                 return report._replace(notes=[note])
         return report
 
@@ -334,9 +336,9 @@ async def _query_manager(reading: Reading[list[Service]], list_units: ListUnits,
 
 def _freshest_rows(reading: Reading[list[Service]], failed: Reading[list[Service]]) -> list[Service]:
     """Returns the rows of `reading`. If they are stale and `failed` is newer, the failures are taken from `failed`."""
-    rows = [aged(row, reading.ago_ms) for row in reading.value]
+    rows = [mark_stale(row, reading.ago_ms) for row in reading.value]
     if reading.ago_ms and failed.read_at > reading.read_at:
-        failures = [aged(row, failed.age_ms) for row in failed.value]
+        failures = [mark_stale(row, failed.age_ms) for row in failed.value]
         return failures + [row for row in rows if not row.bad]
     return rows
 
@@ -350,7 +352,7 @@ async def _restarted_units(
     """
     crashes = dict(recent_crashes)
     starting = {
-        row.name: (row.reason or "").removeprefix(CRASHED) for row in previous if row.state == "starting"
+        row.name: (row.reason or "").removeprefix(CRASH_PREFIX) for row in previous if row.state == "starting"
     }
     if not crashes and not starting:
         return [], crashes

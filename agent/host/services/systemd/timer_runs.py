@@ -32,9 +32,9 @@ from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
-SEARCH_EVERY_S = 20.0
+SEARCH_INTERVAL_S = 20.0
 """Interval of searching the journal for failed runs during client requests, or while units change after a failure."""
-IDLE_SEARCH_EVERY_S = 300.0
+IDLE_SEARCH_INTERVAL_S = 300.0
 """Interval of searching the journal for failed runs on an idle host.
 
 The search finds failures between two polls, and failed starts, which don't change a unit's state.
@@ -126,7 +126,9 @@ class TimerRuns:
         if has_changed and self._is_due(failed):
             return True
         is_urgent = is_client_request or (has_changed and bool(self._history.failures(self._source)))
-        return time.monotonic() - self._tried_s >= (SEARCH_EVERY_S if is_urgent else IDLE_SEARCH_EVERY_S)
+        return time.monotonic() - self._tried_s >= (
+            SEARCH_INTERVAL_S if is_urgent else IDLE_SEARCH_INTERVAL_S
+        )
 
     async def _search_journal(self, manager: SystemdConnection, since_ms: int) -> set[str] | None:
         """Returns the units that have failed since a Unix time according to the journal; None if it is unreadable."""

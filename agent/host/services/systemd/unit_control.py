@@ -14,7 +14,7 @@ from agent.host.services.service import (
     Outcome,
     State,
     check_not_protected,
-    not_looked_up,
+    lookup_error,
     unit_reason,
     unit_state,
 )
@@ -71,7 +71,7 @@ async def find_unit(name: str) -> tuple[Bus, str] | None:
             if not bus.own or isinstance(error.__cause__, TimeoutError):
                 errors.append(str(error))
     if errors:
-        raise not_looked_up(name, [*errors, "`systemctl status dbus` on its host shows why"])
+        raise lookup_error(name, [*errors, "`systemctl status dbus` on its host shows why"])
     return None
 
 

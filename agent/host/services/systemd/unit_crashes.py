@@ -14,7 +14,7 @@ import re
 from pathlib import Path
 
 from agent.host.log_query import LogQuery
-from agent.host.services.service import CRASH_SHOWN_MS, UNREAD_CRASH, unit_reason
+from agent.host.services.service import CRASH_SHOWN_MS, UNKNOWN_CRASH_REASON, unit_reason
 from agent.host.services.systemd.journalctl import (
     MESSAGE_TIMEOUT_S,
     JournalLine,
@@ -38,7 +38,7 @@ _FAILED = "Failed with result"
 _RESULT = re.compile(rf"{_FAILED} '([a-z-]+)'")
 _EXIT = re.compile(r"Main process exited, code=(exited|killed|dumped), status=(\d+)")
 _RUNTIME_LIMIT = "Service reached runtime time limit"
-TIME_IS_UP = "reached its RuntimeMaxSec="
+RUNTIME_LIMIT_REASON = "reached its RuntimeMaxSec="
 _EXIT_CODES = {"exited": 1, "killed": 2, "dumped": 3}
 
 
@@ -61,7 +61,7 @@ class UnitCrashes:
                 # A slow journal must not hide a crash loop, so assume that this exit was like the previous exit.
                 name, _ = start
                 logger.debug("%s restarted, but reading its journal timed out", name)
-                reasons[start] = last_reasons.get(name, UNREAD_CRASH)
+                reasons[start] = last_reasons.get(name, UNKNOWN_CRASH_REASON)
         self._reasons[manager.bus] = reasons
         return {name: reason for (name, _), reason in reasons.items() if reason is not None}
 
@@ -123,7 +123,7 @@ async def _crash_before(manager: SystemdConnection, name: str, started_ms: int) 
                 name, started_ms - CRASH_SHOWN_MS, own=manager.bus.own, uid=manager.bus.uid
             )
             # With Restart=, RuntimeMaxSec= is the usual way to restart a service regularly.
-            return None if reason == TIME_IS_UP else reason
+            return None if reason == RUNTIME_LIMIT_REASON else reason
     return None
 
 
@@ -160,7 +160,7 @@ def crash_reason(lines: list[JournalLine]) -> str | None:
         elif result := _RESULT.search(line.line):
             reason = with_message(unit_reason(result[1], status, code), failure_line(lines[:index]))
             if reached_runtime_limit:
-                reason = TIME_IS_UP
+                reason = RUNTIME_LIMIT_REASON
             reached_runtime_limit = False
             status = None
             code = None

@@ -32,7 +32,7 @@ REPEATING = frozenset({"OnUnitActiveUSec", "OnUnitInactiveUSec"})
 """Monotonic timer settings that fire repeatedly. Others, such as OnBootSec=, only delay a single start."""
 UNSET_US = 2**63
 UNIT_LINKS = Path("/etc/systemd/system")
-BY_OTHERS = frozenset({"static", "indirect", "generated"})
+INDIRECT_FILE_STATES = frozenset({"static", "indirect", "generated"})
 """Unit file states of units that aren't enabled themselves, but that other units may start; see systemctl(1)."""
 RUNTIME_FOLDER = Path("/run/systemd")
 ENABLED_DURING_BOOT = ("ceph-osd@",)
@@ -66,7 +66,7 @@ async def starts_with_host(manager: SystemdConnection, path: str) -> bool | None
 async def _can_be_pulled_in(name: str, file_state: str) -> bool:
     """Returns True if a unit and the links to it will exist at the next boot."""
     if file_state != "enabled-runtime":
-        return file_state in {"enabled", "disabled", "linked", *BY_OTHERS}
+        return file_state in {"enabled", "disabled", "linked", *INDIRECT_FILE_STATES}
     # A reboot undoes `systemctl enable --runtime`, but a generator writes its links again. Debian starts
     # postgresql@15-main and postfix@- that way.
     return name.startswith(ENABLED_DURING_BOOT) or await _has_link(RUNTIME_FOLDER, "generator*/*", name)

@@ -134,7 +134,7 @@ def cause_from_timestamps(unit: UnitSnapshot) -> Cause:
     return "requested"
 
 
-class UnitEnds:
+class UnitExitCauses:
     """Determines whether services were stopped on request or exited by themselves, and caches the result per exit."""
 
     def __init__(self) -> None:

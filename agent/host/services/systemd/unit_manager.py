@@ -21,7 +21,7 @@ from agent.host.services.systemd.systemd_dbus import (
     MANAGER,
     PROPERTIES,
     ROOT,
-    SILENT,
+    SYSTEMD_UNRESPONSIVE,
     SystemdConnection,
     connect,
     find_buses,
@@ -38,7 +38,7 @@ from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
 
-PING_EVERY_S = 30.0
+PING_INTERVAL_S = 30.0
 """Interval of pinging systemd. A hung D-Bus keeps its connections open, and otherwise looks like an idle bus."""
 
 
@@ -86,7 +86,7 @@ class SystemdManager(ManagerWatch):
         try:
             while True:
                 done, _ = await asyncio.wait(
-                    events, timeout=PING_EVERY_S, return_when=asyncio.FIRST_COMPLETED
+                    events, timeout=PING_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED
                 )
                 if done:
                     return
@@ -136,7 +136,7 @@ class SystemdManager(ManagerWatch):
 
     def _require_connection(self) -> SystemdConnection:
         if self._manager is None:
-            raise Unreachable(SILENT)
+            raise Unreachable(SYSTEMD_UNRESPONSIVE)
         return self._manager
 
     async def observe(self, name: str) -> ObservedState:

@@ -6,7 +6,7 @@ import itertools
 import logging
 from os import CLD_EXITED
 
-from agent.host.services.expectations import EXPECTED_AFTER_MS, Boot, Observation, Remembered, Status
+from agent.host.services.expectations import EXPECTED_AFTER_MS, Boot, Observation, Status, TrackedService
 from agent.host.services.service import signal_text, unit_reason, unit_state
 from agent.host.services.systemd.journalctl import with_message
 from agent.host.services.systemd.systemd_dbus import SystemdConnection
@@ -44,7 +44,7 @@ class UnitObserver:
         self._describer = describer
         self._boot = boot
 
-    async def observe(self, name: str, tracked: Remembered) -> Observation:
+    async def observe(self, name: str, tracked: TrackedService) -> Observation:
         """Classifies the current state of a service. `tracked` is the state that earlier polls have stored."""
         try:
             path = await self._manager.load_unit(name)
@@ -57,7 +57,9 @@ class UnitObserver:
         # If the unit changed meanwhile, the readings may mix two states, such as both halves of a restart.
         return observation if changed_us == unit.changed_us else Observation("unknown")
 
-    async def _classify(self, name: str, path: str, unit: UnitSnapshot, tracked: Remembered) -> Observation:
+    async def _classify(
+        self, name: str, path: str, unit: UnitSnapshot, tracked: TrackedService
+    ) -> Observation:
         state = unit_state(unit.active, unit.sub)
         if state == "running" and unit.sub != "exited":
             return Observation("running")
@@ -79,7 +81,7 @@ class UnitObserver:
         return await self._classify_inactive(name, path, unit, tracked)
 
     async def _classify_inactive(
-        self, name: str, path: str, unit: UnitSnapshot, tracked: Remembered
+        self, name: str, path: str, unit: UnitSnapshot, tracked: TrackedService
     ) -> Observation:
         """Classifies an inactive or failed service that is configured to run all the time."""
         if unit.result == "exec-condition" or await has_unmet_condition(self._manager, path):
@@ -97,7 +99,7 @@ class UnitObserver:
         return await self._classify_exit(name, path, unit, tracked, cause)
 
     async def _classify_exit(
-        self, name: str, path: str, unit: UnitSnapshot, tracked: Remembered, cause: Cause | None
+        self, name: str, path: str, unit: UnitSnapshot, tracked: TrackedService, cause: Cause | None
     ) -> Observation:
         """Classifies a service that went down without any evidence of a stop request."""
         if cause == "itself" and cause_from_timestamps(unit) != "itself":
@@ -114,7 +116,7 @@ class UnitObserver:
             return Observation("released")
         return _down_observation(unit.changed_us, "noted", UNKNOWN_INTENT)
 
-    def _is_stop_classified(self, unit: UnitSnapshot, tracked: Remembered) -> bool:
+    def _is_stop_classified(self, unit: UnitSnapshot, tracked: TrackedService) -> bool:
         """Returns True if an earlier poll has classified a service's last stop, and the service hasn't started since."""
         return tracked.boot == self._boot.id and unit.started_us < tracked.stopped_us
 
@@ -172,7 +174,7 @@ class UnitObserver:
                 return True
         return False
 
-    async def _exit_observation(self, name: str, unit: UnitSnapshot, tracked: Remembered) -> Observation:
+    async def _exit_observation(self, name: str, unit: UnitSnapshot, tracked: TrackedService) -> Observation:
         """Returns the observation of an unrequested exit, with the length of the run and the reason from the journal."""
         run_end_us = unit.changed_us if unit.sub == "exited" else unit.stopping_us
         run_ms = max(0, run_end_us - unit.ready_us) // 1000

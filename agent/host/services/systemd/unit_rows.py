@@ -13,8 +13,13 @@ import msgspec
 from agent.host.services.service import EXITED, Service, State, unit_reason, unit_state
 from agent.host.services.systemd.journalctl import FailureMessages, with_message
 from agent.host.services.systemd.systemd_dbus import SystemdConnection, UnitRow
-from agent.host.services.systemd.unit_details import BY_OTHERS, read_job, starts_with_host, unmet_condition
-from agent.host.services.systemd.unit_ends import UnitEnds, read_snapshot
+from agent.host.services.systemd.unit_details import (
+    INDIRECT_FILE_STATES,
+    read_job,
+    starts_with_host,
+    unmet_condition,
+)
+from agent.host.services.systemd.unit_ends import UnitExitCauses, read_snapshot
 from agent.host.services.systemd.unit_lifetime import is_lost_at_reboot
 from agent.process.event_log import wall_ms
 from agent.process.system.path_calls import call_on_path
@@ -28,7 +33,7 @@ UNSET_COUNT = 2**63
 LISTED_STATES = frozenset(
     [
         *("enabled", "enabled-runtime", "disabled", "linked", "linked-runtime", "masked", "masked-runtime"),
-        *("transient", *BY_OTHERS),
+        *("transient", *INDIRECT_FILE_STATES),
     ]
 )
 """Unit file states, from systemctl(1), of services that are listed even while inactive. Aliases are not listed."""
@@ -45,7 +50,7 @@ class UnitDescriber:
 
     def __init__(self, failure_messages: FailureMessages) -> None:
         self.failure_messages = failure_messages
-        self.ends = UnitEnds()
+        self.ends = UnitExitCauses()
 
     async def describe(self, manager: SystemdConnection, unit: UnitRow, wanted_as: str | None) -> Service:
         """Returns the row of a loaded unit. If the unit disappears meanwhile, the row has only its name and state."""

@@ -11,7 +11,7 @@ from agent.core.api.logs import SentLine
 from agent.core.reading import Reading
 from agent.host.log_query import LogQuery
 from agent.host.services.expectations import Expectations
-from agent.host.services.service import USER_SEPARATOR, FoundService, Service, not_looked_up
+from agent.host.services.service import USER_SEPARATOR, FoundService, Service, lookup_error
 from agent.host.services.systemd.journalctl import read_journal
 from agent.host.services.systemd.run_history import RunHistory
 from agent.host.services.systemd.systemd_dbus import ROOT, Bus, find_bus, open_systemd
@@ -88,7 +88,7 @@ class UserManager(SystemdServices):
         """Resolves a name with or without its suffix. Raises Refused `no_answer` if the manager doesn't respond."""
         report = await self.named(possible_names(name.removeprefix(self.prefix)))
         if report.unread:
-            raise not_looked_up(name, [each.reason for each in report.unread])
+            raise lookup_error(name, [each.reason for each in report.unread])
         return FoundService("unit", self.prefix + report.rows[0].name) if report.rows else None
 
     def control_refusal(self, name: str, node: str) -> Refused:

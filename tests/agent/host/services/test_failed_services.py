@@ -107,7 +107,7 @@ def test_systemd_is_asked_again_only_after_a_unit_started_or_ended_or_while_one_
     failed = FailedServices(host, is_reporter=lambda: True, on_change=lambda names: None)
 
     async def names() -> list[str]:
-        await failed.check(asked=False)
+        await failed.check(force=False)
         return [row.name for row in (await failed.services()).rows]
 
     async def main() -> None:

@@ -14,7 +14,8 @@ import pytest
 from agent.core.ops.message import Service
 from agent.host.log_query import LogQuery
 from agent.host.services.failed_services import FailedServices
-from agent.host.services.host_services import HIDDEN, HostServices, ProcessOwners, unseen_notes
+from agent.host.services.host_services import HIDEPID_NOTE, HostServices, visibility_notes
+from agent.host.services.process_owners import ProcessOwners
 from agent.host.services.process_table import Process, ProcessScan
 from agent.host.services.service import FoundService
 from agent.host.services.service import Service as ServiceRow
@@ -126,7 +127,7 @@ def test_service_whose_manager_hangs_is_not_called_missing(
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket_folder}/engine")
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/bus")
     monkeypatch.setattr("agent.host.services.systemd.systemd_dbus.CONNECT_TIMEOUT_S", 0.1)
-    monkeypatch.setattr("agent.host.services.containers.docker_api.ANSWER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("agent.host.services.containers.docker_api.RESPONSE_TIMEOUT_S", 0.1)
     services = HostServices({"node": "web-1"}, daemons=list, adopted=dict, stopped_by=lambda name: None)
     with socket.socket(socket.AF_UNIX) as hanging:
         hanging.bind(str(socket_folder / silent))
@@ -140,8 +141,8 @@ def test_service_whose_manager_hangs_is_not_called_missing(
 
 def test_hidden_processes_are_said() -> None:
     first = Process(1, 0, 1, 0, 0.0, 0, 0, 0, None, None)
-    assert unseen_notes(ProcessScan(0.0, {1: first}, {}), {}) == []
-    assert unseen_notes(ProcessScan(0.0, {}, {}), {}) == [HIDDEN]
+    assert visibility_notes(ProcessScan(0.0, {1: first}, {}), {}) == []
+    assert visibility_notes(ProcessScan(0.0, {}, {}), {}) == [HIDEPID_NOTE]
 
 
 @pytest.mark.real_time
@@ -174,10 +175,10 @@ def test_every_list_keeps_its_units_while_the_bus_is_frozen_and_names_systemd(
         there.add("ssh.service")
         await services.services(True)
         there.becomes("web.service", "failed")
-        await failed.check(asked=True)
+        await failed.check(force=True)
         os.kill(there.bus_pid, signal.SIGSTOP)
         monkeypatch.setattr("agent.host.services.systemd.systemd_services.LIST_TIMEOUT_S", 0.05)
-        await failed.check(asked=True)
+        await failed.check(force=True)
         full = await services.services(True)
         assert "ssh.service" in [row["name"] for row in full.rows]
         for report in (full, await services.states(), services.brief(await failed.services())):

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from agent.host.services.containers.container_inspection import Container
-from agent.host.services.host_services import ProcessOwners
 from agent.host.services.listeners import SYSTEMD, Listener, find_listeners
 from agent.host.services.listening_ports import ListeningPorts
+from agent.host.services.process_owners import ProcessOwners
 from agent.host.services.process_table import Process, ProcessScan
 
 FIRST = 5_000_000

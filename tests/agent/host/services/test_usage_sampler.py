@@ -11,14 +11,22 @@ import pytest
 
 from agent.chain.journal.service_rollup import Period
 from agent.chain.journal.usage_records import KEY
-from agent.host.services.largest_processes import Use
+from agent.host.services.largest_processes import ProcessCounters
 from agent.host.services.process_table import ProcessScan
 from agent.host.services.usage_sampler import UsageSampler, used_ticks
 
 
 def test_time_of_children_that_ended_counts_once_for_their_parent() -> None:
-    before = {1: Use(0, 10, 1, 500), 2: Use(0, 300, 2), 3: Use(0, 40, 3), 4: Use(0, 7, 4)}
-    now = {1: Use(0, 11, 1, 500 + 300 + 40 + 25), 4: Use(0, 2, 99)}  # 4 is a new process with the same id
+    before = {
+        1: ProcessCounters(0, 10, 1, 500),
+        2: ProcessCounters(0, 300, 2),
+        3: ProcessCounters(0, 40, 3),
+        4: ProcessCounters(0, 7, 4),
+    }
+    now = {
+        1: ProcessCounters(0, 11, 1, 500 + 300 + 40 + 25),
+        4: ProcessCounters(0, 2, 99),
+    }  # 4 is a new process with the same id
     assert used_ticks(before, now, {1: 0, 2: 1, 3: 2, 4: 0}) == {1: 26, 4: 2}
 
 

@@ -49,7 +49,7 @@ class Host:
     def start_agent(self, boot, uptime_s):
         self.boot = (boot, uptime_s * 1000)
         expectations = Expectations(self.stored, lambda stored: setattr(self, "stored", stored))
-        ends = container_ends.WatchedEnds(self.ends, lambda ends: setattr(self, "ends", ends))
+        ends = container_ends.ExitTracker(self.ends, lambda ends: setattr(self, "ends", ends))
         self.containers = Containers(dict, lambda name: None, ends, expectations)
 
     def exits(self, status, *, on_request):
@@ -276,7 +276,7 @@ def test_dead_socket_is_a_gap_unless_the_engine_was_uninstalled(
         for _ in range(2):
             report = await containers.rows(30)
             assert bool(report.rows) == bool(report.unread) == is_lost
-        assert (await containers.look_up("box", 30)).answered != is_lost
+        assert (await containers.look_up("box", 30)).all_responded != is_lost
 
     asyncio.run(scenario())
 

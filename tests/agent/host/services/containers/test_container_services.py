@@ -93,7 +93,7 @@ def test_engine_is_asked_only_for_names_that_are_unknown_or_old(
     async def scenario(there: FakeEngine, containers: Containers) -> None:
         async def asks(*ids: str) -> bool:
             there.targets.clear()
-            await containers.learn_names(set(ids))
+            await containers.refresh_names(set(ids))
             return bool(there.targets)
 
         assert [await asks(), await asks(ID), await asks(ID), await asks(ID, "cd")] == [
@@ -113,7 +113,7 @@ def test_engine_is_asked_only_for_names_that_are_unknown_or_old(
 def test_container_that_stops_slowly_is_accepted_and_command_goes_on(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch, verb: str, state: str
 ) -> None:
-    monkeypatch.setattr(docker_api, "ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(docker_api, "RESPONSE_TIMEOUT_S", 1.0)
     monkeypatch.setattr(container_control, "COMMAND_TIMEOUT_S", 1.2)
 
     async def scenario(there: FakeEngine, containers: Containers) -> None:
@@ -134,7 +134,7 @@ def test_container_that_stops_slowly_is_accepted_and_command_goes_on(
 def test_log_of_quiet_container_is_followed_without_time_limit(
     socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(docker_api, "ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(docker_api, "RESPONSE_TIMEOUT_S", 1.0)
 
     async def scenario(there: FakeEngine, containers: Containers) -> None:
         line, there.log = there.log[0], []

@@ -13,7 +13,7 @@ from agent.host.services.containers.container_units import (
     is_engine_stopping,
     read_boot_rules,
     running_engines,
-    starts_again,
+    unit_will_restart,
 )
 from agent.host.services.containers.docker_api import DockerApi
 from tests.agent.host.services.fake_systemd import systemd
@@ -75,7 +75,7 @@ def test_unit_that_runs_a_container_starts_it_again(
             monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
             monkeypatch.setattr("os.geteuid", lambda: 0)
             there.add("box.service", active, Restart=restart)
-            assert await starts_again(DockerApi(Path("/run/podman/podman.sock")), "box.service") is again
+            assert await unit_will_restart(DockerApi(Path("/run/podman/podman.sock")), "box.service") is again
 
     asyncio.run(scenario())
 
@@ -120,7 +120,7 @@ def test_docker_that_was_stopped_is_not_asked_through_the_socket_of_systemd(
 
     async def asked(first_start: bool = False) -> bool:
         found = await running_engines(first_start=first_start)
-        assert found.all_run or found.notes[0].startswith("docker is stopped")
+        assert found.are_all_running or found.notes[0].startswith("docker is stopped")
         return bool(found.engines)
 
     async def main() -> None:

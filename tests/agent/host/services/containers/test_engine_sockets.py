@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.host.services.containers import engine_sockets
-from agent.host.services.containers.engine_sockets import denied_access, find_engines
+from agent.host.services.containers.engine_sockets import access_denied_message, find_engines
 from agent.host.services.systemd.systemd_dbus import runtime_folder
 
 
@@ -71,7 +71,7 @@ def test_closed_socket_names_group_that_opens_it(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
     path.touch()
     path.chmod(0o600)
-    assert "an agent that runs as root shows them" in denied_access(path)
+    assert "an agent that runs as root shows them" in access_denied_message(path)
 
 
 def test_runtime_folder_of_another_login_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

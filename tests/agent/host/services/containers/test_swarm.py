@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.host.services.containers.container_ends import WatchedEnds
+from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_exit_causes import ExitCauses
 from agent.host.services.containers.container_inspection import Container
 from agent.host.services.containers.container_services import Containers
@@ -40,7 +40,7 @@ class Cluster:
         self.tasks = []
         self.containers = []
         self.requests = []
-        self.swarm = Swarm(ExitCauses(WatchedEnds()))
+        self.swarm = Swarm(ExitCauses(ExitTracker()))
         self.failing_services = FailingServices()
 
     async def get(self, path):

@@ -109,8 +109,8 @@ def play(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
         run_scenario(socket_folder, monkeypatch, with_host)
 
     monkeypatch.setattr("agent.host.services.systemd.systemd_services.LIST_TIMEOUT_S", 30.0)
-    monkeypatch.setattr(timer_runs, "SEARCH_EVERY_S", 0.0)
-    monkeypatch.setattr(timer_runs, "IDLE_SEARCH_EVERY_S", 0.0)
+    monkeypatch.setattr(timer_runs, "SEARCH_INTERVAL_S", 0.0)
+    monkeypatch.setattr(timer_runs, "IDLE_SEARCH_INTERVAL_S", 0.0)
     monkeypatch.setattr(timer_runs, "last_crash", no_message)
     monkeypatch.setattr(unit_crashes, "SYSTEM_RUNTIME_FOLDER", socket_folder)
     monkeypatch.setattr(FailureMessages, "message_of", no_message)
@@ -227,7 +227,7 @@ def test_idle_agent_leaves_the_journal_alone_until_a_client_asks(
     play: Play, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(host: Host) -> None:
-        monkeypatch.setattr(timer_runs, "IDLE_SEARCH_EVERY_S", DAY_S)
+        monkeypatch.setattr(timer_runs, "IDLE_SEARCH_INTERVAL_S", DAY_S)
         host.run(3)
         host.run(0)
         assert await host.verdict() == "healthy"

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.host.services.expectations import Expectations, Stored
+from agent.host.services.expectations import Expectations, StoredExpectations
 from agent.host.services.failing import FailingServices
 from agent.host.services.systemd import (
     systemd_services,
@@ -47,10 +47,10 @@ class Host:
 
     def restart_agent(self) -> None:
         self.units = SystemdServices(
-            dict, Expectations(msgspec.json.decode(self.stored, type=Stored), self._store)
+            dict, Expectations(msgspec.json.decode(self.stored, type=StoredExpectations), self._store)
         )
 
-    def _store(self, stored: Stored) -> None:
+    def _store(self, stored: StoredExpectations) -> None:
         self.stored = msgspec.json.encode(stored)
 
     async def read_journal(self, *_: object) -> list[ManagerEntry]:

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from agent.core.ops.message import Service as ServiceArgs
-from agent.host.services.expectations import Boot, Expectations, Observation, Remembered
+from agent.host.services.expectations import Boot, Expectations, Observation, TrackedService
 from agent.host.services.host_services import HostServices
 from agent.host.services.systemd import journalctl, unit_ends, user_manager, user_units
 from agent.host.services.systemd.systemd_dbus import Bus
@@ -28,7 +28,7 @@ class User:
         self.run = run
         self.manager = FakeSystemd()
         self.garbage = b""
-        self.expectations = Expectations({"systemd of gone": {"old.service": Remembered("boot", True)}})
+        self.expectations = Expectations({"systemd of gone": {"old.service": TrackedService("boot", True)}})
         self.host = HostServices(
             {"node": "n1"},
             daemons=list,
