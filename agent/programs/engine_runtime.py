@@ -7,6 +7,7 @@ dropped without `await runtime.shutdown()` cancels its tasks and raises a Resour
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 import warnings
 from collections.abc import Callable
@@ -23,6 +24,9 @@ from agent.programs.reconciler.snapshot import Snapshot
 from agent.programs.reconciler.tuning import EngineConfig
 from agent.programs.recorder import Recorder
 from agent.programs.registered_daemons import DaemonHandle, DaemonRegistry, InProcessDaemon
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 SHUTDOWN_S = 5.0
 """Time for the loop to end by itself at a shutdown; after that its task is cancelled."""
@@ -35,7 +39,7 @@ class EngineRuntime:
         self, loop: MeshLoop, executor: Executor, daemons: DaemonRegistry, tasks: list[asyncio.Task[Any]]
     ) -> None:
         self.loop = loop
-        """The event loop: takes events and probes, and has the snapshot."""
+        """The node loop, which accepts events and probes, and publishes snapshots."""
         self.executor = executor
         self._daemons = daemons
         self._tasks = tasks
@@ -48,7 +52,7 @@ class EngineRuntime:
         dispatcher: ActionDispatcher,
         *,
         this_node: Id,
-        on_transition: Callable[[Transition], None] = lambda move: None,
+        on_transition: Callable[[Transition], None] = lambda transition: None,
         on_control: Callable[[DaemonControl], None] = lambda control: None,
         on_snapshot: Callable[[Snapshot], None] | None = None,
         keep: OutcomeWriter | None = None,
@@ -56,11 +60,16 @@ class EngineRuntime:
         zone_of: Callable[[Id], str] = lambda node: "",
         clock: Callable[[], float] = time.monotonic,
     ) -> EngineRuntime:
-        """Starts the loop and the executor. `on_control` gets the controls for all daemons; `keep` records how each
-        action ended."""
+        """Starts the loop and the executor as tasks of the running event loop.
+
+        `on_control` receives the control messages for all daemons. `keep` stores the outcome of each action.
+        """
 
         def submit(action: Action) -> bool:
-            return executor.submit(action)
+            return executor.submit(action, wake=False)
+
+        def dispatch() -> None:
+            executor.wake_up()
 
         def broadcast(control: DaemonControl) -> None:
             daemons.broadcast(control)
@@ -71,6 +80,7 @@ class EngineRuntime:
             config,
             on_transition=on_transition,
             on_action=submit,
+            on_dispatch=dispatch,
             on_snapshot=on_snapshot,
             on_control=broadcast,
             recorder=recorder,
@@ -80,17 +90,17 @@ class EngineRuntime:
         executor = Executor(
             daemons,
             config,
-            tell=loop.publish_nowait,
+            publish=loop.publish_nowait,
             gate_of=loop.state.gate_of,
             zone_of=zone_of,
-            keep=keep,
+            write_outcome=keep,
             clock=clock,
         )
         loop.add_stats(executor.stats)
-        running = asyncio.get_running_loop()
+        event_loop = asyncio.get_running_loop()
         tasks: list[asyncio.Task[Any]] = [
-            running.create_task(loop.run(), name="engine loop"),
-            running.create_task(executor.run(), name="engine executor"),
+            event_loop.create_task(loop.run(), name="engine loop"),
+            event_loop.create_task(executor.run(), name="engine executor"),
         ]
         return cls(loop, executor, daemons, tasks)
 
@@ -130,15 +140,15 @@ class EngineRuntime:
         return self._daemons.register(daemon)
 
     async def shutdown(self) -> dict[str, int]:
-        """Ends the loop and the executor; returns the counters. Events queued before are folded; actions that still wait
-        are not carried out. May be called twice."""
+        """Stops the loop and the executor, and returns their counters. Safe to call twice.
+
+        Events that are already queued are folded. Waiting actions are discarded.
+        """
         if not self._ended:
             self._ended = True
             loop_task, executor_task = self._tasks
-            try:
+            with log_and_ignore(logger, "publishing the shutdown event", LoopClosed):
                 await self.loop.publish(Shutdown())
-            except LoopClosed:
-                pass
             await asyncio.wait([loop_task], timeout=SHUTDOWN_S)
             for task in (loop_task, executor_task):
                 task.cancel()

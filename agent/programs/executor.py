@@ -1,9 +1,11 @@
-"""Executor: carries out actions, retries those that failed, and records how each one ended.
+"""Admits and dispatches the node loop's actions, retries failures, and records each outcome.
 
-The reconciler's outbox decides what is next; the clock, the tasks and the calls are here. A few dispatches run side by
-side, so one that hangs blocks no other; each is cancelled after a minute. An exception from a dispatcher or from the
-record, even `SystemExit`, is reported and counted, and the next action goes on. Every outcome goes to the loop as an
-event, and to the record. Only cancelling `run` ends the executor.
+The pure `Outbox` selects the next action, and this module adds the clock and the tasks. Several dispatches run
+concurrently, so one that hangs blocks no other, and each is cancelled after a minute. Every outcome is published to
+the loop as an event, and written to the journal.
+
+An exception from a dispatcher or from the journal, even `SystemExit`, is reported and counted. Only cancelling `run`
+stops the executor.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ logger = logging.getLogger(__name__)
 logger.addHandler(logging.NullHandler())  # a program that embeds the runtime decides what reaches its stderr
 
 CANCELLED_RETRY_MS = 1000
-"""Delay before an action is sent again whose dispatch was cancelled from inside, by something that it waited for."""
+"""Retry delay for an action whose dispatch failed because a task that it awaited was cancelled."""
 
 
 class ActionDispatcher(Protocol):
@@ -45,45 +47,50 @@ OutcomeWriter = Callable[[Action, Disposition], None]
 def journal_outcomes(journal: Any, wall_ms: Callable[[], int] = wall_ms) -> OutcomeWriter:
     """Returns an `OutcomeWriter` that appends to a `Journal`: kind `action.KIND`, and the fields of the action as body."""
 
-    def keep(action: Action, disposition: Disposition) -> None:
+    def write_outcome(action: Action, disposition: Disposition) -> None:
         fields = document(action)
         journal.append(f"action.{fields.pop('kind')}", fields, disposition, at_ms=wall_ms())
 
-    return keep
+    return write_outcome
 
 
 class Executor:
-    """Queue and runner of actions: `submit` queues them, `run` carries them out. `tell` gets their outcomes as
-    events."""
+    """Queues actions (`submit`) and executes them (`run`). `publish` receives each outcome as an event."""
 
     def __init__(
         self,
         dispatcher: ActionDispatcher,
         config: EngineConfig,
         *,
-        tell: Callable[[Event], None],
+        publish: Callable[[Event], None],
         gate_of: Callable[[Id], int | None] = lambda daemon: None,
         zone_of: Callable[[Id], str] = lambda node: "",
-        keep: OutcomeWriter | None = None,
+        write_outcome: OutcomeWriter | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._dispatcher = dispatcher
         self._config = config
-        self._tell = tell
-        self._keep = keep
+        self._publish = publish
+        self._write_outcome = write_outcome
         self._clock = clock
         self.outbox = Outbox(config, Admission(config, gate_of, zone_of))
         self._running: set[asyncio.Task[None]] = set()
         self._wake: asyncio.Future[None] | None = None
         self._closed = False
         self._pruned_ms = 0
-        self._dispatched = self._failed = self._append_failures = 0
+        self._dispatched = 0
+        self._failed = 0
+        self._append_failures = 0
 
-    def submit(self, action: Action) -> bool:
-        """Queues an action; returns False if there is no room or the executor has ended."""
+    def submit(self, action: Action, *, wake: bool = True) -> bool:
+        """Queues an action. Returns False if the queue is full or the executor has stopped.
+
+        To queue a batch, pass `wake=False` and call `wake_up` afterwards.
+        """
         if self._closed or not self.outbox.submit(action):
             return False
-        self._wake_up()
+        if wake:
+            self.wake_up()
         return True
 
     def stats(self) -> dict[str, int]:
@@ -97,13 +104,13 @@ class Executor:
             "retries": outbox.retries,
             "dropped": outbox.dropped,
             "merged": outbox.merged,
-            "backpressure_edges": outbox.edges_seen,
+            "backpressure_edges": outbox.backpressure_edges,
             "append_failures": self._append_failures,
             "actions_waiting": len(outbox),
         }
 
     async def run(self) -> None:
-        """Runs until it is cancelled. Actions that wait then are not carried out; running dispatches are cancelled."""
+        """Executes actions until cancelled. Cancelling discards waiting actions and cancels running ones."""
         try:
             while True:
                 self.dispatch_ready()
@@ -115,11 +122,12 @@ class Executor:
             await asyncio.gather(*self._running, return_exceptions=True)
 
     def dispatch_ready(self) -> None:
-        """Starts the dispatch of actions that are ready, up to the limit of concurrent dispatches."""
+        """Passes due actions through admission control, and dispatches the admitted ones, up to the concurrency limit."""
         now_ms = self._now_ms()
-        outbox, config = self.outbox, self._config
+        outbox = self.outbox
+        config = self._config
         while len(self._running) < config.dispatches_at_once and outbox.ready(now_ms):
-            match outbox.step(now_ms):
+            match outbox.admit_next(now_ms):
                 case Dispatch(action):
                     task = asyncio.get_running_loop().create_task(self._dispatch(action))
                     self._running.add(task)
@@ -128,12 +136,13 @@ class Executor:
                     self._record_outcome(action, "gated", gate.reason, until_ms=gate.until_ms)
                 case Dropped(action, reason):
                     self._record_outcome(action, "dropped", reason)
+
         if now_ms - self._pruned_ms >= config.stabilise_ms:
             self._pruned_ms = now_ms
             outbox.admission.prune(now_ms)
-        edges = outbox.backpressure_changes()
-        while edges:
-            self._tell(Backpressure(*edges.popleft()))
+        changes = outbox.backpressure_changes()
+        while changes:
+            self._publish(Backpressure(*changes.popleft()))
 
     async def _dispatch(self, action: Action) -> None:
         try:
@@ -169,9 +178,10 @@ class Executor:
         retry_after_ms: int | None = None,
         until_ms: int | None = None,
     ) -> None:
-        """Reports the outcome of an action to the loop and to the record."""
+        """Publishes the outcome of an action to the loop, and writes it to the journal."""
+        logger.debug("action %s on %s: %s", action.KIND, action.target, outcome)
         event = ActionOutcome(action.KIND, action.target, outcome, reason, retry_after_ms, until_ms)
-        self._tell(event)
+        self._publish(event)
         disposition: Disposition
         if outcome == "dispatched":
             self._dispatched += 1
@@ -179,43 +189,47 @@ class Executor:
         elif outcome == "gated" and until_ms is not None:
             disposition = Gated(reason, int(time.time() * 1000) + max(0, until_ms - self._now_ms()))
         else:
-            self._failed += outcome == "failed"
+            if outcome == "failed":
+                self._failed += 1
             disposition = Failed(reason, retry_after_ms)
-        if self._keep is None:
+        if self._write_outcome is None:
             return
         try:
-            self._keep(action, disposition)
+            self._write_outcome(action, disposition)
         except BaseException as error:
             log_error(logger, "recording an action", error)
             self._append_failures += 1
 
     def _on_dispatch_end(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
-        self._wake_up()
+        self.wake_up()
 
     async def _sleep(self) -> None:
         """Sleeps until an action arrives, a dispatch ends, or a deferred action is due."""
         loop = asyncio.get_running_loop()
-        full = len(self._running) >= self._config.dispatches_at_once
-        if not full and self.outbox.ready(self._now_ms()):
+        is_at_limit = len(self._running) >= self._config.dispatches_at_once
+        if not is_at_limit and self.outbox.ready(self._now_ms()):
             await asyncio.sleep(0)
             return
         wake = self._wake = loop.create_future()
-        due_ms = None if full else self.outbox.due_ms()
+        due_ms = None if is_at_limit else self.outbox.due_ms()
         wait_s = None if due_ms is None else max(0.0, due_ms / 1000 - self._clock())
-        timer = None if wait_s is None else loop.call_later(wait_s, self._wake_up)
+        timer = None if wait_s is None else loop.call_later(wait_s, self.wake_up)
         try:
             await wake
         finally:
             if timer is not None:
                 timer.cancel()
 
-    def _wake_up(self) -> None:
+    def wake_up(self) -> None:
+        """Makes `run` check the queue again."""
         if self._wake is not None and not self._wake.done():
             self._wake.set_result(None)
 
     def stabilising_ms(self, chain: Id) -> int:
-        """Returns the milliseconds that changes of a chain or artifact still wait here; 0 if none waits."""
+        """Returns the remaining cooldown before this node may pull or drop a chain or artifact again; 0 if there is
+        none.
+        """
         return self.outbox.admission.stabilising_ms(chain, self._now_ms())
 
     def _now_ms(self) -> int:

@@ -1,12 +1,10 @@
-"""The event loop of a node's engine: every change of its state passes through here, in one order.
+"""The node loop, which applies every change to the engine's state in a single order. Start at `MeshLoop.tick`.
 
-There is one bounded queue and one timer. A tick folds `Tick`, polls the probes and the scorer, reconciles and writes
-back, submits the actions, publishes the snapshot, and then folds at most 32 queued events. Between ticks, events are
-folded when they arrive. A late tick delays the next one: none is skipped, none comes twice. On an idle node the ticks
-are further apart, until an event arrives. An exception from a probe, a callback or the recording, even `SystemExit`,
-becomes a failure record; only the event `Shutdown` ends the loop.
+The loop has one bounded event queue and one timer. Between ticks, events are folded into the state as they arrive. A
+late tick delays the next one, so no tick is skipped or repeated. An idle node ticks less often.
 
-The reconciler reads no clock: this loop stamps each event once, when it takes the event from the queue.
+An exception from a probe, a callback or the recorder, even `SystemExit`, becomes a failure record. Only the `Shutdown`
+event ends the loop. The reconciler reads no clock, so the loop timestamps each event as it leaves the queue.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ from agent.programs.reconciler.inputs import (
     by_id,
 )
 from agent.programs.reconciler.node_lifecycle import NodeLifecycle, Transition
-from agent.programs.reconciler.reconcile import ARMS, run_pass
+from agent.programs.reconciler.reconcile import RULES, run_pass
 from agent.programs.reconciler.snapshot import Snapshot, SnapshotBuilder
 from agent.programs.reconciler.state import EngineState
 from agent.programs.reconciler.tuning import EngineConfig
@@ -65,6 +63,18 @@ Scorer = Callable[[Id], Mapping[Id, float | None]]
 """Scores each node as a holder of the given chain, from 0 to 1. Nodes that may not hold the chain are left out."""
 REPEATED_FAILURE_MS = 30_000
 """Time before a failure that repeats for the same reason is recorded again. The counters count every occurrence."""
+RTT_TOLERANCE = 0.1
+"""Relative difference below which a round-trip time counts as unchanged."""
+_COUNTERS = (
+    "ticks",
+    "late_ticks",
+    "events",
+    "events_dropped",
+    "untold_lost",
+    "probe_failures",
+    "callback_failures",
+)
+"""The loop's keys in `stats`. `untold_lost` counts events of `publish_nowait` that were still waiting at shutdown."""
 
 
 class QueueFull(LocalError):
@@ -75,8 +85,9 @@ class LoopClosed(LocalError):
     """The loop has ended; the event was not queued."""
 
 
-Answer = asyncio.Future[Transition | None]
-Item = tuple[Event, Answer | None]
+FoldResult = asyncio.Future[Transition | None]
+QueueItem = tuple[Event, FoldResult | None]
+"""An event, and the future that receives the result of its fold if the publisher waits for that."""
 
 
 class LoopClock(NamedTuple):
@@ -94,8 +105,12 @@ class ProbeCounts(NamedTuple):
 
 
 class MeshLoop:
-    """Owner of an `EngineState`. `on_transition` gets each state transition of this node as it happens. `on_action` gets
-    each action and returns False if it has no room for that action. `on_control` gets the controls for daemons."""
+    """The node loop: owns an `EngineState`, folds events into it, and emits the resulting actions.
+
+    `on_transition` receives each lifecycle transition of this node, `on_snapshot` each new snapshot, and `on_control`
+    each control message for the daemons. `on_action` queues an action, and returns False if its queue is full.
+    `on_dispatch` is called once after a tick has queued any actions.
+    """
 
     def __init__(
         self,
@@ -104,6 +119,7 @@ class MeshLoop:
         *,
         on_transition: Callable[[Transition], None],
         on_action: Callable[[Action], bool | None],
+        on_dispatch: Callable[[], None] = lambda: None,
         on_snapshot: Callable[[Snapshot], None] | None = None,
         on_control: Callable[[DaemonControl], None] | None = None,
         recorder: Recorder | None = None,
@@ -113,6 +129,7 @@ class MeshLoop:
         self.config = self.state.config
         self._on_transition = on_transition
         self._on_action = on_action
+        self._on_dispatch = on_dispatch
         self._on_snapshot = on_snapshot
         self._on_control = on_control
         self._recorder = recorder
@@ -120,9 +137,11 @@ class MeshLoop:
         self._builder = SnapshotBuilder(self.state)
         self.snapshot: Snapshot = self._builder.last
         """The latest snapshot. A new one replaces the whole object, so any thread may read it."""
-        self._queue: deque[Item] = deque()
-        self._waiting: deque[tuple[Item, asyncio.Future[None] | None]] = deque()
+
+        self._queue: deque[QueueItem] = deque()
+        self._waiting: deque[tuple[QueueItem, asyncio.Future[None] | None]] = deque()
         """Events that wait for room in the queue, in order, each with the future of its publisher."""
+
         self._rtt_probes: dict[str, RttProbe] = {}
         self._health_probes: dict[str, HealthProbe] = {}
         self._event_probes: dict[str, EventProbe] = {}
@@ -130,31 +149,103 @@ class MeshLoop:
         self._scored_at: dict[Id, int] = {}
         """Time of the last scoring of each chain, oldest first."""
         self._polled: list[Event] = []
-        """Events folded within the current tick; they are recorded after it."""
+        """Events that the current tick has polled, which are recorded after the `Tick` event."""
         self._polling = False
         self._extra_stats: list[Callable[[], Mapping[str, int]]] = []
         self._recorded_failures = BoundedDict[tuple[str, str], tuple[str, int]]()
+        """The reason and time of the last recorded failure, by source and target."""
+
         self._last_ms = 0
-        self._next_tick = self._next_busy_tick = self._clock.now() + self.config.tick_interval_ms / 1000
-        """Time of the next tick, and the time to which an event moves it on an idle node."""
+        self._next_tick = self._clock.now() + self.config.tick_interval_ms / 1000
+        self._next_busy_tick = self._next_tick
+        """Time of the next tick at the normal interval. On an idle node, an event moves `_next_tick` forward to this."""
         self._scoring_complete = True
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._wake: asyncio.Future[None] | None = None
         self._ending = False
         self.closed = False
-        self._counters = dict.fromkeys(
-            (
-                "ticks",
-                "late_ticks",
-                "events",
-                "events_dropped",
-                "untold_lost",
-                "probe_failures",
-                "callback_failures",
-            ),
-            0,
-        )
+        self._counters = dict.fromkeys(_COUNTERS, 0)
+
+    # --- the loop
+
+    def tick(self) -> None:
+        """Runs one iteration of the node loop: observe, reconcile, admit and dispatch.
+
+        A tick never waits. It only begins the last two steps, which `Executor.dispatch_ready` completes in its own task.
+        """
+        now = self._clock.now()
+        tick = self._begin_tick(now)
+
+        self._observe(tick)
+        actions = self._reconcile(tick.at_ms)
+        queued = self._admit(actions, tick.at_ms)
+        self._dispatch(queued)
+
+        self._publish_snapshot()
+        self._slow_down_if_idle(now)
+        self._fold_queued()
+
+    def _observe(self, tick: Tick) -> None:
+        """Updates the actual state: advances the time, and folds the samples of all probes."""
+        self._polled.clear()
+        self._polling = True
+        self._fold(tick)
+        self._poll_rtts(tick.at_ms)
+        self._poll_health(tick.at_ms)
+        self._poll_events(tick.at_ms)
+        if self._scorer is not None:
+            self._poll_scores(self._scorer, tick.at_ms)
+        self._report_recorder_failure(tick.at_ms)
+        self._polling = False
+
+        # A replay needs the number of polled events, so the tick can't be recorded earlier.
+        self._record(Tick(tick.late_ms, len(self._polled), at_ms=tick.at_ms))
+        for event in self._polled:
+            self._record(event)
+
+    def _reconcile(self, at_ms: int) -> list[Action]:
+        """Returns the actions that move the actual state towards the desired state."""
+        try:
+            return run_pass(self.state, RULES)
+        except BaseException as error:
+            self._record_exception("loop", "reconcile", error, at_ms)
+            return []
+
+    def _admit(self, actions: list[Action], at_ms: int) -> list[Action]:
+        """Queues the actions for admission control, which limits their rate. Returns the actions that fit the queue."""
+        queued = []
+        for action in actions:
+            if self._submit(action, at_ms):
+                queued.append(action)
+        return queued
+
+    def _dispatch(self, queued: list[Action]) -> None:
+        """Wakes the executor, which runs each queued action once it is admitted. Outcomes return as events."""
+        if queued:
+            self._on_dispatch()
+
+    async def run(self) -> dict[str, int]:
+        """Runs the loop until `Shutdown` is folded or the task is cancelled, and returns the counters.
+
+        Publishers that are still waiting at the end get LoopClosed.
+        """
+        self._next_tick = self._next_busy_tick = self._clock.now() + self.config.tick_interval_ms / 1000
+        try:
+            while not self._ending:
+                if self._clock.now() >= self._next_tick:
+                    self.tick()
+                else:
+                    self._fold_queued()
+                if self._queue:
+                    await asyncio.sleep(0)  # lets other tasks run between two batches of events
+                elif not self._ending:
+                    await self._sleep()
+        finally:
+            self._close()
+        return self.stats()
+
+    # --- reading the state
 
     @property
     def life(self) -> NodeLifecycle:
@@ -162,14 +253,14 @@ class MeshLoop:
         return self.state.life
 
     def now_ms(self) -> int:
-        """The current loop time: subtract a time of the snapshot to get its age."""
+        """Returns the loop's monotonic time in milliseconds. All times in a snapshot use this clock."""
         return int(self._clock.now() * 1000)
 
     def stats(self) -> dict[str, int]:
         """Returns the counters since the start."""
         stats = self.state.counts.as_dict() | self._counters | {"queued": len(self._queue)}
-        for more in self._extra_stats:
-            stats |= more()
+        for read_counters in self._extra_stats:
+            stats |= read_counters()
         return stats
 
     def current_snapshot(self) -> Snapshot:
@@ -178,20 +269,22 @@ class MeshLoop:
         return self.snapshot
 
     def add_stats(self, counts: Callable[[], Mapping[str, int]]) -> None:
-        """Includes these counters in `stats`."""
+        """Registers a function whose counters are included in the result of `stats`."""
         self._extra_stats.append(counts)
 
     def document(self, show: Callable[[Id], Id] = lambda key: key) -> EngineSnapshot:
-        """Returns the snapshot as JSON fields, in the keys of `qd node`, with current ages and the loop's counters. It
-        includes events folded since the last tick."""
+        """Returns an up-to-date snapshot and the loop's counters in the JSON format of `qd node`.
+
+        `show` converts a node id to its displayed form.
+        """
         from agent.programs.reconciler.snapshot_json import document  # late: only needed on request
 
         self._publish_snapshot()
-        found = document(self.snapshot, self.now_ms(), show)
-        found["stats"] = self.stats()
-        return found
+        fields = document(self.snapshot, self.now_ms(), show)
+        fields["stats"] = self.stats()
+        return fields
 
-    # -- publishing ------------------------------------------------------------------------------------------
+    # --- publishing events
 
     async def publish(self, event: Event) -> None:
         """Queues an event; waits for room as long as needed. Raises LoopClosed if the loop has ended."""
@@ -211,8 +304,10 @@ class MeshLoop:
         return True
 
     def publish_nowait(self, event: Event) -> None:
-        """Queues an event without waiting. If the queue is full, the event is queued later, in order: a peer that
-        lists its replicas sends many at once. Only the end of the loop loses events."""
+        """Queues an event without blocking. If the queue is full, the event is queued later, in order.
+
+        Bursts are normal, such as when a peer lists its replicas. Events are lost only when the loop ends.
+        """
         if self.closed:
             return
         if self.has_room():
@@ -221,43 +316,47 @@ class MeshLoop:
             self._waiting.append(((event, None), None))
 
     async def publish_folded(self, event: Event, timeout_s: float | None = None) -> Transition | None:
-        """Queues an event and waits until it is folded; returns this node's transition, if there was one. Raises
-        QueueFull if the queue had no room within `timeout_s`."""
-        answer: Answer = asyncio.get_running_loop().create_future()
+        """Queues an event, waits until it is folded, and returns the resulting lifecycle transition, if any.
+
+        Raises QueueFull if the queue had no room within `timeout_s`.
+        """
+        result: FoldResult = asyncio.get_running_loop().create_future()
         try:
-            await self._enqueue_or_wait((event, answer), timeout_s)
-            return await answer
+            await self._enqueue_or_wait((event, result), timeout_s)
+            return await result
         finally:
-            answer.cancel()
+            result.cancel()
 
     def has_room(self) -> bool:
         """Returns True if the queue would take an event now."""
         return not self._waiting and len(self._queue) < self.config.event_queue_capacity
 
-    def _enqueue(self, item: Item) -> None:
+    def _enqueue(self, item: QueueItem) -> None:
         self._queue.append(item)
         self._wake_up()
 
-    async def _enqueue_or_wait(self, item: Item, timeout_s: float | None) -> None:
+    async def _enqueue_or_wait(self, item: QueueItem, timeout_s: float | None) -> None:
         if self.closed:
             raise LoopClosed("the node's event loop has stopped")
-        if self.has_room() or isinstance(item[0], Shutdown):
+        event, _ = item
+        if self.has_room() or isinstance(event, Shutdown):
             self._enqueue(item)
             return
         loop = asyncio.get_running_loop()
-        admitted: asyncio.Future[None] = loop.create_future()
-        self._waiting.append((item, admitted))
-        timer = None if timeout_s is None else loop.call_later(timeout_s, self._time_out, admitted, timeout_s)
+        enqueued: asyncio.Future[None] = loop.create_future()
+        self._waiting.append((item, enqueued))
+        timer = None if timeout_s is None else loop.call_later(timeout_s, self._time_out, enqueued, timeout_s)
         try:
-            await admitted
+            await enqueued
         finally:
             if timer is not None:
                 timer.cancel()
 
     @staticmethod
-    def _time_out(admitted: asyncio.Future[None], timeout_s: float) -> None:
-        if not admitted.done():
-            admitted.set_exception(QueueFull(f"the node's event queue was full for {timeout_s:g} s"))
+    def _time_out(enqueued: asyncio.Future[None], timeout_s: float) -> None:
+        if not enqueued.done():
+            logger.debug("event refused: the queue was full for %s s", timeout_s)
+            enqueued.set_exception(QueueFull(f"the node's event queue was full for {timeout_s:g} s"))
 
     def request_tick(self) -> None:
         """Makes the next tick due now, so that an op takes effect at once."""
@@ -265,12 +364,12 @@ class MeshLoop:
         self._wake_up()
 
     def end_idleness(self) -> None:
-        """Has the next tick come as early as on a busy node: the probes have news."""
+        """Restores the normal tick interval on an idle node. Call this when a probe has new data."""
         if self._next_busy_tick < self._next_tick:
             self._next_tick = self._next_busy_tick
             self._wake_up()
 
-    # -- probes ----------------------------------------------------------------------------------------------
+    # --- installing probes
 
     def install_rtt_probe(self, name: str, probe: RttProbe) -> None:
         """Polls `probe` from the next tick on; replaces an earlier probe of that name."""
@@ -295,29 +394,11 @@ class MeshLoop:
         return ProbeCounts(len(self._rtt_probes), len(self._health_probes))
 
     def install_scorer(self, scorer: Scorer) -> None:
-        """Uses `scorer` from the next tick on for the chains led here: a few per tick, each in its turn."""
+        """Sets the function that scores the holders of the chains that this node leads. Each tick scores a few chains."""
         self._scorer = scorer
         self._scored_at.clear()
 
-    # -- running ---------------------------------------------------------------------------------------------
-
-    async def run(self) -> dict[str, int]:
-        """Runs until `Shutdown` is folded or the task is cancelled; returns the counters. Publishers that still wait
-        get LoopClosed."""
-        self._next_tick = self._next_busy_tick = self._clock.now() + self.config.tick_interval_ms / 1000
-        try:
-            while not self._ending:
-                if self._clock.now() >= self._next_tick:
-                    self.tick()
-                else:
-                    self._fold_queued()
-                if self._queue:
-                    await asyncio.sleep(0)
-                elif not self._ending:
-                    await self._sleep()
-        finally:
-            self._close()
-        return self.stats()
+    # --- details of a tick
 
     async def finish_recording(self, timeout_s: float) -> None:
         """Waits until the recorded events, if any, are in their file."""
@@ -328,141 +409,131 @@ class MeshLoop:
         except TimeoutError:
             logger.warning("the recording may be incomplete: the disk doesn't respond")
 
-    def tick(self) -> None:
-        """Runs one tick. Called by `run`, and by tests that drive the loop by hand."""
-        now = self._clock.now()
+    def _begin_tick(self, now: float) -> Tick:
+        """Counts this tick, schedules the next one, and returns this tick's event."""
         late_ms = max(0, int((now - self._next_tick) * 1000))
         self._next_tick = self._next_busy_tick = self._clock.due(now, self.config.tick_interval_ms / 1000)
-        at_ms = self._next_ms(now)
         self._counters["ticks"] += 1
         if late_ms >= self.config.late_tick_ms:
             self._counters["late_ticks"] += 1
-        self._polled.clear()
-        self._polling = True
-        self._fold(Tick(late_ms, at_ms=at_ms))
-        self._poll(at_ms)
-        self._report_recorder_failure(at_ms)
-        self._polling = False
-        self._record(Tick(late_ms, len(self._polled), at_ms=at_ms))
-        for event in self._polled:
-            self._record(event)
-        for action in self._reconcile(at_ms):
-            self._submit(action, at_ms)
-        self._publish_snapshot()
+        return Tick(late_ms, at_ms=self._timestamp_ms(now))
+
+    def _slow_down_if_idle(self, now: float) -> None:
+        """Postpones the next tick if the node has nothing to do."""
         idle_s = longer_when_idle(self.config.idle_tick_interval_ms / 1000)
-        if (
-            self._next_tick == self._next_busy_tick
-            and self._scoring_complete
-            and is_idle(self.state, idle_s * 1000)
-        ):
+        is_tick_requested = self._next_tick != self._next_busy_tick
+        if not is_tick_requested and self._scoring_complete and is_idle(self.state, idle_s * 1000):
             self._next_tick = self._clock.due(now, idle_s)
-        self._fold_queued()
 
     def _fold_queued(self) -> None:
+        """Folds up to `events_per_tick` events from the queue."""
         for _ in range(min(len(self._queue), self.config.events_per_tick)):
-            event, answer = self._queue.popleft()
-            move = None
+            event, result = self._queue.popleft()
+            transition = None
             self._counters["events"] += 1
+            # Load samples arrive periodically, so they must not keep a node from being idle.
             if not isinstance(event, SelfHealth):
                 self._next_tick = min(self._next_tick, self._next_busy_tick)
             if not isinstance(event, Tick):  # only the loop's own ticks advance time
                 try:
-                    stamped = msgspec.structs.replace(event, at_ms=self._next_ms(self._clock.now()))
+                    stamped = msgspec.structs.replace(event, at_ms=self._timestamp_ms(self._clock.now()))
                     self._record(stamped)
-                    move = self._fold(stamped)
+                    transition = self._fold(stamped)
                 except BaseException:
-                    # Back to the queue, so that `_close` answers its publisher like all others.
-                    self._queue.appendleft((event, answer))
+                    # Requeue the event, so that `_close` raises LoopClosed in its publisher too.
+                    self._queue.appendleft((event, result))
                     raise
-            if answer is not None and not answer.done():
-                answer.set_result(move)
+            if result is not None and not result.done():
+                result.set_result(transition)
             if isinstance(event, Shutdown):
                 self._ending = True
                 break
-            self._admit_waiting()
+            self._refill_queue()
         if self._recorder is not None:
             self._recorder.flush()
 
-    def _admit_waiting(self) -> None:
+    def _refill_queue(self) -> None:
+        """Moves waiting events into the queue while it has room, except if their publisher has given up."""
         while self._waiting and len(self._queue) < self.config.event_queue_capacity:
-            item, admitted = self._waiting.popleft()
-            if admitted is None:
+            item, enqueued = self._waiting.popleft()
+            if enqueued is None:
                 self._queue.append(item)
-            elif not admitted.done():
+            elif not enqueued.done():
                 self._queue.append(item)
-                admitted.set_result(None)
+                enqueued.set_result(None)
 
     def _fold(self, event: Event) -> Transition | None:
+        """Applies one event to the state, and runs the callbacks for its effects."""
         try:
-            move = fold(self.state, event)
+            transition = fold(self.state, event)
         except BaseException as error:
             self._record_exception("loop", f"fold of {type(event).__name__}", error, self._last_ms)
             return None
-        if move is not None:
+        if transition is not None:
             self._publish_snapshot()
-            self._call("on_transition", self._on_transition, move)
+            self._run_callback("on_transition", self._on_transition, transition)
         if isinstance(event, Admin) and event.admin.op == "invalidate_placement":
-            self._scored_at.clear()  # the op dropped the scores: ask for them again at the next tick
+            self._scored_at.clear()  # the op dropped the scores, so the next tick must compute them again
         controls = self.state.controls
         while controls:
             control = controls.popleft()
             if self._on_control is not None:
-                self._call("on_control", self._on_control, control)
-        return move
+                self._run_callback("on_control", self._on_control, control)
+        return transition
 
-    def _poll(self, at_ms: int) -> None:
-        """Folds the samples of the probes, except those that nearly repeat a recent one: so an idle mesh costs little."""
-        state, fresh_ms = self.state, at_ms - self.config.probe_refresh_ms
+    def _poll_rtts(self, at_ms: int) -> None:
+        """Folds round-trip samples. Skips near repeats of a recent sample, to keep an idle mesh cheap."""
+        stale_ms = at_ms - self.config.probe_refresh_ms
+        samples = self.state.rtt
         for name, rtt_probe in tuple(self._rtt_probes.items()):
             try:
-                rtts = state.rtt
                 for peer, rtt_ms in rtt_probe():
-                    known = rtts.get(peer)
-                    if (
-                        known is None
-                        or known.at_ms <= fresh_ms
-                        or not isclose(known.rtt_ms, rtt_ms, rel_tol=0.1)
-                    ):
-                        self._fold_sample(RttSample(peer, float(rtt_ms), at_ms=at_ms))
+                    last = samples.get(peer)
+                    if last and last.at_ms > stale_ms and isclose(last.rtt_ms, rtt_ms, rel_tol=RTT_TOLERANCE):
+                        continue
+                    self._fold_sample(RttSample(peer, float(rtt_ms), at_ms=at_ms))
             except BaseException as error:
                 self._probe_failed(name, error, at_ms)
+
+    def _poll_health(self, at_ms: int) -> None:
+        """Folds the health samples of peers. Skips repeats of a recent sample."""
+        stale_ms = at_ms - self.config.probe_refresh_ms
+        samples = self.state.health
         for name, health_probe in tuple(self._health_probes.items()):
             try:
-                healths = state.health
                 for peer, health, reason in health_probe():
-                    held = healths.get(peer)
-                    if (
-                        held is None
-                        or held.health != health
-                        or held.reason != reason
-                        or held.at_ms <= fresh_ms
-                    ):
-                        self._fold_sample(NodeHealth(peer, Health(health), reason, at_ms=at_ms))
+                    last = samples.get(peer)
+                    if last and last.health == health and last.reason == reason and last.at_ms > stale_ms:
+                        continue
+                    self._fold_sample(NodeHealth(peer, Health(health), reason, at_ms=at_ms))
             except BaseException as error:
                 self._probe_failed(name, error, at_ms)
+
+    def _poll_events(self, at_ms: int) -> None:
         for name, event_probe in tuple(self._event_probes.items()):
             try:
                 for event in event_probe():
                     self._fold_sample(msgspec.structs.replace(event, at_ms=at_ms))
             except BaseException as error:
                 self._probe_failed(name, error, at_ms)
-        if self._scorer is not None:
-            self._score(self._scorer, at_ms)
 
-    def _score(self, scorer: Scorer, at_ms: int) -> None:
-        """Scores chains led here: first those never scored, then those scored longest ago."""
-        led, scored = self.state.led, self._scored_at
-        budget, old_ms = self.config.scored_chains_per_tick, at_ms - self.config.score_refresh_ms
+    def _poll_scores(self, scorer: Scorer, at_ms: int) -> None:
+        """Scores a batch of the chains that this node leads: unscored chains first, then the least recently scored."""
+        led = self.state.led
+        scored = self._scored_at
+        budget = self.config.scored_chains_per_tick
+        stale_ms = at_ms - self.config.score_refresh_ms
         chains: list[Id] = []
         if len(scored) < len(led) or not scored.keys() <= led:
             for gone in scored.keys() - led:
                 del scored[gone]
             chains = sorted(led - scored.keys(), key=by_id)[:budget]
-        for chain, asked_ms in scored.items():
-            if len(chains) >= budget or asked_ms > old_ms:
+        for chain, scored_ms in scored.items():
+            if len(chains) >= budget or scored_ms > stale_ms:
                 break
             chains.append(chain)
         self._scoring_complete = len(chains) < budget
+
         for chain in chains:
             scored.pop(chain, None)
             scored[chain] = at_ms
@@ -478,9 +549,9 @@ class MeshLoop:
         self._polled.append(event)
         self._fold(event)
 
-    def _probe_failed(self, name: str, why: BaseException, at_ms: int) -> None:
+    def _probe_failed(self, name: str, error: BaseException, at_ms: int) -> None:
         self._counters["probe_failures"] += 1
-        self._record_exception("probe", name, why, at_ms)
+        self._record_exception("probe", name, error, at_ms)
 
     def _record_exception(self, source: str, target: str, error: BaseException, at_ms: int) -> None:
         # A warning, because `logger.exception` would add a second failure row.
@@ -489,9 +560,10 @@ class MeshLoop:
 
     def _record_failure(self, source: str, target: str, reason: str, at_ms: int) -> None:
         """Records a failure of the agent itself, unless the same one was recorded recently."""
-        before = self._recorded_failures.get((source, target))
-        if before and before[0] == reason and at_ms - before[1] < REPEATED_FAILURE_MS:
-            return
+        if (source, target) in self._recorded_failures:
+            last_reason, last_ms = self._recorded_failures[source, target]
+            if last_reason == reason and at_ms - last_ms < REPEATED_FAILURE_MS:
+                return
         self._recorded_failures[source, target] = (reason, at_ms)
         event = LocalFailure(source, target, reason, at_ms=at_ms)
         if self._polling:
@@ -504,43 +576,40 @@ class MeshLoop:
         if self._recorder is not None and self._recorder.failed:
             self._record_failure("loop", "record", self._recorder.failed, at_ms)
 
-    def _reconcile(self, at_ms: int) -> list[Action]:
+    def _submit(self, action: Action, at_ms: int) -> bool:
+        """Passes an action to `on_action`. If the action isn't queued, folds that outcome and returns False."""
         try:
-            return run_pass(self.state, ARMS)
-        except BaseException as error:
-            self._record_exception("loop", "reconcile", error, at_ms)
-            return []
-
-    def _submit(self, action: Action, at_ms: int) -> None:
-        try:
-            taken = self._on_action(action)
+            is_queued = self._on_action(action)
         except BaseException as error:
             self._counters["callback_failures"] += 1
             logger.warning("submitting %s failed", action.KIND, exc_info=True)
             reason = f"{type(error).__name__}: {error}"
             outcome = ActionOutcome(action.KIND, action.target, "failed", reason, at_ms=at_ms)
         else:
-            if taken is not False:
-                return
+            if is_queued is not False:
+                return True
+            logger.debug("action %s on %s: dropped, the queue is full", action.KIND, action.target)
             outcome = ActionOutcome(action.KIND, action.target, "dropped", "action queue full", at_ms=at_ms)
         self._record(outcome)
         self._fold(outcome)
+        return False
 
     def _publish_snapshot(self) -> None:
         snapshot = self._builder.build()
         if snapshot is not self.snapshot:
             self.snapshot = snapshot
             if self._on_snapshot is not None:
-                self._call("on_snapshot", self._on_snapshot, snapshot)
+                self._run_callback("on_snapshot", self._on_snapshot, snapshot)
 
-    def _call(self, name: str, callback: Callable[[Any], None], value: Any) -> None:
+    def _run_callback(self, name: str, callback: Callable[[Any], None], value: Any) -> None:
         try:
             callback(value)
         except BaseException as error:
             self._counters["callback_failures"] += 1
             self._record_exception("loop", name, error, self._last_ms)
 
-    def _next_ms(self, now: float) -> int:
+    def _timestamp_ms(self, now: float) -> int:
+        """Converts a clock reading to a timestamp in milliseconds that never decreases."""
         self._last_ms = max(self._last_ms, int(now * 1000))
         return self._last_ms
 
@@ -573,15 +642,15 @@ class MeshLoop:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        gone = LoopClosed("the node's event loop has stopped")
-        for _, admitted in self._waiting:
-            if admitted is None:
+        error = LoopClosed("the node's event loop has stopped")
+        for _, enqueued in self._waiting:
+            if enqueued is None:
                 self._counters["untold_lost"] += 1
-            elif not admitted.done():
-                admitted.set_exception(gone)
-        for _, answer in self._queue:
-            if answer is not None and not answer.done():
-                answer.set_exception(gone)
+            elif not enqueued.done():
+                enqueued.set_exception(error)
+        for _, result in self._queue:
+            if result is not None and not result.done():
+                result.set_exception(error)
         self._counters["events_dropped"] += len(self._queue)
         self._queue.clear()
         self._waiting.clear()

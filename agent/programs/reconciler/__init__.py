@@ -1,1 +1,1 @@
-"""Reconciler of a node, pure: events → state → actions → snapshot."""
+"""The pure core of the node loop: folds events into state, and derives actions and snapshots from that state."""

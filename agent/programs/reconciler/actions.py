@@ -31,6 +31,7 @@ class StartDaemon(msgspec.Struct, frozen=True, tag_field="kind", tag="start_daem
 
     KIND: ClassVar[str] = "start_daemon"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = False
+    """True for actions that only change the engine's state, and so are never in flight."""
 
     daemon: Id
 
@@ -54,7 +55,7 @@ class StopDaemon(msgspec.Struct, frozen=True, tag_field="kind", tag="stop_daemon
 
 
 class ApplyBackoff(msgspec.Struct, frozen=True, tag_field="kind", tag="apply_backoff"):
-    """Holds a wanted daemon back until a loop time. In force as soon as it is written back."""
+    """Delays a crashed daemon's restart until `until_ms`. Only changes the engine's state, in `write_back`."""
 
     KIND: ClassVar[str] = "apply_backoff"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = True
@@ -68,8 +69,7 @@ class ApplyBackoff(msgspec.Struct, frozen=True, tag_field="kind", tag="apply_bac
 
 
 class PullReplica(msgspec.Struct, frozen=True, tag_field="kind", tag="pull_replica"):
-    """Copies a chain from another holder. `overtaken_ms`: the loop time since when this node's copy is outdated; the pull
-    waits for no stabilisation that began earlier."""
+    """Copies a chain from the node `source` to this node."""
 
     KIND: ClassVar[str] = "pull_replica"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = False
@@ -77,6 +77,7 @@ class PullReplica(msgspec.Struct, frozen=True, tag_field="kind", tag="pull_repli
     chain: Id
     source: Id
     overtaken_ms: int | None = None
+    """Loop time at which the local copy became outdated. The pull ignores any cooldown that began before then."""
 
     @property
     def target(self) -> Id:
@@ -97,7 +98,7 @@ class DropReplica(msgspec.Struct, frozen=True, tag_field="kind", tag="drop_repli
 
 
 class RequestPlacement(msgspec.Struct, frozen=True, tag_field="kind", tag="request_placement"):
-    """Requests one more holder for a chain led here, other than those in `exclude`."""
+    """Requests one more replica of a chain that this node leads, on any node that isn't in `exclude`."""
 
     KIND: ClassVar[str] = "request_placement"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = False
@@ -111,8 +112,7 @@ class RequestPlacement(msgspec.Struct, frozen=True, tag_field="kind", tag="reque
 
 
 class RequestEviction(msgspec.Struct, frozen=True, tag_field="kind", tag="request_eviction"):
-    """Requests that a holder gives up a chain led here. `by_score`: requested by the scheduler, so backpressure defers
-    it."""
+    """Requests that the node `victim` deletes its replica of a chain that this node leads."""
 
     KIND: ClassVar[str] = "request_eviction"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = False
@@ -120,6 +120,7 @@ class RequestEviction(msgspec.Struct, frozen=True, tag_field="kind", tag="reques
     chain: Id
     victim: Id
     by_score: bool = False
+    """True if the eviction only rebalances replicas. Backpressure defers such evictions."""
 
     @property
     def target(self) -> Id:
@@ -143,7 +144,7 @@ class MigrateBlob(
 
 
 class MarkAvoid(msgspec.Struct, frozen=True, tag_field="kind", tag="mark_avoid"):
-    """Avoids a peer for `ttl_ms`. In force as soon as it is written back, so it is never under way."""
+    """Puts a peer on the avoid list for `ttl_ms`. Only changes the engine's state, in `write_back`."""
 
     KIND: ClassVar[str] = "mark_avoid"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = True

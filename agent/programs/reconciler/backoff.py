@@ -42,7 +42,8 @@ class CrashBackoff(msgspec.Struct):
         while crashes[0] < now_ms - config.crash_window_ms or len(crashes) > config.crash_loop_crashes:
             crashes.popleft()
         if len(crashes) >= config.crash_loop_crashes:
-            self.looping, self.delay_ms = True, 0
+            self.looping = True
+            self.delay_ms = 0
             self._extend(now_ms + config.crash_loop_ms)
             return
         backoff = Backoff(config.backoff_initial_ms, config.backoff_max_ms)
@@ -58,8 +59,10 @@ class CrashBackoff(msgspec.Struct):
         now_ms: int,
         config: EngineConfig,
     ) -> None:
-        """Restores the backoff of an earlier process of this node. If a clock was set back, the backoff is still no longer
-        than a new one would be, and no crash is in the future."""
+        """Restores the backoff that the previous agent process saved.
+
+        In case the clock was set back, the delay is capped at its maximum, and crash times are capped at `now_ms`.
+        """
         crashes = sorted([*self.crashes, *(min(at_ms, now_ms) for at_ms in crashes_ms)])
         self.crashes = deque(crashes[-config.crash_loop_crashes :])
         self.delay_ms = min(max(self.delay_ms, delay_ms), config.backoff_max_ms)
@@ -72,10 +75,11 @@ class CrashBackoff(msgspec.Struct):
         self.until_ms = until_ms if self.until_ms is None else max(self.until_ms, until_ms)
 
     def expire(self, now_ms: int) -> bool:
-        """Ends the backoff if its time has come; returns True if it ended now. `until_ms` itself is late enough."""
+        """Clears the backoff if `now_ms` has reached `until_ms`. Returns True if this call cleared it."""
         if self.until_ms is None or now_ms < self.until_ms:
             return False
-        self.until_ms, self.looping = None, False
+        self.until_ms = None
+        self.looping = False
         return True
 
     def may_start(self, now_ms: int) -> bool:

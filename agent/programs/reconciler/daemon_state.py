@@ -1,11 +1,12 @@
-"""State of this node's daemons, and the effect of each event about them.
+"""Folds the events about this node's daemons into the engine's state.
 
-Crashes count against the version that crashed. A daemon whose definition changed starts without that history, and a
-daemon that nobody wants has no history at all.
+Crashes count against the version that crashed. A daemon's crash history is reset when its definition changes, or when
+it is no longer meant to run.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from typing import TYPE_CHECKING
 
@@ -23,22 +24,28 @@ from agent.programs.reconciler.state import Daemon, EngineState
 if TYPE_CHECKING:
     from agent.programs.reconciler.node_lifecycle import Transition
 
+logger = logging.getLogger(__name__)
+
 
 def same_process(one: str, other: str) -> bool:
-    """Returns True if a process of one version is right for the other, too. The part after a dot may differ: a running
-    process takes over those settings. Only the crash history may end by them."""
+    """Returns True if a daemon can switch between two versions without a restart.
+
+    The part of a version after the dot covers settings that apply to a running process. A change there only resets the
+    crash history.
+    """
     return one.partition(".")[0] == other.partition(".")[0]
 
 
 def fold_lifecycle(state: EngineState, event: DaemonLifecycle) -> Transition | None:
-    """Folds a start, an end or a report of a daemon. Any of them proves that a requested start arrived."""
+    """Applies a daemon's start, exit, health or saturation event. Any of these completes a pending start action."""
     key = event.daemon
     daemon = state.daemon(key)
     state.clear_in_flight(("start_daemon", key))
     if event.signal in ("starting", "started"):
         _record_start(state, key, daemon, event)
     elif event.signal == "health":
-        daemon.health, daemon.reason = event.health, event.reason
+        daemon.health = event.health
+        daemon.reason = event.reason
     elif event.signal == "saturation":
         value = event.saturation
         daemon.saturation = None if value is None or math.isnan(value) else min(1.0, max(0.0, value))
@@ -48,20 +55,25 @@ def fold_lifecycle(state: EngineState, event: DaemonLifecycle) -> Transition | N
 
 
 def _record_start(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecycle) -> None:
-    """Records a start. If the process was starting already, earlier requests to stop or restart it stay in force."""
-    fresh = not daemon.running
+    """Records a daemon's start. When a starting process becomes ready, pending stop and restart requests still apply."""
+    is_new_process = not daemon.running
     ready = event.signal == "started"
-    if fresh:
-        daemon.restarts += daemon.crashed_last
+    if is_new_process:
+        if daemon.crashed_last:
+            daemon.restarts += 1
         daemon.started_ms = state.now_ms - event.running_ms
-        daemon.health, daemon.reason, daemon.saturation = None, "", None
+        daemon.health = None
+        daemon.reason = ""
+        daemon.saturation = None
         if daemon.backoff.looping:
+            # Check later whether the daemon has run long enough to leave its crash loop.
             state.set_timer(state.now_ms + state.config.loop_over_ms, "gate", key)
-    if fresh or ready is not daemon.ready:
+    if is_new_process or ready is not daemon.ready:
         daemon.since_ms = state.now_ms - event.running_ms
-    if fresh or daemon.ready:
+    if is_new_process or daemon.ready:
         daemon.stopping = daemon.restart = False
-        daemon.version, daemon.grace_ms = event.version, event.grace_ms
+        daemon.version = event.version
+        daemon.grace_ms = event.grace_ms
     daemon.running = daemon.ran_since_cordon = True
     daemon.crashed_last = False
     daemon.ready = ready
@@ -76,38 +88,51 @@ def _check_version(state: EngineState, key: Id, daemon: Daemon) -> None:
 
 
 def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecycle) -> None:
-    """Records an end, and decides if it was a crash: an end that nobody asked for, with an error or after a short run."""
-    now_ms, config = state.now_ms, state.config
+    """Records a daemon's exit. An unrequested exit counts as a crash if it reports an error or follows a very short
+    run.
+    """
+    now_ms = state.now_ms
+    config = state.config
     intent = state.desired.daemons.get(key)
-    unwanted = intent is not None and not intent.run
-    replaced = intent is not None and not same_process(daemon.version or intent.version, intent.version)
+    is_unwanted = intent is not None and not intent.run
+    is_replaced = intent is not None and not same_process(daemon.version or intent.version, intent.version)
     run_ms = None if daemon.started_ms is None else now_ms - daemon.started_ms
-    short = run_ms is not None and run_ms < config.short_run_ms
-    expected = daemon.stopping or event.signal in ("killed", "released") or unwanted or replaced
-    crashed = not expected and (event.signal == "crashed" or short)
+    is_short_run = run_ms is not None and run_ms < config.short_run_ms
+    is_expected = daemon.stopping or event.signal in ("killed", "released") or is_unwanted or is_replaced
+    is_crash = not is_expected and (event.signal == "crashed" or is_short_run)
+
     daemon.reason = event.reason
-    if crashed and event.signal == "exited_cleanly":
+    if is_crash and event.signal == "exited_cleanly":
         daemon.reason = event.reason or f"exited after {run_ms} ms"
     if daemon.running:
-        daemon.since_ms, daemon.crashed_last = now_ms, crashed
-    version = daemon.version if intent is None or replaced else intent.version
+        daemon.since_ms = now_ms
+        daemon.crashed_last = is_crash
+    version = daemon.version if intent is None or is_replaced else intent.version
+
     daemon.running = daemon.ready = daemon.stopping = daemon.restart = False
     daemon.version = None
     daemon.started_ms = daemon.health = daemon.saturation = None
     state.clear_in_flight(("stop_daemon", key))
+
     daemon.backoff.record_end(run_ms, config)
-    if crashed:
-        daemon.since_ms, daemon.crashed_version = now_ms, version
-        daemon.backoff.record_crash(now_ms, config)
-        daemon.backoff.full_disk = event.full_disk
-        if daemon.backoff.until_ms is not None:
-            state.set_timer(daemon.backoff.until_ms, "gate", key)
-    if crashed or event.signal == "killed":
+    if is_crash:
+        daemon.crashed_version = version
+        _start_backoff(state, key, daemon, event.full_disk)
+    if is_crash or event.signal == "killed":
         _record_failure(state, key, daemon)
-    if unwanted:
+    if is_unwanted:
         daemon.reset_backoff()
-    elif replaced:
+    elif is_replaced:
         daemon.reset_history()
+
+
+def _start_backoff(state: EngineState, key: Id, daemon: Daemon, full_disk: str) -> None:
+    daemon.since_ms = state.now_ms
+    daemon.backoff.record_crash(state.now_ms, state.config)
+    daemon.backoff.full_disk = full_disk
+    if daemon.backoff.until_ms is not None:
+        logger.debug("daemon %s: crashed, backing off for %s ms", key, daemon.backoff.until_ms - state.now_ms)
+        state.set_timer(daemon.backoff.until_ms, "gate", key)
 
 
 def _record_failure(state: EngineState, key: Id, daemon: Daemon) -> None:
@@ -119,9 +144,8 @@ def mark_changed(state: EngineState, key: Id, daemon: Daemon) -> Transition | No
     """Marks a daemon as changed; returns this node's transition if it becomes Degraded or recovers."""
     mark_for_pass(state, key)
     intent = state.desired.daemons.get(key)
-    reason = (
-        None if intent is not None and not intent.run else daemon.degraded_reason(state.now_ms, state.config)
-    )
+    is_unwanted = intent is not None and not intent.run
+    reason = None if is_unwanted else daemon.degraded_reason(state.now_ms, state.config)
     if reason == state.unhealthy_daemons.get(key):
         return None
     if reason is None:
@@ -142,12 +166,13 @@ def on_backoff_timer(state: EngineState, key: Id) -> Transition | None:
 
 def fold_freed_disk(state: EngineState, event: DiskFreed) -> Transition | None:
     """Ends the backoffs of the daemons that crashed while this disk was full, and forgets those crashes."""
-    moves = []
+    transitions = []
     for key, daemon in state.daemons.items():
         if daemon.backoff.full_disk == event.folder:
+            logger.debug("daemon %s: backoff reset, because its disk has free space again", key)
             daemon.reset_backoff()
-            moves.append(mark_changed(state, key, daemon))
-    return next(filter(None, moves), None)
+            transitions.append(mark_changed(state, key, daemon))
+    return next(filter(None, transitions), None)
 
 
 def export_backoffs(state: EngineState) -> list[BackoffRestored]:
@@ -155,28 +180,32 @@ def export_backoffs(state: EngineState) -> list[BackoffRestored]:
     return [
         BackoffRestored(
             key,
-            backoff.until_ms,
-            backoff.looping,
-            backoff.delay_ms,
-            tuple(backoff.crashes),
+            daemon.backoff.until_ms,
+            daemon.backoff.looping,
+            daemon.backoff.delay_ms,
+            tuple(daemon.backoff.crashes),
             daemon.since_ms,
             daemon.reason,
             daemon.crashed_version,
-            backoff.full_disk,
+            daemon.backoff.full_disk,
         )
         for key, daemon in state.daemons.items()
-        if (backoff := daemon.backoff).until_ms is not None or backoff.crashes
+        if daemon.backoff.until_ms is not None or daemon.backoff.crashes
     ]
 
 
 def fold_restored_backoff(state: EngineState, event: BackoffRestored) -> Transition | None:
     """Restores the backoff of a daemon that crashed before this process began."""
-    key, daemon, now_ms = event.daemon, state.daemon(event.daemon), state.now_ms
-    backoff, daemon.crashed_version = daemon.backoff, event.version
+    key = event.daemon
+    daemon = state.daemon(event.daemon)
+    now_ms = state.now_ms
+    backoff = daemon.backoff
+    daemon.crashed_version = event.version
     backoff.restore(event.until_ms, event.looping, event.delay_ms, event.crashes_ms, now_ms, state.config)
     backoff.full_disk = event.full_disk
     if not daemon.running:
-        daemon.since_ms, daemon.reason = min(event.since_ms, now_ms), event.reason
+        daemon.since_ms = min(event.since_ms, now_ms)
+        daemon.reason = event.reason
     if backoff.until_ms is not None:
         state.set_timer(backoff.until_ms, "gate", key)
         if daemon.running:
@@ -185,7 +214,9 @@ def fold_restored_backoff(state: EngineState, event: BackoffRestored) -> Transit
 
 
 def fold_intent(state: EngineState, event: DaemonIntent) -> Transition | None:
-    """Folds the intent for a daemon. A changed intent allows new actions; a changed version resets the history."""
+    """Applies a daemon's new desired state. A change clears in-flight actions, and a new version resets the crash
+    history.
+    """
     key = event.daemon
     if not state.desired.set_daemon_intent(event):
         return None
@@ -206,7 +237,7 @@ def fold_intent(state: EngineState, event: DaemonIntent) -> Transition | None:
 
 
 def _reset_unwanted(state: EngineState, key: Id, daemon: Daemon) -> Transition | None:
-    """Resets a daemon that nobody wants; its record is deleted once its process has ended."""
+    """Resets the backoff of a stopped daemon that shouldn't run, and deletes its record if it has no intent."""
     if not daemon.running:
         daemon.reset_backoff()
         if key not in state.desired.daemons:
@@ -215,18 +246,20 @@ def _reset_unwanted(state: EngineState, key: Id, daemon: Daemon) -> Transition |
 
 
 def delete_unwanted(state: EngineState) -> Transition | None:
-    """Deletes daemons that were restored from the last process and are not wanted: all wanted ones are known now."""
-    moves = [
+    """Deletes the restored records of stopped daemons that have no intent. Call this once all intents are known."""
+    transitions = [
         _reset_unwanted(state, key, daemon)
         for key, daemon in tuple(state.daemons.items())
         if key not in state.desired.daemons
     ]
-    return next(filter(None, moves), None)
+    return next(filter(None, transitions), None)
 
 
 def apply_daemon_op(state: EngineState, op: AdminOp) -> Transition | None:
-    """Applies an operator's start, stop or restart of one daemon: its backoff ends, and a cordon no longer holds it
-    back."""
+    """Applies an operator's start, stop or restart of a daemon.
+
+    All three reset the backoff. A start or restart also exempts the daemon from a cordon.
+    """
     key = op.daemon
     if key is None or key not in state.daemons.keys() | state.desired.daemons.keys():
         return None
@@ -239,7 +272,7 @@ def apply_daemon_op(state: EngineState, op: AdminOp) -> Transition | None:
 
 
 def mark_for_pass(state: EngineState, key: Id) -> None:
-    """Marks a daemon, and those started after it, for the next pass and the next snapshot."""
+    """Marks a daemon and its dependents as changed, for the next reconcile pass and the next snapshot."""
     for each in (key, *state.desired.followers.get(key, ())):
         state.work.daemons.add(each)
         state.changed_daemons.add(each)

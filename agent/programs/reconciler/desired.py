@@ -10,7 +10,7 @@ from agent.programs.reconciler.inputs import DaemonIntent, Id, LocalReplicaInten
 
 
 class Intent(msgspec.Struct, frozen=True):
-    """Intent for one daemon. `node`: the only node that may run it. `held`: why it can't run although it is wanted."""
+    """The desired state of one daemon. `DaemonIntent` documents the fields."""
 
     run: bool
     node: Id | None
@@ -28,9 +28,11 @@ class Desired:
     def __init__(self) -> None:
         self.daemons: dict[Id, Intent] = {}
         self.followers: dict[Id, set[Id]] = {}
-        """Daemons that start after the one in the key."""
+        """Reverse dependencies: for each daemon, the daemons that list it in `after`."""
         self.counts: dict[Id, int] = {}
+        """Desired number of replicas, by chain."""
         self.local: dict[Id, Literal["hold", "drop"]] = {}
+        """Desired state of this node's own replica, by chain."""
 
     def set_daemon_intent(self, event: DaemonIntent) -> bool:
         before = self.daemons.get(event.daemon)
@@ -45,14 +47,16 @@ class Desired:
         self._update_followers(event.daemon, before.after if before else (), intent.after)
         return intent != before
 
-    def _update_followers(self, key: Id, before: tuple[Id, ...], after: tuple[Id, ...]) -> None:
-        for first in before:
-            followers = self.followers.get(first, set())
+    def _update_followers(
+        self, key: Id, old_dependencies: tuple[Id, ...], new_dependencies: tuple[Id, ...]
+    ) -> None:
+        for dependency in old_dependencies:
+            followers = self.followers.get(dependency, set())
             followers.discard(key)
             if not followers:
-                self.followers.pop(first, None)
-        for first in after:
-            self.followers.setdefault(first, set()).add(key)
+                self.followers.pop(dependency, None)
+        for dependency in new_dependencies:
+            self.followers.setdefault(dependency, set()).add(key)
 
     def set_placement_intent(self, event: PlacementIntent) -> bool:
         before = self.counts.get(event.chain)

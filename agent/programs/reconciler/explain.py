@@ -1,6 +1,6 @@
-"""Explains actions about replicas and peers in words: what moves, from where, and why.
+"""Describes replica and peer actions for the event log.
 
-An action has no reason of its own. The reason is in the state in which the action was emitted, and only there.
+Actions don't carry their reason, so it is derived from the engine's state.
 """
 
 from __future__ import annotations
@@ -24,8 +24,11 @@ class ExplainedAction(msgspec.Struct, frozen=True):
 
 
 def explain(state: EngineState, action: Action, name_of: Callable[[Id], str]) -> ExplainedAction | None:
-    """Returns the event for an action. Returns None for daemons and maintenance, which have their own events, and for
-    actions that may have to wait for others (a drop, one more holder): those are reported when they are done."""
+    """Returns the event log entry for a dispatched action, or None if the action is logged elsewhere.
+
+    Daemons and maintenance have their own events. Drops and placement requests may have to wait for other nodes, so
+    they are logged on completion.
+    """
     match action:
         case RequestEviction(chain=chain, victim=victim, by_score=True):
             return ExplainedAction(
@@ -52,8 +55,8 @@ def explain(state: EngineState, action: Action, name_of: Callable[[Id], str]) ->
 
 def _holder_text(state: EngineState, chain: Id) -> str:
     """Returns text like `4 copies, 3 wanted`."""
-    known = state.chains.get(chain)
-    holders = known.holders - state.uncounted if known is not None else frozenset()
+    chain_state = state.chains.get(chain)
+    holders = chain_state.holders - state.uncounted if chain_state is not None else frozenset()
     wanted = state.desired.counts.get(chain)
     return f"{len(holders)} copies" + ("" if wanted is None else f", {wanted} wanted")
 
@@ -62,8 +65,10 @@ def _score_text(state: EngineState, chain: Id, victim: Id) -> str:
     """Returns why the scheduler moves a replica: the avoid list, or the score compared with the best other node."""
     if (avoided := state.avoid.get(victim)) is not None:
         return f"it is avoided, {avoided.reason}"
-    scores, known = state.scores.get(str(chain), {}), state.chains.get(chain)
-    mine, best = scores.get(str(victim)), best_alternative(known.holders if known else (), scores)
-    if mine is None or best is None:
+    scores = state.scores.get(str(chain), {})
+    chain_state = state.chains.get(chain)
+    victim_score = scores.get(str(victim))
+    best = best_alternative(chain_state.holders if chain_state else (), scores)
+    if victim_score is None or best is None:
         return "another node is a better place"
-    return f"it scores {mine:.2f}, the best other node {best:.2f}"
+    return f"it scores {victim_score:.2f}, the best other node {best:.2f}"

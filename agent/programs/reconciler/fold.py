@@ -8,6 +8,7 @@ the latest. Times of maintenance count from the last tick.
 from __future__ import annotations
 
 import heapq
+import logging
 from collections.abc import Callable
 from copy import copy
 from typing import Any
@@ -53,6 +54,8 @@ from agent.programs.reconciler.maintenance import DRAINING, ENTERED_FROM, ENTERI
 from agent.programs.reconciler.node_lifecycle import Transition, refusal
 from agent.programs.reconciler.state import DEFAULT_MIRROR, EngineState
 
+logger = logging.getLogger(__name__)
+
 COMMIT = "commit_maintenance_transition"
 
 
@@ -63,34 +66,37 @@ def fold(state: EngineState, event: Event) -> Transition | None:
     fold_event = _FOLDS.get(type(event))
     if fold_event is None:
         return None
-    move = fold_event(state, event)
-    if move is not None:
+    transition = fold_event(state, event)
+    if transition is not None:
         state.counts.transitions += 1
         state.changed.update(("local", "stats"))
-    return move
+        logger.debug("this node is now %s", transition.new.word)
+    return transition
 
 
-def _tick(state: EngineState, event: Tick) -> Transition | None:
+def _fold_tick(state: EngineState, event: Tick) -> Transition | None:
+    """Advances the time: expires samples, avoid list entries and emitted actions, and fires the due timers."""
     now_ms = state.last_tick_ms = state.now_ms
     config = state.config
     state.own_health.record_tick(event.late_ms, config)
     peer_state.expire_samples(state)
-    gone = [peer for peer, entry in state.avoid.items() if entry.until_ms <= now_ms]
-    for peer in gone:
+    expired = [peer for peer, entry in state.avoid.items() if entry.until_ms <= now_ms]
+    for peer in expired:
         del state.avoid[peer]
         state.work.peers.add(peer)
         peer_state.mark_avoid_list_changed(state)
+    # The entries are ordered by time, so the first unexpired one ends the search.
     while state.emitted:
         key = next(iter(state.emitted))
         if now_ms - state.emitted[key].at_ms < config.in_flight_ms:
             break
         del state.emitted[key]
         state.changed.add("recently_emitted")
-    move = None
+    transition = None
     while state.timers and state.timers[0][0] <= now_ms:
-        _, _, what, about = heapq.heappop(state.timers)
-        move = _TIMERS[what](state, about) or move
-    return move
+        _, _, kind, target = heapq.heappop(state.timers)
+        transition = _TIMERS[kind](state, target) or transition
+    return transition
 
 
 def _on_flight_timer(state: EngineState, key: Any) -> None:
@@ -112,16 +118,16 @@ _TIMERS: dict[str, Callable[[EngineState, Any], Transition | None]] = {
 # --- lifecycle of this node
 
 
-def _started(state: EngineState, event: Started) -> Transition | None:
+def _fold_started(state: EngineState, event: Started) -> Transition | None:
     state.surveyed = not event.survey
     return state.life.start(event, state.now_ms)
 
 
-def _synced(state: EngineState, event: Synced) -> Transition | None:
+def _fold_synced(state: EngineState, event: Synced) -> Transition | None:
     return _join(state, "synced with a first peer")
 
 
-def _alone(state: EngineState, event: Alone) -> Transition | None:
+def _fold_alone(state: EngineState, event: Alone) -> Transition | None:
     return _join(state, event.reason)
 
 
@@ -130,22 +136,22 @@ def _join(state: EngineState, reason: str) -> Transition | None:
     return state.life.update_state(state.causes, state.now_ms, reason)
 
 
-def _stopping(state: EngineState, event: Stopping) -> Transition | None:
-    def act() -> str:
+def _fold_stopping(state: EngineState, event: Stopping) -> Transition | None:
+    def apply_change() -> str:
         state.life.stopping = state.life.stopping or event
         return "stopping"
 
-    return _change_lifecycle(state, act, event.by, event.op_id)
+    return _change_lifecycle(state, apply_change, event.by, event.op_id)
 
 
-def _leaving(state: EngineState, event: Leaving) -> Transition | None:
+def _fold_leaving(state: EngineState, event: Leaving) -> Transition | None:
     if state.life.leaving is None:
         state.life.leaving = event
         state.work.all_daemons = True
     return state.life.update_state(state.causes, state.now_ms, event.reason, event.by, event.op_id)
 
 
-def _update_started(state: EngineState, event: UpdateStarted) -> Transition | None:
+def _fold_update_started(state: EngineState, event: UpdateStarted) -> Transition | None:
     if refusal(state.life.state, "update"):
         _count_refusal(state)
         return None
@@ -154,21 +160,21 @@ def _update_started(state: EngineState, event: UpdateStarted) -> Transition | No
     return state.life.update_state(state.causes, state.now_ms, "update", event.by, event.op_id)
 
 
-def _update_failed(state: EngineState, event: UpdateFailed) -> Transition | None:
+def _fold_update_failed(state: EngineState, event: UpdateFailed) -> Transition | None:
     state.changed.add("local")
     state.work.all_daemons = True
     return state.life.update_failed(event, state.causes, state.now_ms)
 
 
-def _self_health(state: EngineState, event: SelfHealth) -> Transition | None:
+def _fold_self_health(state: EngineState, event: SelfHealth) -> Transition | None:
     before = state.life.reason
     recovered = state.own_health.set_disk_full(event.disk_full, state.config)
     recovered += state.own_health.sample(event.cpu, event.mem, state.config, event.disk)
     state.own_health.problem = event.problem
-    move = state.life.update_state(state.causes, state.now_ms, ", ".join(recovered))
+    transition = state.life.update_state(state.causes, state.now_ms, ", ".join(recovered))
     if state.life.reason != before:
         state.changed.add("local")
-    return move
+    return transition
 
 
 def _count_refusal(state: EngineState) -> None:
@@ -179,17 +185,18 @@ def _count_refusal(state: EngineState) -> None:
 # --- ops
 
 
-def _admin(state: EngineState, event: Admin) -> Transition | None:
+def _fold_admin(state: EngineState, event: Admin) -> Transition | None:
     op = event.admin
     if op.node != state.this_node:
-        _admin_elsewhere(state, op)
+        _mirror_peer_op(state, op)
         return None
     if refusal(state.life.state, op.op, state.maintenance.state):
+        logger.debug("op %s: refused in state %s", op.op, state.life.state.word)
         _count_refusal(state)
         return None
-    do = _OPS.get(op.op)
-    if do is not None:
-        return do(state, op)
+    apply_op = _OPS.get(op.op)
+    if apply_op is not None:
+        return apply_op(state, op)
     return _change_lifecycle(state, lambda: _apply_lifecycle_op(state, op), op.by, op.op_id)
 
 
@@ -209,19 +216,26 @@ def _apply_lifecycle_op(state: EngineState, op: AdminOp) -> str:
 
 
 def _change_lifecycle(
-    state: EngineState, act: Callable[[], str], by: str | None = None, op_id: str | None = None
+    state: EngineState, apply_change: Callable[[], str], by: str | None = None, op_id: str | None = None
 ) -> Transition | None:
-    """Lets `act` change this node's lifecycle, then updates daemons, replicas and the node's state accordingly."""
-    life, drained, cordoned = state.life, state.draining, state.life.cordoned
-    was_draining, before = _daemons_draining(state), copy(state.maintenance)
-    reason = act()
+    """Calls `apply_change`, and propagates its lifecycle change to daemons, replicas and the node's state.
+
+    `apply_change` returns the reason for the transition.
+    """
+    life = state.life
+    was_node_draining = state.draining
+    was_cordoned = state.life.cordoned
+    were_daemons_draining = _daemons_draining(state)
+    previous_maintenance = copy(state.maintenance)
+    reason = apply_change()
+
     state.changed.add("local")
-    if state.maintenance != before:
+    if state.maintenance != previous_maintenance:
         state.changed.add("local_maintenance")
-    if state.draining is not drained:
+    if state.draining is not was_node_draining:
         state.update_counted(state.this_node)
         state.work.all_daemons = True
-    if life.cordoned is not cordoned:
+    if life.cordoned is not was_cordoned:
         state.work.all_daemons = True
         state.changed_daemons.update(state.daemons, state.desired.daemons)
         if state.changed_daemons:
@@ -229,11 +243,11 @@ def _change_lifecycle(
         if life.cordoned:
             for daemon in state.daemons.values():
                 daemon.ran_since_cordon = daemon.running
-    if _daemons_draining(state) is not was_draining:
-        state.controls.append(DrainFinish() if was_draining else DrainStart(_drain_grace_ms(state)))
-    move = life.update_state(state.causes, state.now_ms, reason, by, op_id)
+    if _daemons_draining(state) is not were_daemons_draining:
+        state.controls.append(DrainFinish() if were_daemons_draining else DrainStart(_drain_grace_ms(state)))
+    transition = life.update_state(state.causes, state.now_ms, reason, by, op_id)
     life.update_reason()
-    return move
+    return transition
 
 
 def _daemons_draining(state: EngineState) -> bool:
@@ -241,7 +255,8 @@ def _daemons_draining(state: EngineState) -> bool:
 
 
 def _drain_grace_ms(state: EngineState) -> int:
-    drain, maintenance = state.life.drain, state.maintenance
+    drain = state.life.drain
+    maintenance = state.maintenance
     if drain is not None:
         return max(0, drain.deadline_at_ms - state.now_ms)
     return max(0, (maintenance.deadline_at_ms or 0) - state.last_tick_ms)
@@ -253,7 +268,7 @@ def _clear_commits(state: EngineState) -> None:
 
 
 def _restart_all(state: EngineState, op: AdminOp) -> None:
-    """Marks the wanted daemons that run: each is stopped, and started again unless its backoff forbids that."""
+    """Flags all running daemons that should run for a restart. Restart backoff still applies."""
     for key, daemon in state.daemons.items():
         intent = state.desired.daemons.get(key)
         if daemon.running and intent is not None and intent.run:
@@ -286,8 +301,8 @@ _OPS: dict[str, Callable[[EngineState, AdminOp], Transition | None]] = {
 }
 
 
-def _admin_elsewhere(state: EngineState, op: AdminOp) -> None:
-    """Mirrors the effect of an op on another node; only that node carries the op out."""
+def _mirror_peer_op(state: EngineState, op: AdminOp) -> None:
+    """Updates the local view of the peer that an op targets. The peer executes the op itself."""
     before = state.mirrors.get(op.node, DEFAULT_MIRROR).maintenance
     match op.op:
         case "drain":
@@ -305,54 +320,58 @@ def _admin_elsewhere(state: EngineState, op: AdminOp) -> None:
                 peer_state.update_mirror(state, op.node, maintenance=EXITING)
 
 
-def _maintenance_observed(state: EngineState, event: MaintenanceObserved) -> Transition | None:
+def _fold_maintenance_observed(state: EngineState, event: MaintenanceObserved) -> Transition | None:
     if event.node != state.this_node:
         peer_state.update_mirror(state, event.node, maintenance=event.state)
         return None
     _clear_commits(state)
 
-    def act() -> str:
+    def apply_change() -> str:
         moved = state.maintenance.observe(
             event.state, event.reason, state.last_tick_ms, state.config.maintenance_deadline_ms
         )
         if moved is None:
+            logger.debug("ignoring an illegal maintenance transition to %s", event.state.value)
             state.counts.transitions_refused += 1
             state.changed.add("stats")
         return f"maintenance: {event.state.value}"
 
-    return _change_lifecycle(state, act, state.maintenance.by, state.maintenance.op_id)
+    return _change_lifecycle(state, apply_change, state.maintenance.by, state.maintenance.op_id)
 
 
-def _restored(state: EngineState, event: Restored) -> Transition | None:
-    def act() -> str:
+def _fold_restored(state: EngineState, event: Restored) -> Transition | None:
+    def apply_change() -> str:
         state.life.cordon = event.cordoned
-        maintenance, now_ms = state.maintenance, state.last_tick_ms or state.now_ms
-        maintenance.state, maintenance.reason = event.maintenance, event.reason
+        maintenance = state.maintenance
+        now_ms = state.last_tick_ms or state.now_ms
+        maintenance.state = event.maintenance
+        maintenance.reason = event.reason
         maintenance.since_ms = now_ms - event.age_ms
         maintenance.deadline_at_ms = None
         if event.maintenance is MaintenanceState.ENTERING:
             default_ms = state.config.maintenance_deadline_ms
             left_ms = default_ms if event.left_ms is None else max(0, event.left_ms)
             maintenance.deadline_at_ms = now_ms + left_ms
-        maintenance.by, maintenance.op_id = event.by, event.op_id
+        maintenance.by = event.by
+        maintenance.op_id = event.op_id
         return "restored after a restart"
 
-    move = _change_lifecycle(state, act, event.by, event.op_id)
+    transition = _change_lifecycle(state, apply_change, event.by, event.op_id)
     for key in event.ran:
         state.daemon(key).ran_since_cordon = True
-    return move
+    return transition
 
 
-def _surveyed(state: EngineState, event: Surveyed) -> Transition | None:
+def _fold_surveyed(state: EngineState, event: Surveyed) -> Transition | None:
     state.surveyed = True
-    state.changed.add("daemons")  # the next snapshot has all of them, even if none has changed
+    state.changed.add("daemons")  # forces a new snapshot, whose list of daemons is now known to be complete
     return daemon_state.delete_unwanted(state)
 
 
 # --- actions
 
 
-def _backpressure(state: EngineState, event: Backpressure) -> None:
+def _fold_backpressure(state: EngineState, event: Backpressure) -> None:
     if event.on is state.backpressure:
         return
     state.backpressure = event.on
@@ -362,7 +381,7 @@ def _backpressure(state: EngineState, event: Backpressure) -> None:
     state.controls.append(BackpressureOn(level) if event.on else BackpressureOff())
 
 
-def _action_outcome(state: EngineState, event: ActionOutcome) -> None:
+def _fold_action_outcome(state: EngineState, event: ActionOutcome) -> None:
     key = (event.kind, event.target)
     if state.emitted.pop(key, None) is not None:
         state.changed.add("recently_emitted")
@@ -377,7 +396,8 @@ def _action_outcome(state: EngineState, event: ActionOutcome) -> None:
         counts.actions_gated += 1
     else:
         counts.actions_dropped += 1
-    if event.retry_after_ms is None or event.outcome != "failed":
+    will_retry = event.outcome == "failed" and event.retry_after_ms is not None
+    if not will_retry:
         _clear_given_up(state, event)
     state.add_failure(
         FailureRecord(
@@ -393,37 +413,37 @@ def _action_outcome(state: EngineState, event: ActionOutcome) -> None:
 
 
 def _clear_given_up(state: EngineState, event: ActionOutcome) -> None:
-    """Clears the mark of an action that the executor gave up, so that the action can be emitted again."""
+    """Clears the in-flight status of an action that the executor won't retry, so that it can be emitted again."""
     if event.kind == COMMIT:
         _clear_commits(state)
         return
     state.clear_in_flight((event.kind, event.target))
     if event.target is None:
         return
-    if event.kind == "stop_daemon" and (daemon := state.daemons.get(event.target)):
-        daemon.stopping = False
+    if event.kind == "stop_daemon" and event.target in state.daemons:
+        state.daemons[event.target].stopping = False
         daemon_state.mark_for_pass(state, event.target)
-    elif event.kind == "request_eviction" and (chain := state.chains.get(event.target)):
-        chain.pending = False
+    elif event.kind == "request_eviction" and event.target in state.chains:
+        state.chains[event.target].pending = False
         replica_state.mark_changed(state, event.target)
 
 
-def _local_failure(state: EngineState, event: LocalFailure) -> None:
+def _fold_local_failure(state: EngineState, event: LocalFailure) -> None:
     state.add_failure(
         FailureRecord(state.now_ms, event.source, None, event.target, event.reason, event.retry_after_ms)
     )
 
 
 _FOLDS: dict[type, Callable[[EngineState, Any], Transition | None]] = {
-    Tick: _tick,
-    Started: _started,
-    Synced: _synced,
-    Alone: _alone,
-    Stopping: _stopping,
-    Leaving: _leaving,
-    UpdateStarted: _update_started,
-    UpdateFailed: _update_failed,
-    SelfHealth: _self_health,
+    Tick: _fold_tick,
+    Started: _fold_started,
+    Synced: _fold_synced,
+    Alone: _fold_alone,
+    Stopping: _fold_stopping,
+    Leaving: _fold_leaving,
+    UpdateStarted: _fold_update_started,
+    UpdateFailed: _fold_update_failed,
+    SelfHealth: _fold_self_health,
     RttSample: peer_state.fold_rtt_sample,
     NodeHealth: peer_state.fold_node_health,
     PeerState: peer_state.fold_peer_state,
@@ -436,13 +456,13 @@ _FOLDS: dict[type, Callable[[EngineState, Any], Transition | None]] = {
     LocalReplicaIntent: replica_state.fold_local_intent,
     Blob: replica_state.fold_blob,
     Scores: replica_state.fold_scores,
-    Admin: _admin,
-    MaintenanceObserved: _maintenance_observed,
-    Restored: _restored,
-    Surveyed: _surveyed,
+    Admin: _fold_admin,
+    MaintenanceObserved: _fold_maintenance_observed,
+    Restored: _fold_restored,
+    Surveyed: _fold_surveyed,
     BackoffRestored: daemon_state.fold_restored_backoff,
-    Backpressure: _backpressure,
-    ActionOutcome: _action_outcome,
-    LocalFailure: _local_failure,
+    Backpressure: _fold_backpressure,
+    ActionOutcome: _fold_action_outcome,
+    LocalFailure: _fold_local_failure,
 }
 """Fold function of each event type. `Shutdown` has none: it ends the loop and does not change the state."""

@@ -1,4 +1,4 @@
-"""Idleness of the engine: an idle node needs fewer ticks, and each tick wakes the process."""
+"""Detects an idle engine, which can tick less often and so wake the process less."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from discovery.lifecycle import State
 
 def is_idle(state: EngineState, every_ms: float) -> bool:
     """Returns True if the next two ticks with this interval have nothing to do unless an event arrives."""
-    life, loop, work = state.life, state.own_health.loop, state.work
-    if (
-        life.state not in (State.ALIVE, State.DEGRADED)
-        or life.maintenance.state is not MaintenanceState.ACTIVE
-    ):
+    if state.life.state not in (State.ALIVE, State.DEGRADED):
         return False
-    if work.daemons or work.all_daemons or work.chains or state.own_health.late or loop.on or loop.streak:
+    if state.life.maintenance.state is not MaintenanceState.ACTIVE:
         return False
+    if state.work.daemons or state.work.all_daemons or state.work.chains:
+        return False
+    health = state.own_health
+    if health.late or health.loop.on or health.loop.streak:
+        return False  # ticks were late recently
+
     soon_ms = state.last_tick_ms + 2 * every_ms
     if state.timers and state.timers[0][0] <= soon_ms:
         return False

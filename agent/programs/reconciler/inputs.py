@@ -28,7 +28,7 @@ def by_id(key: Id) -> tuple[bool, Id]:
 
 
 class Health(StrEnum):
-    """Health of a peer: it answers; it answers late or is suspected; it doesn't answer."""
+    """Health of a peer. DEGRADED means that the peer responds late, or that gossip suspects it has failed."""
 
     HEALTHY = "healthy"
     DEGRADED = "degraded"
@@ -46,21 +46,22 @@ Duration: TypeAlias = Annotated[int, Meta(ge=0)]
 
 
 class Tick(Stamped, frozen=True, tag="tick"):
-    """A tick of the loop. `late_ms`: the delay of this tick. `polled`: how many of the following events were polled within
-    this tick; a replay folds them before it reconciles, as the loop did."""
+    """One iteration of the node loop, which started `late_ms` behind schedule."""
 
     late_ms: int = 0
     polled: Count = 0
+    """Number of following events that this tick polled. A replay folds them before it reconciles, as the loop did."""
 
 
 class Started(Stamped, frozen=True, tag="started"):
-    """The process of this node started. `updated`: it replaced a process that was Updating, by the op `op_id` of `by`.
-    `survey`: a `Surveyed` follows; until then maintenance doesn't proceed by itself."""
+    """The agent process started."""
 
     updated: bool = False
+    """True if the process was started by an update. `by` and `op_id` then identify the operator and the op."""
     by: str | None = None
     op_id: str | None = None
     survey: bool = False
+    """True if a `Surveyed` event will follow. Automatic maintenance transitions wait for that event."""
 
 
 class Synced(Stamped, frozen=True, tag="synced"):
@@ -81,7 +82,7 @@ class Stopping(Stamped, frozen=True, tag="stopping"):
 
 
 class Leaving(Stamped, frozen=True, tag="leaving"):
-    """The node leaves the mesh. `reason` is the one of the event `node.stopping`."""
+    """The node is leaving the mesh. `reason` is the same as in the `node.stopping` event."""
 
     reason: str
     by: str | None = None
@@ -109,7 +110,7 @@ class SelfHealth(Stamped, frozen=True, tag="self_health"):
     mem: int | None = None
     disk: int | None = None
     problem: str = ""
-    """Another reason for Degraded that holds at this moment."""
+    """A current problem other than load that makes the node Degraded; empty if there is none."""
     disk_full: int | None = None
     """Disk usage below which the node isn't Degraded, even above its budget."""
 
@@ -122,7 +123,7 @@ class RttSample(Stamped, frozen=True, tag="rtt_sample"):
 
 
 class NodeHealth(Stamped, frozen=True, tag="node_health"):
-    """Health of a peer as gossip and its link see it."""
+    """A sample of a peer's health, derived from gossip and from the connection to the peer."""
 
     peer: Id
     health: Health
@@ -130,27 +131,33 @@ class NodeHealth(Stamped, frozen=True, tag="node_health"):
 
 
 class DaemonIntent(Stamped, frozen=True, tag="daemon_intent"):
-    """Intent for a daemon: `run`, `stop`, or `none` to forget the intent. `node`: the only node that may run the daemon.
-    `after`: daemons of this node that must run well first. A changed `version` restarts a running daemon, unless only the
-    part after a dot differs. `held`: the reason why a wanted daemon can't run here; it doesn't run while that is set.
-    `overlaps`: a drain or maintenance leaves it running, because no other node has taken it over yet."""
+    """Sets the desired state of a daemon. The intent `none` removes the daemon from the desired state."""
 
     daemon: Id
     intent: Literal["run", "stop", "none"]
     node: Id | None = None
+    """The only node that may run the daemon; None for any node."""
     after: tuple[Id, ...] = ()
+    """Daemons on this node that must be healthy before this daemon starts."""
     version: str = ""
+    """Fingerprint of the daemon's definition. A change restarts the daemon, unless only the part after the dot
+    differs.
+    """
     held: str = ""
+    """Reason why the daemon must not run despite the intent `run`; empty if it may run."""
     overlaps: bool = False
+    """True if the daemon keeps running during a drain or maintenance, because no other node has replaced it yet."""
 
 
 class DaemonLifecycle(Stamped, frozen=True, tag="daemon_lifecycle"):
-    """Change or report of a daemon on this node. `starting`: the process exists and has not reported yet that it is ready;
-    `started`: it has. `killed`: the process did not end in its grace period. `released`: the agent no longer manages the
-    daemon; it may still run, or somebody on its host stopped it, and no crash is counted. `version`: the version that was
-    started, if known; `grace_ms`: its grace period. `running_ms`: time for which the process had run at its start as this
-    agent saw it, because an earlier agent or the host started it. `full_disk`: folder on a full disk that a crashed daemon
-    uses."""
+    """A daemon on this node started, exited, or reported its health or saturation.
+
+    The less obvious signals are:
+
+    - `starting`: the process exists, but isn't ready yet. `started` follows when it is ready.
+    - `killed`: the process didn't exit within its grace period.
+    - `released`: the agent no longer manages the daemon, or it was stopped on the host. This is never a crash.
+    """
 
     daemon: Id
     signal: Literal[
@@ -160,19 +167,23 @@ class DaemonLifecycle(Stamped, frozen=True, tag="daemon_lifecycle"):
     reason: str = ""
     saturation: float | None = None
     version: str | None = None
+    """The version that was started, if known."""
     grace_ms: int | None = None
+    """Time that the daemon gets to exit after a stop request."""
     running_ms: Duration = 0
+    """Uptime of a process that was already running, because an earlier agent or the host had started it."""
     full_disk: str = ""
+    """For a crash, a folder of the daemon whose disk is full; empty if there is none."""
 
 
 class DiskFreed(Stamped, frozen=True, tag="disk_freed"):
-    """A folder has room again, which was the `full_disk` of a crash."""
+    """A disk that was full when a daemon crashed has free space again."""
 
     folder: str
 
 
 class PlacementIntent(Stamped, frozen=True, tag="placement_intent"):
-    """Wanted number of holders of a chain; None forgets it."""
+    """Sets the desired number of replicas of a chain. A `count` of None removes the setting."""
 
     chain: Id
     count: Count | None
@@ -235,16 +246,20 @@ AdminVerb: TypeAlias = Literal[
 
 
 class AdminOp(msgspec.Struct, frozen=True):
-    """Op of an operator for one node. `deadline_ms` is a duration; None: the default. `daemon`: the target of ops about a
-    single daemon. A `stop_daemon` op ends the backoff only; the intent for the daemon is what stops it."""
+    """An operator's command for one node.
+
+    `stop_daemon` only resets the daemon's backoff. A separate `DaemonIntent` stops the daemon.
+    """
 
     op: AdminVerb
     node: Id
     deadline_ms: int | None = None
+    """Time allowed for a drain or for entering maintenance; None for the default."""
     by: str | None = None
     op_id: str | None = None
     chains: tuple[Id, ...] = ()
     daemon: Id | None = None
+    """The daemon to start, stop or restart."""
 
 
 class Admin(Stamped, frozen=True, tag="admin"):
@@ -262,37 +277,42 @@ class MaintenanceObserved(Stamped, frozen=True, tag="maintenance_observed"):
 
 
 class Restored(Stamped, frozen=True, tag="restored"):
-    """Operator settings that this node's last process left in force: the cordon, with the daemons that `ran` in spite of
-    it, and the maintenance, which began `age_ms` ago and is due in `left_ms`. Comes before any other event about them."""
+    """Restores the cordon and maintenance state that the previous agent process saved.
+
+    This event precedes all other cordon and maintenance events.
+    """
 
     cordoned: bool = False
     maintenance: MaintenanceState = MaintenanceState.ACTIVE
     reason: str = ""
     age_ms: Duration = 0
+    """Time since the last maintenance transition."""
     left_ms: int | None = None
+    """Time until the deadline for entering maintenance."""
     by: str | None = None
     op_id: str | None = None
     ran: tuple[Id, ...] = ()
+    """Daemons that were running on the cordoned node, and so may start again."""
 
 
 class Surveyed(Stamped, frozen=True, tag="surveyed"):
-    """All daemons, replicas and intents of this node have been published since the start: the engine may now treat
-    anything it does not know as absent."""
+    """Start-up has published all of this node's daemons, replicas and intents, so the engine's state is complete."""
 
 
 class BackoffRestored(Stamped, frozen=True, tag="backoff_restored"):
-    """Backoff of a daemon that had crashed under this node's last process. Times are loop times of this process;
-    `crashes_ms` has the crashes that still count, oldest first. `since_ms`: when the daemon ceased to run. `version`: the
-    version that crashed, None if unknown."""
+    """Restores a daemon's crash backoff from the previous agent process. Times are in this process's loop time."""
 
     daemon: Id
     until_ms: int | None
     looping: bool
     delay_ms: Duration
     crashes_ms: tuple[int, ...]
+    """Times of the crashes that still count towards a crash loop, oldest first."""
     since_ms: int
+    """Time at which the daemon stopped running."""
     reason: str = ""
     version: str | None = None
+    """The version that crashed; None if unknown."""
     full_disk: str = ""
 
 
@@ -313,15 +333,16 @@ class Backpressure(Stamped, frozen=True, tag="backpressure"):
 
 
 class ActionOutcome(Stamped, frozen=True, tag="action_outcome"):
-    """Outcome of an action. `retry_after_ms` is a duration; with it, `failed` is not final: the executor tries again.
-    `until_ms` is a loop time."""
+    """The executor's result for one action."""
 
     kind: str
     target: Id | None
     outcome: Literal["dispatched", "failed", "gated", "dropped"]
     reason: str = ""
     retry_after_ms: int | None = None
+    """Delay until the executor retries a failed action; None if the failure is final."""
     until_ms: int | None = None
+    """Loop time until which a gated action is refused."""
 
 
 class LocalFailure(Stamped, frozen=True, tag="local_failure"):

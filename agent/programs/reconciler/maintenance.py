@@ -1,8 +1,8 @@
-"""Maintenance of one node: its states, the legal transitions, and the condition of the next one.
+"""State machine for a node's maintenance mode.
 
-An operator's op moves the node to entering or exiting at once. Every further transition is committed first
-(CommitMaintenanceTransition) and made when it comes back as observed, so all nodes that follow this one see the same
-transitions. Repeated observations, and late ones that are no longer legal, are ignored.
+An operator's op moves the node to ENTERING or EXITING immediately. Every other transition is first committed
+(`CommitMaintenanceTransition`) and applied only when `MaintenanceObserved` arrives, so that all nodes see the same
+sequence. Duplicate and outdated observations are ignored.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ class Maintenance(msgspec.Struct):
             return False
         if self.state is not ENTERING:
             self._set_state(ENTERING, now_ms)
-        self.deadline_at_ms, self.by, self.op_id = now_ms + max(0, deadline_ms), by, op_id
+        self.deadline_at_ms = now_ms + max(0, deadline_ms)
+        self.by = by
+        self.op_id = op_id
         return True
 
     def exit(self, now_ms: int, by: str | None, op_id: str | None) -> bool:
@@ -62,14 +64,18 @@ class Maintenance(msgspec.Struct):
         if self.state not in EXITED_FROM:
             return False
         self._set_state(EXITING, now_ms)
-        self.by, self.op_id = by, op_id
+        self.by = by
+        self.op_id = op_id
         return True
 
     def observe(
         self, state: MaintenanceState, reason: str | None, now_ms: int, deadline_ms: int
     ) -> bool | None:
-        """Makes a committed transition. Returns False if the node is in that state already, None if the transition is
-        illegal and ignored. `deadline_ms` is for an observed entering that no op here had started."""
+        """Applies a committed transition.
+
+        Returns True if the state changed, False if the node was already in `state`, and None if the transition is
+        illegal. `deadline_ms` is the time allowed for draining if the new state is ENTERING.
+        """
         if state is self.state:
             return False
         if (self.state, state) not in ARCS:
@@ -82,18 +88,22 @@ class Maintenance(msgspec.Struct):
         return True
 
     def _set_state(self, state: MaintenanceState, now_ms: int) -> None:
-        self.state, self.since_ms = state, now_ms
-        self.deadline_at_ms, self.reason = None, ""
+        self.state = state
+        self.since_ms = now_ms
+        self.deadline_at_ms = None
+        self.reason = ""
 
 
 def next_transition(
     maintenance: Maintenance, now_ms: int, left: list[str], unhealthy: bool, recovery_ramp_ms: int
 ) -> tuple[MaintenanceState, str | None] | None:
-    """Returns the transition to commit now, with its reason, or None.
+    """Returns (next state, reason) if a maintenance transition is due, and otherwise None.
 
-    `left`: daemons, replicas and artifacts that keep this node from being empty, in words. `unhealthy`: a wanted daemon
-    doesn't run well, so the node is not back yet. A node that is empty on the tick of its deadline has met it."""
-    state, since_ms = maintenance.state, maintenance.since_ms or 0
+    `left` describes the daemons, replicas and artifacts that are still on this node. `unhealthy` is True if a daemon
+    that should run isn't healthy yet. A node that is empty on the tick of its deadline has met the deadline.
+    """
+    state = maintenance.state
+    since_ms = maintenance.since_ms or 0
     if state is ENTERING:
         if not left:
             return MAINTENANCE, None

@@ -1,8 +1,8 @@
-"""Health of this node: derives Degraded from its disk, memory, loop and CPU, each with hysteresis.
+"""Decides whether this node is Degraded, from its disk, memory and CPU usage and from late ticks.
 
-Three samples in a row over the budget turn a cause on; three in a row under the budget minus a margin turn it off. So a
-load that hovers around its budget causes no events. A sample that could not be measured interrupts either row. A pause
-of the process counts as one late tick, and so as one late sample, however long it was.
+Each cause has hysteresis, so that a load near its budget doesn't flap. Three consecutive samples over the budget turn
+the cause on, and three below the budget minus a margin turn it off. A missing measurement resets the count. A pause of
+the process counts as one late sample, however long it was.
 """
 
 from __future__ import annotations
@@ -14,23 +14,27 @@ from discovery.lifecycle import Cause, CauseCode
 
 
 class Hysteresis(msgspec.Struct):
-    """A cause that is on or off. `streak` counts the samples in a row that speak for a change."""
+    """A flag that flips only after several consecutive samples disagree with it. `streak` counts these samples."""
 
     on: bool = False
     streak: int = 0
 
     def update(self, over: bool, under: bool, needed: int) -> bool:
-        """Takes one sample: `over` the limit, `under` the margin, or neither. Returns True if the cause changed."""
-        against = under if self.on else over
-        self.streak = self.streak + 1 if against else 0
+        """Adds a sample, and returns True if the flag flipped.
+
+        The flag turns on after `needed` consecutive `over` samples, and off after as many `under` samples.
+        """
+        disagrees = under if self.on else over
+        self.streak = self.streak + 1 if disagrees else 0
         if self.streak < needed:
             return False
-        self.on, self.streak = not self.on, 0
+        self.on = not self.on
+        self.streak = 0
         return True
 
 
 class NodeHealthMonitor(msgspec.Struct):
-    """The causes of Degraded on this node."""
+    """Tracks the resource problems that make this node Degraded."""
 
     disk: Hysteresis = msgspec.field(default_factory=Hysteresis)
     disk_permille: int | None = None
@@ -43,7 +47,7 @@ class NodeHealthMonitor(msgspec.Struct):
     late: bool = False
     """True if a tick was late since the last sample."""
     problem: str = ""
-    """A reason that holds as long as the samples have it."""
+    """A problem other than load from the latest `SelfHealth` event. Applies without hysteresis."""
 
     def record_tick(self, late_ms: int, config: EngineConfig) -> None:
         """Records the delay of a tick."""
@@ -51,7 +55,7 @@ class NodeHealthMonitor(msgspec.Struct):
             self.late = True
 
     def set_disk_full(self, permille: int | None, config: EngineConfig) -> list[str]:
-        """Applies the setting `disk_full`; returns the recoveries, in words."""
+        """Applies the `disk_full` setting. Returns a recovery message if the new limit resolves a disk problem."""
         previous_budget = self._disk_budget(config)
         self.disk_full_permille = permille
         budget = self._disk_budget(config)
@@ -67,28 +71,32 @@ class NodeHealthMonitor(msgspec.Struct):
     def sample(
         self, cpu: int | None, mem: int | None, config: EngineConfig, disk: int | None = None
     ) -> list[str]:
-        """Takes a sample in permille; returns the recoveries, in words. Late ticks count for the sample that follows."""
-        seconds = _seconds(config)
+        """Adds a load sample in permille, and returns a message for each problem that it resolves.
+
+        The sample also accounts for any late tick since the previous sample.
+        """
+        window = _window_text(config)
         recovered = []
         self.disk_permille = self.disk_permille if disk is None else disk
         margin = config.budget_margin_permille
-        for name, cause, load, budget, below in (
+        for name, cause, load, budget, cause_margin in (
             ("disk", self.disk, disk, self._disk_budget(config), config.disk_margin_permille),
             ("cpu", self.cpu, cpu, config.cpu_budget_permille, margin),
             ("memory", self.mem, mem, config.mem_budget_permille, margin),
         ):
-            low = budget - below
-            over, under = load is not None and load > budget, load is not None and load < low
+            recovery_level = budget - cause_margin
+            over = load is not None and load > budget
+            under = load is not None and load < recovery_level
             if cause.update(over, under, config.health_samples) and not cause.on:
-                recovered.append(f"{name} back under {_percent(low)} % for {seconds}")
+                recovered.append(f"{name} back under {_percent(recovery_level)} % for {window}")
         if self.loop.update(self.late, not self.late, config.health_samples) and not self.loop.on:
-            recovered.append(f"loop on time for {seconds}")
+            recovered.append(f"loop on time for {window}")
         self.late = False
         return recovered
 
     def causes(self, config: EngineConfig) -> dict[Cause, str]:
-        """Returns the causes of Degraded, each with its words, the gravest first; empty if there are none."""
-        seconds = _seconds(config)
+        """Returns the reasons why the node is Degraded, each with its message, most severe first."""
+        window = _window_text(config)
         causes = {CauseCode.OTHER: self.problem} if self.problem else {}
         if self.disk.on and self.disk_permille is not None:
             used = f"{self.disk_permille // 10} %"
@@ -98,15 +106,15 @@ class NodeHealthMonitor(msgspec.Struct):
                 f"disk {used} full" if over else f"disk was over {_percent(budget)} % full, now {used}"
             )
         if self.mem.on:
-            causes[CauseCode.MEMORY] = f"memory over {_percent(config.mem_budget_permille)} % for {seconds}"
+            causes[CauseCode.MEMORY] = f"memory over {_percent(config.mem_budget_permille)} % for {window}"
         if self.loop.on:
-            causes[CauseCode.LOOP] = f"loop late by {config.late_tick_ms} ms or more for {seconds}"
+            causes[CauseCode.LOOP] = f"loop late by {config.late_tick_ms} ms or more for {window}"
         if self.cpu.on:
-            causes[CauseCode.CPU] = f"cpu over {_percent(config.cpu_budget_permille)} % for {seconds}"
-        return {Cause(code): words for code, words in causes.items()}
+            causes[CauseCode.CPU] = f"cpu over {_percent(config.cpu_budget_permille)} % for {window}"
+        return {Cause(code): message for code, message in causes.items()}
 
 
-def _seconds(config: EngineConfig) -> str:
+def _window_text(config: EngineConfig) -> str:
     return f"{config.health_samples * config.health_sample_interval_ms / 1000:g} s"
 
 

@@ -31,7 +31,7 @@ class Transition(msgspec.Struct, frozen=True):
 
 
 class Drain(msgspec.Struct, frozen=True):
-    """A drain by an operator. It stays in force after `deadline_at_ms`; then the remaining work is reported."""
+    """A drain that an operator requested. After `deadline_at_ms` it continues, and the remaining work is reported."""
 
     since_ms: int
     deadline_at_ms: int
@@ -65,7 +65,7 @@ class NodeLifecycle(msgspec.Struct):
     stopping: Stopping | None = None
     leaving: Leaving | None = None
     after_failed_update: bool = False
-    """True if a failed update led to this state; its reason then stays."""
+    """True if a failed update led to the current state, in which case `reason` keeps describing that failure."""
 
     @property
     def cordoned(self) -> bool:
@@ -79,7 +79,7 @@ class NodeLifecycle(msgspec.Struct):
         return min((at_ms for at_ms in deadlines if at_ms is not None), default=None)
 
     def target_state(self, degraded: bool) -> State:
-        """Returns the state that follows from the facts."""
+        """Returns the state that the node should be in, given any shutdown, update, join, drain or maintenance."""
         if self.leaving is not None:
             return State.LEAVING
         if self.update is not None:
@@ -91,11 +91,13 @@ class NodeLifecycle(msgspec.Struct):
         return State.DEGRADED if degraded else State.ALIVE
 
     def start(self, event: Started, now_ms: int) -> Transition | None:
-        """Starts the lifecycle of a process: from Updating to Joining if it replaced one, else from no state."""
+        """Records the agent's start, and returns the transition to Joining. Returns None for a repeated start."""
         if self.begun or self.state is not State.JOINING:
             return None
         self.begun = True
-        self.since_ms, self.by, self.op_id = now_ms, event.by, event.op_id
+        self.since_ms = now_ms
+        self.by = event.by
+        self.op_id = event.op_id
         self.reason = "updated" if event.updated else "started"
         old = State.UPDATING if event.updated else None
         return Transition(now_ms, old, State.JOINING, self.reason, event.by, event.op_id)
@@ -108,9 +110,11 @@ class NodeLifecycle(msgspec.Struct):
         by: str | None = None,
         op_id: str | None = None,
     ) -> Transition | None:
-        """Moves to the state that follows from the facts; returns the transition, or None if the state stays.
+        """Moves the node to `target_state`. Returns the transition, or None if the state doesn't change.
 
-        `causes`: those of Degraded. `reason`: the event that led here; if empty, the new state explains itself."""
+        `causes` are the current reasons for being Degraded. `reason` describes the triggering event. Draining and
+        Degraded replace it with their own reason, except after a failed update.
+        """
         new = self.target_state(bool(causes))
         if new is self.state:
             if new is State.DEGRADED:
@@ -119,17 +123,23 @@ class NodeLifecycle(msgspec.Struct):
         if not may_move(self.state, new):
             return None
         if new is State.DRAINING and self.state is not State.UPDATING:
-            order = self.stopping or self.drain or self.maintenance
-            reason, by, op_id = self.draining_reason(), order.by, order.op_id
+            request = self.stopping or self.drain or self.maintenance
+            reason = self.draining_reason()
+            by = request.by
+            op_id = request.op_id
         elif new is State.DEGRADED and self.state is not State.UPDATING:
             reason = ", ".join(causes.values())
-        move = Transition(now_ms, self.state, new, reason, by, op_id)
-        self.state, self.since_ms, self.reason, self.by, self.op_id = new, now_ms, reason, by, op_id
+        transition = Transition(now_ms, self.state, new, reason, by, op_id)
+        self.state = new
+        self.since_ms = now_ms
+        self.reason = reason
+        self.by = by
+        self.op_id = op_id
         self.after_failed_update = False
-        return move
+        return transition
 
     def draining_reason(self) -> str:
-        """Returns the reason for Draining, in words."""
+        """Returns a short text that explains why the node is Draining."""
         if self.stopping is not None:
             return "stopping"
         if self.drain is not None:
@@ -144,7 +154,9 @@ class NodeLifecycle(msgspec.Struct):
             self.reason = self.draining_reason()
 
     def apply_admin_op(self, op: AdminOp, now_ms: int, config: EngineConfig) -> str:
-        """Applies an admin op that `refusal` accepted; returns the reason for the transition."""
+        """Applies a drain, resume, cordon or uncordon, and returns the reason for the transition. Check `refusal`
+        first.
+        """
         if op.op == "drain":
             deadline_ms = config.drain_deadline_ms if op.deadline_ms is None else op.deadline_ms
             since_ms = self.drain.since_ms if self.drain else now_ms
@@ -157,19 +169,22 @@ class NodeLifecycle(msgspec.Struct):
         return "cordoned" if self.cordon else "uncordoned"
 
     def update_started(self, event: UpdateStarted, now_ms: int) -> None:
-        """Starts an update that `refusal` accepted."""
+        """Records the start of an update. Check `refusal` first."""
         self.update = Update(now_ms + event.deadline_ms, event.by, event.op_id)
 
     def update_failed(
         self, event: UpdateFailed, causes: Mapping[Cause, str], now_ms: int
     ) -> Transition | None:
-        """Ends a failed update: restores the state before it, with the reason of the failure."""
-        update, self.update = self.update, None
+        """Returns the node to its state before the update, with the failure as the reason."""
+        update = self.update
+        self.update = None
         if update is None:
             return None
-        move = self.update_state(causes, now_ms, f"update failed: {event.reason}", update.by, update.op_id)
-        self.after_failed_update = move is not None
-        return move
+        transition = self.update_state(
+            causes, now_ms, f"update failed: {event.reason}", update.by, update.op_id
+        )
+        self.after_failed_update = transition is not None
+        return transition
 
 
 def refusal(state: State, op: str, maintenance: MaintenanceState = MaintenanceState.ACTIVE) -> Refused | None:
@@ -184,6 +199,6 @@ def refusal(state: State, op: str, maintenance: MaintenanceState = MaintenanceSt
     if op == "resume" and maintenance in DRAINING:
         return Refused("in_maintenance", "the node is in maintenance; `qd maintenance exit` ends it")
     if op == "exit_maintenance" and maintenance not in EXITED_FROM:
-        words = maintenance.value.replace("_", " ")
-        return Refused("not_in_maintenance", f"the node is not in maintenance: its status is {words}")
+        status = maintenance.value.replace("_", " ")
+        return Refused("not_in_maintenance", f"the node is not in maintenance: its status is {status}")
     return None

@@ -1,13 +1,14 @@
-"""Outbox of actions: decides which one is next, and when to give one up. The executor adds the clock and the calls.
+"""The executor's queue: selects the next action, and drops actions that fail too often. Pure.
 
-Deferred actions that are due come first, in the order of their times, then waiting ones, first in, first out. Each retry
-and each deferral is a strike, except a deferral for a slot: an action that queues for a slot is not failing. A later
-action with the same kind and target replaces the earlier one, and keeps its place and its reservation.
+Deferred actions that are due come first, followed by new actions in FIFO order. Each retry or deferral counts as a
+strike towards `strikes_max`, except for waiting for a reserved rate-limit slot. A new action with the same kind and
+target replaces the queued one, and inherits its position and reservation.
 """
 
 from __future__ import annotations
 
 import heapq
+import logging
 from collections import deque
 from typing import TypeAlias
 
@@ -16,6 +17,8 @@ import msgspec
 from agent.programs.reconciler.actions import Action, Key, key_of
 from agent.programs.reconciler.admit import Admission, Admit, Defer, Gate
 from agent.programs.reconciler.tuning import EngineConfig
+
+logger = logging.getLogger(__name__)
 
 
 class Dispatch(msgspec.Struct, frozen=True):
@@ -32,7 +35,7 @@ class Deferred(msgspec.Struct, frozen=True):
 
 
 class Blocked(msgspec.Struct, frozen=True):
-    """The action is gated and has left the outbox."""
+    """Admission control refused the action, which was removed from the outbox."""
 
     action: Action
     verdict: Gate
@@ -49,19 +52,17 @@ Decision: TypeAlias = Dispatch | Deferred | Blocked | Dropped
 
 
 class Item:
-    """One action in the outbox. `due_ms`: when a deferred one is tried again."""
+    """A queued action. `strikes` counts its retries and deferrals."""
 
-    __slots__ = ("action", "deferred", "due_ms", "strikes")
+    __slots__ = ("action", "strikes")
 
     def __init__(self, action: Action) -> None:
         self.action = action
         self.strikes = 0
-        self.deferred = False
-        self.due_ms = 0
 
 
 class Outbox:
-    """Waiting and deferred actions in front of the admission control."""
+    """Queue of the actions that admission control hasn't admitted yet."""
 
     def __init__(self, config: EngineConfig, admission: Admission) -> None:
         self._config = config
@@ -72,12 +73,18 @@ class Outbox:
         """Actions that are being dispatched."""
         self._waiting: deque[Key] = deque()
         self._deferred: list[tuple[int, int, Key]] = []
+        """Heap of (due time, sequence number, action key)."""
         self._deferral_count = 0
         self._backpressure_changes: deque[tuple[bool, int]] = deque()
-        self.deferred = self.gated = self.retries = self.dropped = self.merged = self.edges_seen = 0
+        self.deferred = 0
+        self.gated = 0
+        self.retries = 0
+        self.dropped = 0
+        self.merged = 0
+        self.backpressure_edges = 0
 
     def __len__(self) -> int:
-        """Returns the number of waiting and deferred actions, which decides about backpressure."""
+        """Returns the number of waiting and deferred actions. Backpressure depends on this number."""
         return len(self._items)
 
     @property
@@ -87,8 +94,9 @@ class Outbox:
     def submit(self, action: Action) -> bool:
         """Adds an action; returns False if there is no room."""
         key = key_of(action)
-        if (known := self._items.get(key) or self._dispatching.get(key)) is not None:
-            known.action = action
+        existing = self._items.get(key) or self._dispatching.get(key)
+        if existing is not None:
+            existing.action = action
             self.merged += 1
             return True
         if len(self._waiting) >= self._config.action_queue_capacity:
@@ -102,15 +110,15 @@ class Outbox:
         return self._deferred[0][0] if self._deferred else None
 
     def ready(self, now_ms: int) -> bool:
-        """Returns True if `step` has an action to decide about."""
+        """Returns True if a new action is waiting, or a deferred action is due."""
         return bool(self._waiting) or bool(self._deferred and self._deferred[0][0] <= now_ms)
 
     def backpressure_changes(self) -> deque[tuple[bool, int]]:
         """Returns the changes of backpressure to report, as (on, depth). The caller removes those that it reports."""
         return self._backpressure_changes
 
-    def step(self, now_ms: int) -> Decision | None:
-        """Decides about the next action; returns None if there is none now."""
+    def admit_next(self, now_ms: int) -> Decision | None:
+        """Passes the next due action to admission control, and returns the decision. Returns None if no action is due."""
         self._update_backpressure()
         if self._deferred and self._deferred[0][0] <= now_ms:
             _, _, key = heapq.heappop(self._deferred)
@@ -133,12 +141,14 @@ class Outbox:
                 self._update_backpressure()
                 return Blocked(item.action, verdict)
         self.deferred += 1
-        item.strikes += not verdict.slot
+        if not verdict.slot:
+            item.strikes += 1
         if item.strikes > self._config.strikes_max:
             return self._drop(
                 key, item, f"postponed more than {self._config.strikes_max} times: {verdict.reason}"
             )
-        self._defer(key, item, now_ms + verdict.retry_after_ms)
+        logger.debug("action %s: deferred for %s ms (%s)", key, verdict.retry_after_ms, verdict.reason)
+        self._defer(key, now_ms + verdict.retry_after_ms)
         return Deferred(item.action, verdict)
 
     def succeeded(self, action: Action) -> None:
@@ -159,12 +169,11 @@ class Outbox:
         self._items[key] = item
         if item.strikes > self._config.strikes_max:
             return self._drop(key, item, f"failed more than {self._config.strikes_max} times")
-        self._defer(key, item, now_ms + max(1, retry_after_ms))
+        self._defer(key, now_ms + max(1, retry_after_ms))
         return None
 
-    def _defer(self, key: Key, item: Item, due_ms: int) -> None:
+    def _defer(self, key: Key, due_ms: int) -> None:
         self._deferral_count += 1
-        item.deferred, item.due_ms = True, due_ms
         heapq.heappush(self._deferred, (due_ms, self._deferral_count, key))
 
     def _drop(self, key: Key, item: Item, reason: str) -> Dropped:
@@ -176,7 +185,8 @@ class Outbox:
 
     def _update_backpressure(self) -> None:
         depth = len(self._items)
-        edge = self.admission.update_backpressure(depth)
-        if edge is not None:
-            self.edges_seen += 1
-            self._backpressure_changes.append((edge, depth))
+        is_on = self.admission.update_backpressure(depth)
+        if is_on is not None:
+            logger.debug("backpressure is %s at %s queued actions", "on" if is_on else "off", depth)
+            self.backpressure_edges += 1
+            self._backpressure_changes.append((is_on, depth))

@@ -1,11 +1,12 @@
-"""State of the peers as this node sees them: round trip, health, and whether they take work.
+"""Folds events about peers: their round-trip time, their health, and whether they accept work.
 
-Health samples expire. The time since when a peer is unreachable does not: a holder that vanished still counts as dead
-after a minute, when gossip no longer mentions it.
+Health samples expire, but the time at which a replica holder became unreachable is retained. The holder therefore
+still counts as dead after a minute, even if gossip has dropped it by then.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 
 import msgspec
@@ -15,12 +16,16 @@ from agent.programs.reconciler.inputs import Health, Id, NodeHealth, PeerState, 
 from agent.programs.reconciler.state import DEFAULT_MIRROR, EngineState, PeerHealth, Rtt
 from agent.programs.reconciler.tuning import EngineConfig
 
+logger = logging.getLogger(__name__)
+
 
 def fold_rtt_sample(state: EngineState, event: RttSample) -> None:
-    """Stores a round trip in place of the last one."""
-    peer, rtt_ms = event.peer, event.rtt_ms
+    """Stores a peer's latest round-trip time. Ignores invalid values."""
+    peer = event.peer
+    rtt_ms = event.rtt_ms
     if peer == state.this_node or rtt_ms is None or not 0 <= rtt_ms < math.inf:
         return
+    # Reinserting keeps the samples ordered by time, which `expire_samples` relies on.
     state.rtt.pop(peer, None)
     state.rtt[peer] = Rtt(float(rtt_ms), state.now_ms)
     state.work.peers.add(peer)
@@ -54,34 +59,45 @@ def expire_samples(state: EngineState) -> None:
     """Deletes expired samples. They are ordered by time, so the oldest come first."""
     oldest_ms = state.now_ms - state.config.sample_ttl_ms
     for table in (state.rtt, state.health):
-        while table and table[first := next(iter(table))].at_ms < oldest_ms:
-            del table[first]
+        while table:
+            peer = next(iter(table))
+            if table[peer].at_ms >= oldest_ms:
+                break
+            del table[peer]
             state.changed.add("peers")
-            state.changed_peers.add(first)
+            state.changed_peers.add(peer)
             if table is state.health:
-                state.unreachable.discard(first)
-                if first not in state.held_by and state.unreachable_since.pop(first, None) is not None:
-                    state.dead.discard(first)
-                    state.update_counted(first)
+                _forget_unreachable(state, peer)
+
+
+def _forget_unreachable(state: EngineState, peer: Id) -> None:
+    state.unreachable.discard(peer)
+    if peer in state.held_by:
+        return  # a holder that has vanished must still be declared dead
+    if state.unreachable_since.pop(peer, None) is not None:
+        state.dead.discard(peer)
+        state.update_counted(peer)
 
 
 def on_dead_timer(state: EngineState, peer: Id) -> None:
     """Marks a peer as dead if it has been unreachable for long enough."""
     since_ms = state.unreachable_since.get(peer)
     if since_ms is not None and state.now_ms - since_ms >= state.config.dead_after_ms:
+        logger.debug("peer %s: unreachable for too long, so its replicas no longer count", peer)
         state.dead.add(peer)
         state.update_counted(peer)
 
 
 def uncounted_in_ms(state: EngineState, peer: Id) -> int | None:
-    """Returns the time until an unreachable peer stops counting as a holder, 0 if it doesn't count any more; None for a
-    peer in reach."""
+    """Returns the time until an unreachable peer's replicas stop counting, at least 0. Returns None for a reachable
+    peer.
+    """
     since_ms = state.unreachable_since.get(peer)
     return None if since_ms is None else max(0, since_ms + state.config.dead_after_ms - state.now_ms)
 
 
 def update_mirror(state: EngineState, peer: Id, **fields: bool | MaintenanceState) -> None:
-    """Updates fields of a peer's mirror."""
+    """Updates this node's view of a peer's cordon, drain or maintenance state."""
     before = state.mirrors.get(peer, DEFAULT_MIRROR)
     after = msgspec.structs.replace(before, **fields)
     if after == before:
@@ -96,7 +112,7 @@ def update_mirror(state: EngineState, peer: Id, **fields: bool | MaintenanceStat
 
 
 def fold_peer_state(state: EngineState, event: PeerState) -> None:
-    """Replaces the mirror of a peer by its own report."""
+    """Stores the cordon, drain and maintenance state that a peer reported."""
     if event.peer != state.this_node:
         update_mirror(
             state,
@@ -108,7 +124,7 @@ def fold_peer_state(state: EngineState, event: PeerState) -> None:
 
 
 def clear_avoid_list(state: EngineState) -> None:
-    """Empties the avoid list and deletes the round trips behind it, so that the peers are judged anew."""
+    """Empties the avoid list, and deletes the listed peers' round-trip samples so that they are measured again."""
     for peer in state.avoid:
         if state.rtt.pop(peer, None) is not None:
             state.changed.add("peers")
@@ -119,7 +135,7 @@ def clear_avoid_list(state: EngineState) -> None:
 
 
 def mark_avoid_list_changed(state: EngineState) -> None:
-    """Marks all chains led here for the next pass: another avoid list changes their best holder."""
+    """Marks all chains that this node leads for the next reconcile pass, because the avoid list affects their scores."""
     state.changed.add("avoid_list")
     state.work.chains.update(state.led)
 
@@ -132,8 +148,10 @@ def link_health(age_ms: int, config: EngineConfig) -> Health:
 
 
 def pool_health(state_word: str, suspected: bool, link_age_ms: int | None, config: EngineConfig) -> Health:
-    """Returns the health of a peer by gossip and by its link, the worse of both. Dead means unreachable, suspected means
-    degraded. Without a link only gossip counts."""
+    """Returns the worse of a peer's health according to gossip and according to its connection, if it has one.
+
+    A peer that gossip reports as dead is unreachable, and a suspected peer is degraded.
+    """
     if state_word == "dead":
         return Health.UNREACHABLE
     link = Health.HEALTHY if link_age_ms is None else link_health(link_age_ms, config)

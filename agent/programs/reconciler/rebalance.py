@@ -1,13 +1,14 @@
-"""Rebalancing by score: chooses the holder of a chain to move, slowly enough not to oscillate.
+"""Chooses which replica of a chain to move to a better node.
 
-A chain is rebalanced if its worst holder is below the floor, another node is better by more than the gap, and the last
-move is long enough ago. Nodes without a score, or with NaN, are ignored. A node on the avoid list scores 0 if it holds
-the chain, and can't be chosen if it doesn't, whatever the scorer returns.
+A replica moves if its holder scores below `score_floor`, another node scores more than `score_gap` higher, and the
+cooldown since the last move has passed. The gap and the cooldown prevent oscillation. Missing and NaN scores are
+ignored. An avoided node scores 0 as a holder, and is never a destination.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from math import isnan
 
 from agent.programs.reconciler.inputs import Id, by_id
 from agent.programs.reconciler.tuning import EngineConfig
@@ -16,31 +17,33 @@ from agent.programs.reconciler.tuning import EngineConfig
 def adjust_scores(
     scores: Mapping[str, float], holders: Collection[Id], avoided: frozenset[Id]
 ) -> Mapping[str, float]:
-    """Returns the scores, corrected by the avoid list."""
+    """Returns the scores with avoided holders set to 0, and all other avoided nodes removed."""
     if not avoided:
         return scores
     names = {str(node) for node in avoided}
-    kept = {node: score for node, score in scores.items() if node not in names}
-    return kept | {str(node): 0.0 for node in holders if node in avoided}
+    remaining = {node: score for node, score in scores.items() if node not in names}
+    return remaining | {str(node): 0.0 for node in holders if node in avoided}
 
 
 def lowest_scored(holders: Collection[Id], scores: Mapping[str, float]) -> tuple[Id, float] | None:
     """Returns the holder with the lowest score, or the lowest id among equal ones; None if no holder has a score."""
-    found: Id | None = None
+    worst: Id | None = None
     lowest = 0.0
     for node in holders:
         score = scores.get(str(node))
-        if score is None or score != score:
+        if score is None or isnan(score):
             continue
-        if found is None or score < lowest or (score == lowest and by_id(node) < by_id(found)):
-            found, lowest = node, score
-    return None if found is None else (found, lowest)
+        if worst is None or score < lowest or (score == lowest and by_id(node) < by_id(worst)):
+            worst = node
+            lowest = score
+    return None if worst is None else (worst, lowest)
 
 
 def best_alternative(holders: Collection[Id], scores: Mapping[str, float]) -> float | None:
-    """Returns the highest score of a node that doesn't hold the chain. The scorer leaves out nodes that may not."""
+    """Returns the highest score among the nodes that don't hold the chain, or None if there is no such node."""
     held = {str(node) for node in holders}
-    return max((score for node, score in scores.items() if node not in held and score == score), default=None)
+    candidates = (score for node, score in scores.items() if node not in held and not isnan(score))
+    return max(candidates, default=None)
 
 
 def choose_victim(
@@ -53,10 +56,12 @@ def choose_victim(
     """Returns the holder to evict, or None."""
     if last_rebalance_ms is not None and now_ms - last_rebalance_ms < config.rebalance_cooldown_ms:
         return None
-    graded = lowest_scored(holders, scores)
-    if graded is None or not graded[1] < config.score_floor:
+    worst = lowest_scored(holders, scores)
+    if worst is None:
         return None
-    best = best_alternative(holders, scores)
-    if best is None or not best > graded[1] + config.score_gap:
-        return None
-    return graded[0]
+    victim, score = worst
+    if score < config.score_floor:
+        best = best_alternative(holders, scores)
+        if best is not None and best > score + config.score_gap:
+            return victim
+    return None

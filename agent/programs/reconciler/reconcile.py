@@ -1,9 +1,10 @@
-"""Reconcile: compares the actual with the desired state, and returns the actions that bring them together.
+"""Compares the actual state with the desired state, and returns the actions that close the difference.
 
-The arms in `ARMS` run in a fixed order. Each arm is a pure function that takes a `ReconcileContext` and yields the actions
-of one concern, sorted by id; to add a concern, add an arm. Until `write_back` has noted the actions, reconcile returns the
-same ones again. A pass over changed ids returns the same actions as a pass over everything, because the fold notes every
-id that changed or whose timer is due.
+The rules in `RULES` run in a fixed order. Each is a pure function that takes a `ReconcileContext` and yields the
+actions for one concern, sorted by id. `reconcile` returns the same actions until `write_back` marks them as in flight.
+
+An incremental pass gives the same result as a full pass, because the fold marks every id that changed or whose timer
+is due.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ from agent.programs.reconciler.tuning import EngineConfig
 
 @dataclass(slots=True)
 class ReconcileContext:
-    """Input of an arm. `now_ms`: the time of the last tick. `work`: the changed ids; None: look at everything."""
+    """Input of a reconcile rule. `now_ms` is the time of the last tick. `work` has the changed ids, or None in a full
+    pass.
+    """
 
     actual: EngineState
     desired: Desired
@@ -50,7 +53,7 @@ class ReconcileContext:
     _avoided: frozenset[Id] | None = field(default=None, init=False)
 
     def select_chains(self, among: Collection[Id]) -> Collection[Id]:
-        """Returns those of the ids that this pass has to look at."""
+        """Returns the chains in `among` that this pass must examine: the changed ones, or all in a full pass."""
         if self.work is None:
             return among
         return [key for key in self.work.chains if key in among]
@@ -68,7 +71,9 @@ class ReconcileContext:
 
     def newly_slow_peers(self) -> frozenset[Id]:
         """Returns the peers that this pass adds to the avoid list."""
-        limit_ms, avoid, rtt = self.config.degraded_rtt_ms, self.actual.avoid, self.actual.rtt
+        limit_ms = self.config.degraded_rtt_ms
+        avoid = self.actual.avoid
+        rtt = self.actual.rtt
         peers: Iterable[Id] = rtt if self.work is None else self.work.peers & rtt.keys()
         return frozenset(peer for peer in peers if rtt[peer].rtt_ms > limit_ms and peer not in avoid)
 
@@ -79,12 +84,14 @@ class ReconcileContext:
         return adjust_scores(scores, holders, self._avoided)
 
     def counted_holders(self, chain: Chain) -> set[Id] | frozenset[Id]:
-        """Returns the holders that count: not draining, not in maintenance, not dead."""
+        """Returns the holders that count towards a chain's replicas, which excludes dead, draining and maintenance
+        nodes.
+        """
         uncounted = self.actual.uncounted
         return chain.holders if uncounted.isdisjoint(chain.holders) else chain.holders - uncounted
 
 
-Arm: TypeAlias = Callable[[ReconcileContext], Iterable[Action]]
+Rule: TypeAlias = Callable[[ReconcileContext], Iterable[Action]]
 
 
 # --- 1: daemons
@@ -92,25 +99,36 @@ Arm: TypeAlias = Callable[[ReconcileContext], Iterable[Action]]
 
 def daemons(context: ReconcileContext) -> Iterator[Action]:
     """Starts wanted daemons that don't run, stops unwanted ones that run, and reports backoffs."""
-    state, work = context.actual, context.work
+    state = context.actual
+    work = context.work
     if work is None or work.all_daemons:
         keys: Collection[Id] = state.daemons.keys() | context.desired.daemons.keys()
     else:
         keys = work.daemons
     for key in sorted(keys, key=by_id):
-        daemon = state.daemons.get(key)
-        run = shall_run(context, key, daemon)
-        if run is None:
-            continue
-        if daemon is not None and daemon.running:
-            if not run or daemon.restart:
-                yield StopDaemon(key, _stop_deadline_ms(context, daemon))
-        elif run:
-            until_ms = None if daemon is None else daemon.backoff.until_ms
-            if daemon is None or daemon.backoff.may_start(context.now_ms):
-                yield StartDaemon(key)
-            elif until_ms is not None and until_ms != daemon.applied_until_ms:
-                yield ApplyBackoff(key, until_ms)
+        action = _daemon_action(context, key)
+        if action is not None:
+            yield action
+
+
+def _daemon_action(context: ReconcileContext, key: Id) -> Action | None:
+    daemon = context.actual.daemons.get(key)
+    is_wanted = should_run(context, key, daemon)
+    if is_wanted is None:
+        return None
+    if daemon is not None and daemon.running:
+        # A restart is a stop now, and a start in a later pass.
+        if not is_wanted or daemon.restart:
+            return StopDaemon(key, _stop_deadline_ms(context, daemon))
+        return None
+    if not is_wanted:
+        return None
+    if daemon is None or daemon.backoff.may_start(context.now_ms):
+        return StartDaemon(key)
+    until_ms = daemon.backoff.until_ms
+    if until_ms is not None and until_ms != daemon.applied_until_ms:  # report each backoff once
+        return ApplyBackoff(key, until_ms)
+    return None
 
 
 def _stop_deadline_ms(context: ReconcileContext, daemon: Daemon) -> int:
@@ -121,18 +139,20 @@ def _stop_deadline_ms(context: ReconcileContext, daemon: Daemon) -> int:
     return end_by_ms if empty_by_ms is None else max(context.now_ms, min(end_by_ms, empty_by_ms))
 
 
-def shall_run(context: ReconcileContext, key: Id, daemon: Daemon | None) -> bool | None:
-    """Returns whether a daemon shall run here; None: leave it as it is.
+def should_run(context: ReconcileContext, key: Id, daemon: Daemon | None) -> bool | None:
+    """Returns True if a daemon should run on this node, False if it shouldn't, and None to leave it as it is.
 
-    A cordon holds back daemons that have not run since it began. A node that leaves or updates starts nothing; its
-    supervisor then decides which daemons end."""
+    A cordon blocks daemons that haven't run since the cordon began. A node that is leaving or updating starts nothing,
+    and its supervisor decides which daemons to stop.
+    """
     state = context.actual
     if state.draining:
         return None if state.overlaps(key) else False
     intent = context.desired.daemons.get(key)
     if intent is None:
         return None
-    if not intent.run or intent.held or (intent.node is not None and intent.node != context.this_node):
+    is_pinned_elsewhere = intent.node not in (None, context.this_node)
+    if not intent.run or intent.held or is_pinned_elsewhere:
         return False
     if daemon is None or not daemon.running:
         if state.life.leaving is not None or state.life.update is not None:
@@ -148,15 +168,17 @@ def held_by_cordon(state: EngineState, daemon: Daemon | None) -> bool:
 
 
 def waits_for(state: EngineState, key: Id, this_node: Id) -> Id | None:
-    """Returns the first daemon in `after` that shall run here and doesn't run well yet, or None."""
-    wanted = state.desired.daemons
-    intent = wanted.get(key)
-    for first in intent.after if intent is not None else ():
-        before = wanted.get(first)
-        if before is not None and before.run and before.node in (None, this_node) and first != key:
-            daemon = state.daemons.get(first)
+    """Returns the daemon's first dependency (`after`) that should run on this node but isn't healthy yet, or None."""
+    intents = state.desired.daemons
+    if key not in intents:
+        return None
+    for dependency in intents[key].after:
+        intent = intents.get(dependency)
+        is_wanted_here = intent is not None and intent.run and intent.node in (None, this_node)
+        if is_wanted_here and dependency != key:
+            daemon = state.daemons.get(dependency)
             if daemon is None or not daemon.healthy:
-                return first
+                return dependency
     return None
 
 
@@ -164,20 +186,25 @@ def waits_for(state: EngineState, key: Id, this_node: Id) -> Id | None:
 
 
 def local_replicas(context: ReconcileContext) -> Iterator[Action]:
-    """Pulls and drops this node's copies of chains by their intents; when draining, also copies artifacts that only this
-    node has to others.
+    """Pulls and drops this node's replicas to match their intents. In a drain, also migrates artifacts with no other
+    copy.
 
-    A draining node still pulls the chains that it shall hold: only the leader of a chain changes its holders."""
-    state, me, intents = context.actual, context.this_node, context.desired.local
-    held = state.held_by.get(me, set())
-    found: list[Action] = []
+    A draining node still pulls the chains assigned to it, because only a chain's leader changes its holders.
+    """
+    state = context.actual
+    this_node = context.this_node
+    intents = context.desired.local
+    held = state.held_by.get(this_node, set())
+    actions: list[Action] = []
     for key in context.select_chains(intents):
         if intents[key] == "drop":
             if key in held:
-                found.append(DropReplica(key))
-        elif key not in held and (chain := state.chains.get(key)) and chain.holders:
-            found.append(PullReplica(key, pull_source(context, chain.holders), chain.overtaken_ms))
-    yield from sorted(found, key=_by_target)
+                actions.append(DropReplica(key))
+        elif key not in held:
+            chain = state.chains.get(key)
+            if chain is not None and chain.holders:
+                actions.append(PullReplica(key, pull_source(context, chain.holders), chain.overtaken_ms))
+    yield from sorted(actions, key=_by_target)
     if state.draining and state.local_blobs:
         yield from migrations(context)
 
@@ -185,50 +212,60 @@ def local_replicas(context: ReconcileContext) -> Iterator[Action]:
 def pull_source(context: ReconcileContext, others: Collection[Id]) -> Id:
     """Returns the holder to pull from: the lowest id that is neither avoided nor unreachable, or else the lowest."""
     state = context.actual
-    good = [n for n in others if n not in state.avoid and n not in state.unreachable and n not in state.dead]
-    return min(good or others, key=by_id)
+    preferred = [
+        node
+        for node in others
+        if node not in state.avoid and node not in state.unreachable and node not in state.dead
+    ]
+    return min(preferred or others, key=by_id)
 
 
 def migrations(context: ReconcileContext) -> Iterator[Action]:
-    """Yields a migration for each artifact held here that has no copy on a node that counts. The nodes that may take one
-    get them in turn, so that a drain doesn't fill a single node."""
-    state, me = context.actual, context.this_node
-    lone = [
+    """Yields a migration for each local artifact that has no copy on another live, undrained node.
+
+    Receivers are chosen round-robin, so that a drain doesn't fill a single node.
+    """
+    state = context.actual
+    this_node = context.this_node
+    sole_copies = [
         key
         for key in state.local_blobs
-        if not any(node != me and node not in state.uncounted for node in state.blobs[key])
+        if not any(node != this_node and node not in state.uncounted for node in state.blobs[key])
     ]
-    if not lone:
+    if not sole_copies:
         return
-    takers = _receivers(context)
-    for number, key in enumerate(sorted(lone, key=by_id)):
+    receivers = _receivers(context)
+    for number, key in enumerate(sorted(sole_copies, key=by_id)):
         holders = state.blobs[key]
-        fit = [node for node in takers if node not in holders] if len(holders) > 1 else takers
-        if fit:
-            yield MigrateBlob(key, fit[number % len(fit)])
+        eligible = [node for node in receivers if node not in holders] if len(holders) > 1 else receivers
+        if eligible:
+            yield MigrateBlob(key, eligible[number % len(eligible)])
 
 
 def _receivers(context: ReconcileContext) -> list[Id]:
-    """Returns the nodes that may take a copy: those that answer, or all known holders if there are no samples."""
-    state, excluded = context.actual, context.excluded_nodes()
-    seen = {
-        n for n, sample in state.health.items() if sample.health is not Health.UNREACHABLE
-    } | state.rtt.keys()
-    fit = [node for node in seen if node not in excluded and node != context.this_node]
-    if not fit:
-        known = set(state.held_by).union(*state.blobs.values())
-        fit = [node for node in known if node not in excluded and node != context.this_node]
-    return sorted(fit, key=by_id)
+    """Returns the nodes that may receive an artifact: eligible reachable peers, or else any eligible known holders."""
+    state = context.actual
+    excluded = context.excluded_nodes()
+    reachable = {node for node, sample in state.health.items() if sample.health is not Health.UNREACHABLE}
+    reachable.update(state.rtt)
+    eligible = [node for node in reachable if node not in excluded and node != context.this_node]
+    if not eligible:
+        holders = set(state.held_by).union(*state.blobs.values())
+        eligible = [node for node in holders if node not in excluded and node != context.this_node]
+    return sorted(eligible, key=by_id)
 
 
 # --- 3: counts
 
 
 def replica_counts(context: ReconcileContext) -> Iterator[Action]:
-    """Requests one more holder for chains led here that have too few, and one less for those that have too many. Only
-    holders that count are evicted: evicting a dead one would change nothing."""
-    state, desired = context.actual, context.desired.counts
-    found: list[Action] = []
+    """Requests one more or one fewer replica for each chain that this node leads and that has the wrong number.
+
+    Dead and draining holders are never evicted, because they don't count towards that number.
+    """
+    state = context.actual
+    desired = context.desired.counts
+    actions: list[Action] = []
     for key in context.select_chains(state.led):
         wanted = desired.get(key)
         if wanted is None:
@@ -236,14 +273,18 @@ def replica_counts(context: ReconcileContext) -> Iterator[Action]:
         chain = state.chains[key]
         held = context.counted_holders(chain)
         if len(held) < wanted:
-            found.append(
+            actions.append(
                 RequestPlacement(key, tuple(sorted(chain.holders | context.excluded_nodes(), key=by_id)))
             )
         elif len(held) > wanted:
             scores = state.scores.get(str(key))
-            graded = lowest_scored(held, context.adjusted_scores(scores, held)) if scores else None
-            found.append(RequestEviction(key, min(held, key=by_id) if graded is None else graded[0]))
-    yield from sorted(found, key=_by_target)
+            worst = lowest_scored(held, context.adjusted_scores(scores, held)) if scores else None
+            if worst is None:
+                victim = min(held, key=by_id)
+            else:
+                victim, _ = worst
+            actions.append(RequestEviction(key, victim))
+    yield from sorted(actions, key=_by_target)
 
 
 # --- 4: locality
@@ -251,7 +292,8 @@ def replica_counts(context: ReconcileContext) -> Iterator[Action]:
 
 def locality(context: ReconcileContext) -> Iterator[Action]:
     """Avoids peers whose round trip is strictly above the limit, unless they are on the list already."""
-    limit_ms, rtt = context.config.degraded_rtt_ms, context.actual.rtt
+    limit_ms = context.config.degraded_rtt_ms
+    rtt = context.actual.rtt
     for peer in sorted(context.newly_slow_peers(), key=by_id):
         measured = rtt[peer].rtt_ms
         yield MarkAvoid(peer, f"rtt {measured:.0f} ms, over {limit_ms:g} ms", context.config.avoid_ttl_ms)
@@ -266,29 +308,37 @@ def maintenance(context: ReconcileContext) -> Iterator[Action]:
     if not state.surveyed:
         return
     own_maintenance = state.maintenance
-    unhealthy = own_maintenance.state in (EXITING, RECOVERY) and any(
-        intent.run
-        and not intent.held
-        and intent.node in (None, context.this_node)
-        and not ((daemon := state.daemons.get(key)) and daemon.healthy)
-        and not held_by_cordon(state, daemon)
-        for key, intent in context.desired.daemons.items()
-    )
+    unhealthy = own_maintenance.state in (EXITING, RECOVERY) and _has_unhealthy_daemon(context)
     left = state.remaining_work() if own_maintenance.deadline_at_ms is not None else []
-    found = next_transition(own_maintenance, context.now_ms, left, unhealthy, context.config.recovery_ramp_ms)
-    if found is not None:
-        yield CommitMaintenanceTransition(*found)
+    transition = next_transition(
+        own_maintenance, context.now_ms, left, unhealthy, context.config.recovery_ramp_ms
+    )
+    if transition is not None:
+        yield CommitMaintenanceTransition(*transition)
+
+
+def _has_unhealthy_daemon(context: ReconcileContext) -> bool:
+    """Returns True if a daemon that should and may run on this node isn't healthy."""
+    for key, intent in context.desired.daemons.items():
+        if not intent.run or intent.held or intent.node not in (None, context.this_node):
+            continue
+        daemon = context.actual.daemons.get(key)
+        is_healthy = daemon is not None and daemon.healthy
+        if not is_healthy and not held_by_cordon(context.actual, daemon):
+            return True
+    return False
 
 
 # --- 6: scheduler
 
 
 def scheduler(context: ReconcileContext) -> Iterator[Action]:
-    """Moves the worst holder of chains led here if another node is better by enough."""
-    state, desired = context.actual, context.desired.counts
+    """Rebalances the chains that this node leads: evicts the lowest-scoring holder if a much better node exists."""
+    state = context.actual
+    desired = context.desired.counts
     if not state.scores:
         return
-    found: list[Action] = []
+    actions: list[Action] = []
     for key in context.select_chains(state.led):
         scores = state.scores.get(str(key))
         chain = state.chains[key]
@@ -297,14 +347,16 @@ def scheduler(context: ReconcileContext) -> Iterator[Action]:
         wanted = desired.get(key)
         if wanted is not None and len(context.counted_holders(chain)) > wanted:
             continue  # `replica_counts` evicts a holder on this very tick
-        graded = context.adjusted_scores(scores, chain.holders)
-        victim = choose_victim(chain.holders, graded, chain.last_rebalance_ms, context.now_ms, context.config)
+        adjusted = context.adjusted_scores(scores, chain.holders)
+        victim = choose_victim(
+            chain.holders, adjusted, chain.last_rebalance_ms, context.now_ms, context.config
+        )
         if victim is not None:
-            found.append(RequestEviction(key, victim, True))
-    yield from sorted(found, key=_by_target)
+            actions.append(RequestEviction(key, victim, by_score=True))
+    yield from sorted(actions, key=_by_target)
 
 
-ARMS: tuple[Arm, ...] = (daemons, local_replicas, replica_counts, locality, maintenance, scheduler)
+RULES: tuple[Rule, ...] = (daemons, local_replicas, replica_counts, locality, maintenance, scheduler)
 
 
 def _by_target(action: Action) -> tuple[bool, Id]:
@@ -314,16 +366,19 @@ def _by_target(action: Action) -> tuple[bool, Id]:
 # --- a pass
 
 
-def reconcile(state: EngineState, arms: tuple[Arm, ...] = ARMS, work: Work | None = None) -> list[Action]:
-    """Returns the actions that follow from the state at its last tick, in the order of the arms. Changes nothing."""
+def reconcile(state: EngineState, rules: tuple[Rule, ...] = RULES, work: Work | None = None) -> list[Action]:
+    """Returns the actions that follow from the state at its last tick, in the order of the rules. Changes nothing."""
     context = ReconcileContext(state, state.desired, state.this_node, state.config, state.last_tick_ms, work)
     in_flight = state.in_flight
-    return [action for arm in arms for action in arm(context) if key_of(action) not in in_flight]
+    return [action for rule in rules for action in rule(context) if key_of(action) not in in_flight]
 
 
 def write_back(state: EngineState, actions: Iterable[Action]) -> None:
-    """Notes emitted actions in the state: the effect of local ones, and that the others are under way."""
-    now_ms, config = state.last_tick_ms, state.config
+    """Records emitted actions in the state: applies their immediate effects, and marks unfinished actions as in
+    flight.
+    """
+    now_ms = state.last_tick_ms
+    config = state.config
     for action in actions:
         key = key_of(action)
         until_ms = now_ms + config.in_flight_ms
@@ -340,17 +395,21 @@ def write_back(state: EngineState, actions: Iterable[Action]) -> None:
             case StopDaemon():
                 until_ms = max(action.deadline_ms, now_ms + config.stop_grace_ms)
                 daemon = state.daemon(action.daemon)
-                daemon.since_ms = daemon.since_ms if daemon.stopping else now_ms
+                if not daemon.stopping:
+                    daemon.since_ms = now_ms
                 daemon.stopping = True
                 mark_for_pass(state, action.daemon)
             case RequestEviction():
                 chain = state.chain(action.chain)
-                chain.last_rebalance_ms, chain.pending = now_ms, True
+                chain.last_rebalance_ms = now_ms
+                chain.pending = True
                 state.set_timer(now_ms + config.rebalance_cooldown_ms, "cooled", action.chain)
                 state.changed.add("replicas")
                 state.changed_chains.add(action.chain)
         if not action.ENDS_AT_WRITE_BACK:
             state.mark_in_flight(key, until_ms)
+
+        # Reinserting keeps the entries ordered by time, so the first is the oldest.
         state.emitted.pop(key, None)
         if len(state.emitted) >= config.action_queue_capacity:
             del state.emitted[next(iter(state.emitted))]
@@ -359,13 +418,16 @@ def write_back(state: EngineState, actions: Iterable[Action]) -> None:
         state.changed.update(("recently_emitted", "stats"))
 
 
-def run_pass(state: EngineState, arms: tuple[Arm, ...] = ARMS) -> list[Action]:
-    """Runs one pass: reconciles, writes back, and returns the actions to dispatch. Looks at changed ids, and at everything
-    once per `full_pass_interval_ms`."""
-    now_ms, last_ms = state.last_tick_ms, state.last_full_pass_ms
-    full = last_ms is None or now_ms - last_ms >= state.config.full_pass_interval_ms
-    actions = reconcile(state, arms, None if full else state.work)
-    if full:
+def run_pass(state: EngineState, rules: tuple[Rule, ...] = RULES) -> list[Action]:
+    """Runs one reconcile pass, records its actions in the state, and returns them.
+
+    A pass examines only the changed ids, except for a full pass every `full_pass_interval_ms`.
+    """
+    now_ms = state.last_tick_ms
+    last_ms = state.last_full_pass_ms
+    is_full_pass = last_ms is None or now_ms - last_ms >= state.config.full_pass_interval_ms
+    actions = reconcile(state, rules, None if is_full_pass else state.work)
+    if is_full_pass:
         state.last_full_pass_ms = now_ms
     state.work = Work()
     if actions:

@@ -58,10 +58,9 @@ class Run(msgspec.Struct, frozen=True):
 class BadLine(LocalError):
     """An invalid line of a recorded run; `number` counts from 1."""
 
-    def __init__(self, number: int, why: str) -> None:
-        super().__init__(f"line {number}: {why}")
+    def __init__(self, number: int, reason: str) -> None:
+        super().__init__(f"line {number}: {reason}")
         self.number = number
-        self.why = why
 
 
 class _Envelope(msgspec.Struct):
@@ -100,7 +99,7 @@ def read(lines: Iterable[bytes]) -> Run:
 
 def _read_header(number: int, line: bytes) -> tuple[RunHeader, EngineConfig]:
     try:
-        header = _converted(line, _header, RunHeader)
+        header = _decode(line, _header, RunHeader)
     except (ValueError, RecursionError) as error:
         raise BadLine(number, f"not a header: {_error_text(error)}") from error
     try:
@@ -111,7 +110,7 @@ def _read_header(number: int, line: bytes) -> tuple[RunHeader, EngineConfig]:
 
 def _read_event(number: int, line: bytes) -> Event:
     try:
-        envelope = _converted(line, _envelope, _Envelope)
+        envelope = _decode(line, _envelope, _Envelope)
     except (ValueError, RecursionError) as error:
         raise BadLine(number, f"not an event: {_error_text(error)}") from error
     if envelope.event not in EVENT_NAMES:
@@ -122,7 +121,7 @@ def _read_event(number: int, line: bytes) -> Event:
         raise BadLine(number, f"{envelope.event}: {error}") from error
 
 
-def _converted(line: bytes, decoder: msgspec.json.Decoder[Any], kind: type[Any]) -> Any:
+def _decode(line: bytes, decoder: msgspec.json.Decoder[Any], kind: type[Any]) -> Any:
     """Decodes strictly; if that fails only because of NaN or Infinity, decodes again with a parser that accepts them."""
     try:
         return decoder.decode(line)
@@ -132,12 +131,12 @@ def _converted(line: bytes, decoder: msgspec.json.Decoder[Any], kind: type[Any])
         return msgspec.convert(json.loads(line), kind)
 
 
-def _error_text(why: Exception) -> str:
-    if isinstance(why, json.JSONDecodeError):
-        return f"not JSON: {why.msg} at column {why.colno}"
-    if isinstance(why, UnicodeDecodeError):
+def _error_text(error: Exception) -> str:
+    if isinstance(error, json.JSONDecodeError):
+        return f"not JSON: {error.msg} at column {error.colno}"
+    if isinstance(error, UnicodeDecodeError):
         return "not UTF-8"
-    return str(why) or type(why).__name__
+    return str(error) or type(error).__name__
 
 
 EVENT_NAMES: tuple[str, ...] = tuple(
@@ -150,29 +149,33 @@ def play(run: Run, *, admit: bool = False) -> Iterator[dict[str, Any]]:
     state = EngineState(run.header.this_node, run.config)
     for chain, scores in run.header.scores.items():
         set_scores(state, chain, scores)
-    gate = _SimulatedExecutor(state) if admit else None
+    executor = _SimulatedExecutor(state) if admit else None
     events = run.events
-    at = 0
-    while at < len(events):
-        event = events[at]
-        at += 1
+    index = 0
+    while index < len(events):
+        event = events[index]
+        index += 1
         _fold(state, event)
         if isinstance(event, Shutdown):
             break
         if not isinstance(event, Tick):
             continue
-        polled_end = min(len(events), at + event.polled)
-        while at < polled_end and not isinstance(events[at], Tick | Shutdown):
-            _fold(state, events[at])
-            at += 1
+        # The live loop folded the events that this tick polled before it reconciled.
+        polled_end = min(len(events), index + event.polled)
+        while index < polled_end and not isinstance(events[index], Tick | Shutdown):
+            _fold(state, events[index])
+            index += 1
         try:
             actions = run_pass(state)
         except Exception:  # like the live loop, which recorded a LocalFailure next
             logger.debug("reconcile failed", exc_info=True)
             actions = []
         now_ms = state.last_tick_ms
-        shown = [document(action) for action in actions] if gate is None else gate.judge(actions, now_ms)
-        yield {"at_ms": event.at_ms, "actions": shown}
+        if executor is None:
+            output = [document(action) for action in actions]
+        else:
+            output = executor.admit(actions, now_ms)
+        yield {"at_ms": event.at_ms, "actions": output}
     yield {"snapshot": snapshot_document(SnapshotBuilder(state).last, state.now_ms)}
 
 
@@ -185,56 +188,57 @@ def _fold(state: EngineState, event: Event) -> None:
 
 
 class _SimulatedExecutor:
-    """Simulated executor: returns its verdict on each action."""
+    """Runs admission control in a replay, assuming that every dispatch succeeds immediately."""
 
     def __init__(self, state: EngineState) -> None:
         config = msgspec.structs.replace(state.config, action_queue_capacity=NO_LIMIT)
         self._outbox = Outbox(config, Admission(config, state.gate_of))
         self._deferred: dict[Any, tuple[int, str]] = {}
 
-    def judge(self, actions: list[Action], now_ms: int) -> list[dict[str, object]]:
-        """Returns the actions of a tick with their verdicts, after all deferred ones that were due before."""
+    def admit(self, actions: list[Action], now_ms: int) -> list[dict[str, object]]:
+        """Returns a tick's actions with their verdicts as JSON fields. First processes the deferred actions that are due."""
         outbox = self._outbox
         while (due_ms := outbox.due_ms()) is not None and due_ms <= now_ms:
-            self._step(due_ms)
+            self._admit_next(due_ms)
         outbox.admission.prune(now_ms)
         for action in actions:
             outbox.submit(action)
         verdicts: dict[Any, Verdict] = {}
         while outbox.waiting:
-            key, verdict = self._step(now_ms)
+            key, verdict = self._admit_next(now_ms)
             verdicts[key] = verdict
         outbox.backpressure_changes().clear()
         return [
-            _with_verdict(action, verdicts.get(key_of(action)) or self._rest(action, now_ms))
+            _with_verdict(action, verdicts.get(key_of(action)) or self._remaining_deferral(action, now_ms))
             for action in actions
         ]
 
-    def _rest(self, action: Action, now_ms: int) -> Verdict:
+    def _remaining_deferral(self, action: Action, now_ms: int) -> Verdict:
+        """Returns the verdict for a repeated action that is still deferred from an earlier tick."""
         due_ms, reason = self._deferred[key_of(action)]
         return Defer(max(0, due_ms - now_ms), reason, True)
 
-    def _step(self, now_ms: int) -> tuple[Any, Verdict]:
-        step = self._outbox.step(now_ms)
-        assert step is not None
-        key = key_of(step.action)
-        if isinstance(step, Dispatch):
+    def _admit_next(self, now_ms: int) -> tuple[Any, Verdict]:
+        decision = self._outbox.admit_next(now_ms)
+        assert decision is not None
+        key = key_of(decision.action)
+        if isinstance(decision, Dispatch):
             self._deferred.pop(key, None)
-            self._outbox.succeeded(step.action)
+            self._outbox.succeeded(decision.action)
             return key, ADMIT
-        if isinstance(step, Dropped):
+        if isinstance(decision, Dropped):
             self._deferred.pop(key, None)
-            return key, Defer(0, step.reason)
-        if isinstance(step.verdict, Defer):
-            self._deferred[key] = (now_ms + step.verdict.retry_after_ms, step.verdict.reason)
-        return key, step.verdict
+            return key, Defer(0, decision.reason)
+        if isinstance(decision.verdict, Defer):
+            self._deferred[key] = (now_ms + decision.verdict.retry_after_ms, decision.verdict.reason)
+        return key, decision.verdict
 
 
 def _with_verdict(action: Action, verdict: Verdict) -> dict[str, object]:
-    """Returns the fields of an action with those of its verdict; `until_ms` and `reason` of the action win."""
+    """Returns the JSON fields of an action, merged with the fields of its admission verdict."""
     fields = msgspec.to_builtins(verdict)
     fields.pop("slot", None)
-    shown = {**document(action), **fields}
+    output = {**document(action), **fields}
     for name in ("retry_after_ms", "until_ms", "reason"):
-        shown.setdefault(name, None)
-    return shown
+        output.setdefault(name, None)
+    return output

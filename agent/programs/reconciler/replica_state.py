@@ -20,11 +20,12 @@ from agent.programs.reconciler.state import Chain, EngineState
 
 
 def fold_replica_update(state: EngineState, event: ReplicaUpdate) -> None:
-    """Adds or removes a holder. Either ends pending requests for the chain; a change of this node ends its pull or drop."""
-    key, holder = event.chain, event.holder
+    """Adds or removes a holder of a chain, and clears the in-flight actions that this change completes."""
+    key = event.chain
+    holder = event.holder
     chain = state.chain(key)
-    moved = (holder in chain.holders) is (event.change == "removed")
-    if moved:
+    is_change = (holder in chain.holders) is (event.change == "removed")
+    if is_change:
         if event.change == "added":
             chain.holders.add(holder)
             state.held_by.setdefault(holder, set()).add(key)
@@ -36,6 +37,7 @@ def fold_replica_update(state: EngineState, event: ReplicaUpdate) -> None:
             if not held:
                 del state.held_by[holder]
             if holder == state.this_node and state.desired.local.get(key) == "hold":
+                # This node didn't drop its copy, so a newer version must have superseded it.
                 chain.overtaken_ms = state.now_ms
         state.clear_in_flight(("request_placement", key))
         state.clear_in_flight(("request_eviction", key))
@@ -63,15 +65,13 @@ def _set_leader(state: EngineState, key: Id, chain: Chain, node: Id | None) -> N
 
 
 def _mark_changed_or_delete(state: EngineState, key: Id, chain: Chain) -> None:
-    state.work.chains.add(key)
-    state.changed.add("replicas")
-    state.changed_chains.add(key)
+    mark_changed(state, key)
     if chain.empty:
         del state.chains[key]
 
 
 def fold_placement_intent(state: EngineState, event: PlacementIntent) -> None:
-    """Sets the wanted number of holders of a chain; a change allows new requests."""
+    """Sets a chain's desired number of replicas. A change clears its in-flight placement and eviction requests."""
     if state.desired.set_placement_intent(event):
         state.clear_in_flight(("request_placement", event.chain))
         state.clear_in_flight(("request_eviction", event.chain))
@@ -79,13 +79,13 @@ def fold_placement_intent(state: EngineState, event: PlacementIntent) -> None:
 
 
 def fold_local_intent(state: EngineState, event: LocalReplicaIntent) -> None:
-    """Sets whether this node shall hold a chain; a change allows new actions."""
+    """Sets whether this node should hold a chain. A change clears any in-flight pull or drop."""
     if state.desired.set_local_replica_intent(event):
         on_local_intent_change(state, event.chain)
 
 
 def on_local_intent_change(state: EngineState, key: Id) -> None:
-    """Allows new actions after the local intent for a chain changed."""
+    """Clears a chain's in-flight pull or drop, so that the next reconcile pass acts on the new intent."""
     state.clear_in_flight(("pull_replica", key))
     state.clear_in_flight(("drop_replica", key))
     mark_changed(state, key)
@@ -99,8 +99,9 @@ def mark_changed(state: EngineState, key: Id) -> None:
 
 
 def fold_blob(state: EngineState, event: Blob) -> None:
-    """Adds or removes a holder of an artifact; either ends its migration."""
-    key, holder = event.blob, event.holder
+    """Adds or removes a holder of an artifact, and clears the artifact's in-flight migration."""
+    key = event.blob
+    holder = event.holder
     holders = state.blobs.get(key, frozenset())
     if (holder in holders) is (event.change == "added"):
         return
@@ -123,31 +124,32 @@ def fold_scores(state: EngineState, event: Scores) -> None:
     set_scores(state, str(event.chain), event.scores)
 
 
-def set_scores(state: EngineState, text: str, found: Mapping[str, float | None]) -> None:
+def set_scores(state: EngineState, chain: str, scores: Mapping[str, float | None]) -> None:
     """Sets the scores of a chain; chain and nodes are ids as text. NaN counts as unknown."""
-    known = {node: value for node, value in found.items() if value is not None and not math.isnan(value)}
-    if known == state.scores.get(text, {}):
+    valid = {node: value for node, value in scores.items() if value is not None and not math.isnan(value)}
+    if valid == state.scores.get(chain, {}):
         return
-    if known:
-        state.scores[text] = known
+    if valid:
+        state.scores[chain] = valid
     else:
-        state.scores.pop(text, None)
-    state.work.chains.update(ids_with_text(text))
+        state.scores.pop(chain, None)
+    state.work.chains.update(ids_with_text(chain))
 
 
 def ids_with_text(text: str) -> list[Id]:
-    """Returns the ids with this text: the string itself, and the number if the text is its normal form."""
-    found: list[Id] = [text]
+    """Returns every id whose `str()` is `text`. For example, `"7"` gives `["7", 7]`."""
+    ids: list[Id] = [text]
     if text.removeprefix("-").isdigit() and text.isascii() and len(text) < 40 and str(int(text)) == text:
-        found.append(int(text))
-    return found
+        ids.append(int(text))
+    return ids
 
 
 def invalidate_placement(state: EngineState) -> None:
-    """Resets the cooldown, requests and scores of every chain led here."""
+    """Resets the rebalance cooldown, pending requests and scores of every chain that this node leads."""
     for key in state.led:
         chain = state.chains[key]
-        chain.last_rebalance_ms, chain.pending = None, False
+        chain.last_rebalance_ms = None
+        chain.pending = False
         state.clear_in_flight(("request_placement", key))
         state.clear_in_flight(("request_eviction", key))
         state.scores.pop(str(key), None)

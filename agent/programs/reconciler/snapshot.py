@@ -22,7 +22,7 @@ from discovery.lifecycle import State
 
 
 class DaemonView(msgspec.Struct, frozen=True):
-    """A daemon with its intent. `state` is a word of `qd daemons`."""
+    """A daemon's actual and desired state in a snapshot. `state` is the value that `qd daemons` shows."""
 
     intent: str | None
     pinned: Id | None
@@ -32,13 +32,13 @@ class DaemonView(msgspec.Struct, frozen=True):
     saturation: float | None
     restarts: int
     until_ms: int | None
-    """End of its backoff: a loop time before which it doesn't start."""
+    """Loop time at which the daemon's restart backoff ends."""
     since_ms: int | None
-    """Time of its last start or end; None if it never ran here."""
+    """Loop time of the daemon's last start or exit; None if it never ran on this node."""
     held_by_cordon: bool
     waits_for: Id | None
     held: str
-    """Reason why it can't run here although it is wanted."""
+    """Reason why the daemon must not run despite the intent `run`; empty if it may run."""
 
 
 class ReplicaView(msgspec.Struct, frozen=True):
@@ -53,7 +53,7 @@ class ReplicaView(msgspec.Struct, frozen=True):
 
 
 class PeerView(msgspec.Struct, frozen=True):
-    """Latest samples of a peer (None: none, or expired), and its cordon, drain and maintenance."""
+    """A peer's latest samples, and its cordon, drain and maintenance state. Missing or expired samples are None."""
 
     rtt_ms: float | None
     rtt_at_ms: int | None
@@ -66,7 +66,7 @@ class PeerView(msgspec.Struct, frozen=True):
 
 
 class DrainView(msgspec.Struct, frozen=True):
-    """A drain in force. `left`: what is still to be stopped or moved, in words."""
+    """An active drain. `left` describes the daemons and replicas that are still on the node."""
 
     since_ms: int
     deadline_at_ms: int
@@ -90,8 +90,11 @@ class LocalView(msgspec.Struct, frozen=True):
 
 
 class MaintenanceView(msgspec.Struct, frozen=True):
-    """Maintenance of this node. `since_ms`: None if it was always active. `left`: what keeps the node from being empty,
-    in words."""
+    """This node's maintenance state in a snapshot.
+
+    `since_ms` is None if the node was never in maintenance. `left` describes the daemons and replicas still on the
+    node.
+    """
 
     state: MaintenanceState
     since_ms: int | None
@@ -103,7 +106,7 @@ class MaintenanceView(msgspec.Struct, frozen=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """All sections. Times are loop times in milliseconds; `at_ms` is when the snapshot was made."""
+    """An immutable view of the engine's state at `at_ms`. All times are loop times in milliseconds."""
 
     at_ms: int
     this_node: Id
@@ -119,7 +122,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 class SnapshotBuilder:
-    """Builds snapshots of one state, each from the one before."""
+    """Builds snapshots of an `EngineState` incrementally, reusing the unchanged sections of the previous snapshot."""
 
     def __init__(self, state: EngineState) -> None:
         self._state = state
@@ -127,11 +130,11 @@ class SnapshotBuilder:
         self.last = Snapshot(
             state.now_ms,
             state.this_node,
-            _local(state),
-            _maintenance(state),
-            _daemons(state),
-            _replicas(state),
-            _peers(state),
+            _local_view(state),
+            _maintenance_view(state),
+            _daemon_views(state),
+            _replica_views(state),
+            _peer_views(state),
             MappingProxyType(dict(state.avoid)),
             tuple(state.emitted.values()),
             tuple(state.failures),
@@ -140,20 +143,22 @@ class SnapshotBuilder:
 
     def build(self) -> Snapshot:
         """Returns a snapshot of the current state; the last one if nothing changed."""
-        state, last = self._state, self.last
+        state = self._state
+        last = self.last
         changed = state.changed
         if not changed:
             return last
         if state.draining and not changed.isdisjoint(("daemons", "replicas")):
+            # Both sections list the work that remains in a drain.
             changed.update(("local", "local_maintenance"))
         self.last = Snapshot(
             state.now_ms,
             state.this_node,
-            _local(state) if "local" in changed else last.local,
-            _maintenance(state) if "local_maintenance" in changed else last.local_maintenance,
-            _daemons(state, last.daemons) if "daemons" in changed else last.daemons,
-            _replicas(state, last.replicas) if "replicas" in changed else last.replicas,
-            _peers(state, last.peers) if "peers" in changed else last.peers,
+            _local_view(state) if "local" in changed else last.local,
+            _maintenance_view(state) if "local_maintenance" in changed else last.local_maintenance,
+            _daemon_views(state, last.daemons) if "daemons" in changed else last.daemons,
+            _replica_views(state, last.replicas) if "replicas" in changed else last.replicas,
+            _peer_views(state, last.peers) if "peers" in changed else last.peers,
             MappingProxyType(dict(state.avoid)) if "avoid_list" in changed else last.avoid_list,
             tuple(state.emitted.values()) if "recently_emitted" in changed else last.recently_emitted,
             tuple(state.failures) if "recent_failures" in changed else last.recent_failures,
@@ -170,7 +175,7 @@ class SnapshotBuilder:
         state.changed_chains.clear()
 
 
-def _local(state: EngineState) -> LocalView:
+def _local_view(state: EngineState) -> LocalView:
     life = state.life
     return LocalView(
         life.state,
@@ -179,13 +184,13 @@ def _local(state: EngineState) -> LocalView:
         life.by,
         life.op_id,
         life.cordoned,
-        _drain(state, life.drain),
+        _drain_view(state, life.drain),
         life.update.deadline_at_ms if life.update else None,
         state.backpressure,
     )
 
 
-def _drain(state: EngineState, drain: Drain | None) -> DrainView | None:
+def _drain_view(state: EngineState, drain: Drain | None) -> DrainView | None:
     if drain is None:
         return None
     return DrainView(
@@ -193,7 +198,7 @@ def _drain(state: EngineState, drain: Drain | None) -> DrainView | None:
     )
 
 
-def _maintenance(state: EngineState) -> MaintenanceView:
+def _maintenance_view(state: EngineState) -> MaintenanceView:
     maintenance = state.maintenance
     left = tuple(state.remaining_work()) if maintenance.draining else ()
     return MaintenanceView(
@@ -207,32 +212,47 @@ def _maintenance(state: EngineState) -> MaintenanceView:
     )
 
 
-def _daemons(state: EngineState, before: Mapping[Id, DaemonView] | None = None) -> Mapping[Id, DaemonView]:
+def _daemon_views(
+    state: EngineState, before: Mapping[Id, DaemonView] | None = None
+) -> Mapping[Id, DaemonView]:
     """Returns the views of all daemons: those of `before`, with the changed ones replaced."""
     views = dict(before or {})
-    rows, intents = state.daemons, state.desired.daemons
-    for key in state.changed_daemons if before is not None else rows.keys() | intents.keys():
-        daemon, intent = rows.get(key), intents.get(key)
-        if daemon is None and intent is None:
+    daemons = state.daemons
+    intents = state.desired.daemons
+    keys = daemons.keys() | intents.keys() if before is None else state.changed_daemons
+    for key in keys:
+        if key in daemons or key in intents:
+            views[key] = _daemon_view(state, key)
+        else:
             views.pop(key, None)
-            continue
-        run = intent is not None and intent.run and intent.node in (None, state.this_node)
-        row = daemon or _NEVER_SEEN
-        views[key] = DaemonView(
-            None if intent is None else "run" if intent.run else "stop",
-            None if intent is None else intent.node,
-            _state_word(state, key, row),
-            row.health,
-            row.reason,
-            row.saturation,
-            row.restarts,
-            row.backoff.until_ms,
-            row.since_ms if daemon is not None else None,
-            run and not row.running and held_by_cordon(state, row),
-            waits_for(state, key, state.this_node) if run and not row.running else None,
-            intent.held if intent is not None and run else "",
-        )
     return MappingProxyType(views)
+
+
+def _daemon_view(state: EngineState, key: Id) -> DaemonView:
+    daemon = state.daemons.get(key, _NEVER_SEEN)
+    intent = state.desired.daemons.get(key)
+    intent_word = None
+    hold_reason = ""
+    is_start_pending = False
+    if intent is not None:
+        intent_word = "run" if intent.run else "stop"
+        if intent.run and intent.node in (None, state.this_node):
+            hold_reason = intent.held
+            is_start_pending = not daemon.running
+    return DaemonView(
+        intent=intent_word,
+        pinned=None if intent is None else intent.node,
+        state=_state_word(state, key, daemon),
+        health=daemon.health,
+        reason=daemon.reason,
+        saturation=daemon.saturation,
+        restarts=daemon.restarts,
+        until_ms=daemon.backoff.until_ms,
+        since_ms=None if daemon is _NEVER_SEEN else daemon.since_ms,
+        held_by_cordon=is_start_pending and held_by_cordon(state, daemon),
+        waits_for=waits_for(state, key, state.this_node) if is_start_pending else None,
+        held=hold_reason,
+    )
 
 
 _NEVER_SEEN = Daemon(0)
@@ -241,7 +261,9 @@ _NEVER_SEEN = Daemon(0)
 def _state_word(state: EngineState, key: Id, daemon: Daemon) -> str:
     """Returns the state of a daemon in one word."""
     if daemon.running:
-        return "stopping" if daemon.stopping else "running" if daemon.ready else "starting"
+        if daemon.stopping:
+            return "stopping"
+        return "running" if daemon.ready else "starting"
     if ("start_daemon", key) in state.in_flight:
         return "starting"
     if daemon.backoff.until_ms is None:
@@ -249,15 +271,23 @@ def _state_word(state: EngineState, key: Id, daemon: Daemon) -> str:
     return "crash_looping" if daemon.backoff.looping else "backing_off"
 
 
-def _replicas(state: EngineState, before: Mapping[Id, ReplicaView] | None = None) -> Mapping[Id, ReplicaView]:
+def _replica_views(
+    state: EngineState, before: Mapping[Id, ReplicaView] | None = None
+) -> Mapping[Id, ReplicaView]:
     """Returns the views of all chains: those of `before`, with the changed ones replaced."""
     views = dict(before or {})
-    chains, counts, intents = state.chains, state.desired.counts, state.desired.local
-    for key in state.changed_chains if before is not None else chains.keys() | counts.keys() | intents.keys():
-        chain, count, intent = chains.get(key), counts.get(key), intents.get(key)
+    chains = state.chains
+    counts = state.desired.counts
+    intents = state.desired.local
+    keys = chains.keys() | counts.keys() | intents.keys() if before is None else state.changed_chains
+    for key in keys:
+        chain = chains.get(key)
+        count = counts.get(key)
+        intent = intents.get(key)
         if chain is not None:
             holders = tuple(sorted(chain.holders, key=by_id))
-            pending, rebalanced_ms = chain.pending, chain.last_rebalance_ms
+            pending = chain.pending
+            rebalanced_ms = chain.last_rebalance_ms
             views[key] = ReplicaView(holders, count, chain.leader, intent, pending, rebalanced_ms)
         elif count is not None or intent is not None:
             views[key] = ReplicaView((), count, None, intent, False, None)
@@ -266,12 +296,17 @@ def _replicas(state: EngineState, before: Mapping[Id, ReplicaView] | None = None
     return MappingProxyType(views)
 
 
-def _peers(state: EngineState, before: Mapping[Id, PeerView] | None = None) -> Mapping[Id, PeerView]:
+def _peer_views(state: EngineState, before: Mapping[Id, PeerView] | None = None) -> Mapping[Id, PeerView]:
     """Returns the views of all peers: those of `before`, with the changed ones replaced."""
     views = dict(before or {})
-    rtts, healths, mirrors = state.rtt, state.health, state.mirrors
-    for peer in state.changed_peers if before is not None else rtts.keys() | healths.keys() | mirrors.keys():
-        rtt, health, mirror = rtts.get(peer), healths.get(peer), mirrors.get(peer, DEFAULT_MIRROR)
+    rtts = state.rtt
+    healths = state.health
+    mirrors = state.mirrors
+    peers = rtts.keys() | healths.keys() | mirrors.keys() if before is None else state.changed_peers
+    for peer in peers:
+        rtt = rtts.get(peer)
+        health = healths.get(peer)
+        mirror = mirrors.get(peer, DEFAULT_MIRROR)
         if rtt is None and health is None and mirror is DEFAULT_MIRROR:
             views.pop(peer, None)
             continue

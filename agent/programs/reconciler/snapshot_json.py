@@ -1,6 +1,6 @@
-"""JSON form of the snapshot: plain values in the keys of `qd node`, with current ages.
+"""Converts an engine snapshot to the JSON format of `qd node`.
 
-`until_ms` and `deadline_ms` are loop times, as in actions; keys that end in `_in_ms` have the remaining time.
+`until_ms` and `deadline_ms` are loop times, as in actions. Keys that end in `_in_ms` hold the remaining time.
 """
 
 from __future__ import annotations
@@ -36,23 +36,28 @@ def document(snapshot: Snapshot, now_ms: int, show: Show = lambda key: key) -> E
     """Returns the snapshot as plain values, with ages and remaining times at `now_ms`.
 
     `show` returns the displayed form of a node id; rows are sorted by id."""
-    away = _stopped_by_node(snapshot)
+    node_hold_reason = _node_hold_reason(snapshot)
     return {
-        "daemons": [_daemon(key, view, now_ms, show, away) for key, view in _sorted(snapshot.daemons)],
-        "replicas": [_replica(key, view, now_ms, show) for key, view in _sorted(snapshot.replicas)],
+        "daemons": [
+            _daemon_status(key, view, now_ms, show, node_hold_reason)
+            for key, view in _sorted_by_id(snapshot.daemons)
+        ],
+        "replicas": [
+            _replica_status(key, view, now_ms, show) for key, view in _sorted_by_id(snapshot.replicas)
+        ],
         "peers": [
             {
                 "peer": show(peer),
                 "rtt_ms": view.rtt_ms,
-                "rtt_age_ms": _age(now_ms, view.rtt_at_ms),
+                "rtt_age_ms": _age_ms(now_ms, view.rtt_at_ms),
                 "health": view.health.value if view.health else None,
                 "reason": view.health_reason or None,
-                "health_age_ms": _age(now_ms, view.health_at_ms),
+                "health_age_ms": _age_ms(now_ms, view.health_at_ms),
                 "maintenance": view.maintenance.value,
                 "cordoned": view.cordoned,
                 "draining": view.draining,
             }
-            for peer, view in _sorted(snapshot.peers)
+            for peer, view in _sorted_by_id(snapshot.peers)
         ],
         "avoid_list": [
             {
@@ -61,17 +66,15 @@ def document(snapshot: Snapshot, now_ms: int, show: Show = lambda key: key) -> E
                 "age_ms": now_ms - entry.since_ms,
                 "expires_in_ms": max(0, entry.until_ms - now_ms),
             }
-            for peer, entry in _sorted(snapshot.avoid_list)
+            for peer, entry in _sorted_by_id(snapshot.avoid_list)
         ],
-        "local": _local(snapshot.local, now_ms),
-        "local_maintenance": _maintenance(snapshot.local_maintenance, now_ms),
-        "held_back": _held_back(snapshot, now_ms),
+        "local": _lifecycle_status(snapshot.local, now_ms),
+        "local_maintenance": _maintenance_status(snapshot.local_maintenance, now_ms),
+        "held_back": _blocked_steps(snapshot, now_ms),
         "recently_emitted": [
             {
                 "kind": emitted.action.KIND,
-                "target": _shown(show, emitted.action.target)
-                if emitted.action.KIND == "mark_avoid"
-                else emitted.action.target,
+                "target": _display_target(show, emitted.action.KIND, emitted.action.target),
                 "age_ms": now_ms - emitted.at_ms,
             }
             for emitted in snapshot.recently_emitted
@@ -81,10 +84,10 @@ def document(snapshot: Snapshot, now_ms: int, show: Show = lambda key: key) -> E
                 "age_ms": now_ms - failure.at_ms,
                 "source": failure.source,
                 "action": failure.action,
-                "target": _shown(show, failure.target) if failure.action == "mark_avoid" else failure.target,
+                "target": _display_target(show, failure.action, failure.target),
                 "reason": failure.reason,
                 "retry_after_ms": failure.retry_after_ms,
-                "until_in_ms": _left(now_ms, failure.until_ms),
+                "until_in_ms": _remaining_ms(now_ms, failure.until_ms),
             }
             for failure in snapshot.recent_failures
         ],
@@ -92,60 +95,61 @@ def document(snapshot: Snapshot, now_ms: int, show: Show = lambda key: key) -> E
     }
 
 
-def _shown(show: Show, node: Id | None) -> Id | None:
+def _display_target(show: Show, action_kind: str | None, target: Id | None) -> Id | None:
+    # Only `mark_avoid` has a node as its target.
+    return _display_node(show, target) if action_kind == "mark_avoid" else target
+
+
+def _display_node(show: Show, node: Id | None) -> Id | None:
     return None if node is None else show(node)
 
 
-def _sorted(section: Mapping[Id, V]) -> Iterable[tuple[Id, V]]:
+def _sorted_by_id(section: Mapping[Id, V]) -> Iterable[tuple[Id, V]]:
     return sorted(section.items(), key=lambda item: by_id(item[0]))
 
 
-def _age(now_ms: int, at_ms: int | None) -> int | None:
+def _age_ms(now_ms: int, at_ms: int | None) -> int | None:
     return None if at_ms is None else now_ms - at_ms
 
 
-def _left(now_ms: int, until_ms: int | None) -> int | None:
+def _remaining_ms(now_ms: int, until_ms: int | None) -> int | None:
     return None if until_ms is None else max(0, until_ms - now_ms)
 
 
-def _stopped_by_node(snapshot: Snapshot) -> str | None:
+def _node_hold_reason(snapshot: Snapshot) -> str | None:
     """Returns why this node runs no daemons at all; None if it may run some."""
     maintenance = snapshot.local_maintenance.state
-    if maintenance in (
-        MaintenanceState.ENTERING,
-        MaintenanceState.MAINTENANCE,
-        MaintenanceState.DRAIN_FAILED,
-    ):
-        return (
-            "in maintenance"
-            if maintenance is MaintenanceState.MAINTENANCE
-            else maintenance.value.replace("_", " ")
-        )
+    if maintenance is MaintenanceState.MAINTENANCE:
+        return "in maintenance"
+    if maintenance in (MaintenanceState.ENTERING, MaintenanceState.DRAIN_FAILED):
+        return maintenance.value.replace("_", " ")
     return "drained" if snapshot.local.drain is not None else None
 
 
-def _daemon(key: Id, view: DaemonView, now_ms: int, show: Show, away: str | None) -> EngineDaemon:
+def _daemon_status(
+    key: Id, view: DaemonView, now_ms: int, show: Show, node_hold_reason: str | None
+) -> EngineDaemon:
     if view.intent != "run" or view.state in ("running", "stopping"):
-        away = None
+        node_hold_reason = None
     return {
         "daemon": key,
         "name": str(key),
         "intent": view.intent,
-        "node": _shown(show, view.pinned),
+        "node": _display_node(show, view.pinned),
         "state": view.state,
         "health": view.health.value if view.health else None,
         "reason": view.reason or None,
         "saturation": view.saturation,
         "restarts": view.restarts,
         "until_ms": view.until_ms,
-        "until_in_ms": _left(now_ms, view.until_ms),
-        "age_ms": _age(now_ms, view.since_ms),
-        "held_back": away or _held_by(view),
+        "until_in_ms": _remaining_ms(now_ms, view.until_ms),
+        "age_ms": _age_ms(now_ms, view.since_ms),
+        "held_back": node_hold_reason or _hold_reason(view),
     }
 
 
-def _held_by(view: DaemonView) -> str | None:
-    """Returns the reason why a daemon doesn't run, the most lasting one first."""
+def _hold_reason(view: DaemonView) -> str | None:
+    """Returns the reason why a daemon can't start, or None. If several apply, returns the longest-lasting one."""
     if view.held:
         return view.held
     if view.held_by_cordon:
@@ -153,23 +157,23 @@ def _held_by(view: DaemonView) -> str | None:
     return None if view.waits_for is None else f"waits for {view.waits_for}"
 
 
-def _replica(key: Id, view: ReplicaView, now_ms: int, show: Show) -> ReplicaStatus:
+def _replica_status(key: Id, view: ReplicaView, now_ms: int, show: Show) -> ReplicaStatus:
     return {
         "chain": key,
         "holders": [show(node) for node in view.holders],
         "desired": view.desired,
-        "leader": _shown(show, view.leader),
+        "leader": _display_node(show, view.leader),
         "intent": view.intent,
         "eviction_pending": view.eviction_pending,
-        "last_rebalance_age_ms": _age(now_ms, view.last_rebalance_ms),
+        "last_rebalance_age_ms": _age_ms(now_ms, view.last_rebalance_ms),
     }
 
 
-def _maintenance(view: MaintenanceView, now_ms: int) -> MaintenanceStatus:
+def _maintenance_status(view: MaintenanceView, now_ms: int) -> MaintenanceStatus:
     deadline_ms = view.deadline_at_ms
     return {
         "state": view.state.value,
-        "since_ms": _age(now_ms, view.since_ms),
+        "since_ms": _age_ms(now_ms, view.since_ms),
         "reason": view.reason or None,
         "deadline_ms": deadline_ms,
         "deadline_in_ms": None if deadline_ms is None else deadline_ms - now_ms,
@@ -179,41 +183,48 @@ def _maintenance(view: MaintenanceView, now_ms: int) -> MaintenanceStatus:
     }
 
 
-def _held_back(snapshot: Snapshot, now_ms: int) -> list[HeldBackStep]:
-    """Returns wanted steps that have to wait: which, why, and for how long (None: until the reason is gone)."""
-    found: list[HeldBackStep] = []
-    for key, view in _sorted(snapshot.daemons):
+def _blocked_steps(snapshot: Snapshot, now_ms: int) -> list[HeldBackStep]:
+    """Returns the blocked daemon starts and maintenance steps, each with its reason and, if known, the remaining wait."""
+    steps: list[HeldBackStep] = []
+    for key, view in _sorted_by_id(snapshot.daemons):
         if view.intent != "run":
             continue
         if view.held or view.held_by_cordon:
-            found.append({"what": f"start daemon {key}", "reason": _held_by(view), "in_ms": None})
+            steps.append({"what": f"start daemon {key}", "reason": _hold_reason(view), "in_ms": None})
         elif view.waits_for is not None and view.state == "stopped":
-            why = f"{view.waits_for} is not healthy yet"
-            found.append({"what": f"start daemon {key}", "reason": why, "in_ms": None})
+            reason = f"{view.waits_for} is not healthy yet"
+            steps.append({"what": f"start daemon {key}", "reason": reason, "in_ms": None})
         elif view.state in ("backing_off", "crash_looping"):
-            why = "backing off after a crash" if view.state == "backing_off" else "crash-looping"
-            found.append(
-                {"what": f"start daemon {key}", "reason": why, "in_ms": _left(now_ms, view.until_ms)}
+            reason = "backing off after a crash" if view.state == "backing_off" else "crash-looping"
+            steps.append(
+                {
+                    "what": f"start daemon {key}",
+                    "reason": reason,
+                    "in_ms": _remaining_ms(now_ms, view.until_ms),
+                }
             )
     maintenance = snapshot.local_maintenance
-    for what in maintenance.left:
-        left_ms = _left(now_ms, maintenance.deadline_at_ms)
-        found.append({"what": "enter maintenance", "reason": what, "in_ms": left_ms})
-    return found
+    for remaining in maintenance.left:
+        left_ms = _remaining_ms(now_ms, maintenance.deadline_at_ms)
+        steps.append({"what": "enter maintenance", "reason": remaining, "in_ms": left_ms})
+    return steps
 
 
-def _local(local: LocalView, now_ms: int) -> LifecycleStatus:
-    drain = local.drain
-    return {
+def _lifecycle_status(local: LocalView, now_ms: int) -> LifecycleStatus:
+    status: LifecycleStatus = {
         "state": local.state.word,
         "since_ms": now_ms - local.since_ms,
         "reason": local.reason,
         "by": local.by,
         "op_id": local.op_id,
         "cordoned": local.cordoned,
-        "drain": None
-        if drain is None
-        else {
+        "drain": None,
+        "update_deadline_in_ms": local.update_deadline_at_ms and local.update_deadline_at_ms - now_ms,
+        "backpressure": local.backpressure,
+    }
+    drain = local.drain
+    if drain is not None:
+        status["drain"] = {
             "age_ms": now_ms - drain.since_ms,
             # An empty node is drained, so its deadline no longer matters.
             "deadline_in_ms": drain.deadline_at_ms - now_ms if drain.left else None,
@@ -221,7 +232,5 @@ def _local(local: LocalView, now_ms: int) -> LifecycleStatus:
             "left": list(drain.left),
             "by": drain.by,
             "op_id": drain.op_id,
-        },
-        "update_deadline_in_ms": local.update_deadline_at_ms and local.update_deadline_at_ms - now_ms,
-        "backpressure": local.backpressure,
-    }
+        }
+    return status

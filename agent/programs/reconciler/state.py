@@ -1,8 +1,7 @@
-"""State of the engine: everything this node knows. The fold changes this state, and reconcile reads it.
+"""The engine's mutable state, which `fold` updates and `reconcile` reads.
 
-It also has indexes that make a pass cheap: ids that changed since the last pass (`work`), timers (`timers`), and sections
-of the snapshot that are out of date (`changed`; the builder of the snapshot clears it). They influence no decision: a
-pass over everything returns the same actions.
+Three indexes make a tick cheap: `work` has the ids that changed since the last pass, `timers` the pending deadlines,
+and `changed` the outdated sections of the snapshot. A full pass returns the same actions as an indexed one.
 """
 
 from __future__ import annotations
@@ -27,20 +26,15 @@ from agent.programs.reconciler.tuning import EngineConfig
 from discovery.lifecycle import Cause, CauseCode
 from discovery.wording import counted
 
-CONTROLS_KEPT = 64
-EQUAL_FAILURES_KEPT = 5
+MAX_CONTROLS = 64
+MAX_EQUAL_FAILURES = 5
 DAEMON_WORDS = {CauseCode.DAEMON_DOWN: "crash-looping", CauseCode.DAEMON_UNHEALTHY: "unhealthy"}
 MAX_NAMED = 3
-"""Maximum of daemons, chains or artifacts that are named in a text."""
+"""Maximum number of daemons, chains or artifacts that a message lists by name."""
 
 
 class Daemon:
-    """One daemon of this node.
-
-    `running`: its process exists. `ready`: the process does its work, too. `stopping`: the agent asked the process to end,
-    so its end is no crash. `restart`: the daemon is to be stopped and started again. `crashed_last`: its last run ended in
-    a crash. `ran_since_cordon`: it has run since the node was cordoned, so the cordon doesn't hold it back.
-    """
+    """The actual state of one daemon on this node."""
 
     __slots__ = (
         "applied_until_ms",
@@ -63,13 +57,22 @@ class Daemon:
     )
 
     def __init__(self, now_ms: int) -> None:
-        self.running = self.ready = self.crashed_last = self.stopping = self.restart = (
-            self.ran_since_cordon
-        ) = False
+        self.running = False
+        """True while the daemon's process exists."""
+        self.ready = False
+        """True once the process has finished starting."""
+        self.crashed_last = False
+        """True if the last run ended in a crash."""
+        self.stopping = False
+        """True if the agent has requested a stop, so that the exit isn't a crash."""
+        self.restart = False
+        """True if a restart is pending."""
+        self.ran_since_cordon = False
+        """True if the daemon has run since the node was cordoned, which exempts it from the cordon."""
         self.since_ms = now_ms
         self.started_ms: int | None = None
         self.health: DaemonHealth | None = None
-        """Health as the daemon reports it; None before its first report. A started one counts as healthy until then."""
+        """The daemon's last reported health. None before the first report, which counts as healthy."""
         self.reason = ""
         self.saturation: float | None = None
         self.restarts = 0
@@ -91,19 +94,24 @@ class Daemon:
         return runs and self.health in (None, DaemonHealth.HEALTHY)
 
     def reset_backoff(self) -> None:
-        """Ends the backoff and forgets the crashes behind it."""
-        self.backoff, self.applied_until_ms, self.crashed_version = CrashBackoff(), None, None
+        """Clears the restart backoff and the recorded crashes."""
+        self.backoff = CrashBackoff()
+        self.applied_until_ms = None
+        self.crashed_version = None
         if not self.running:
             self.reason = ""
 
     def reset_history(self) -> None:
-        """Resets the history: the daemon is another program from now on."""
+        """Clears the backoff and the restart count, after the daemon's definition has changed."""
         self.reset_backoff()
-        self.restarts, self.crashed_last = 0, False
+        self.restarts = 0
+        self.crashed_last = False
 
     def degraded_reason(self, now_ms: int, config: EngineConfig) -> CauseCode | None:
-        """Returns why this daemon makes its node Degraded, or None. A crash loop can end while its backoff lasts:
-        somebody may have started the daemon on its host."""
+        """Returns why this daemon makes its node Degraded, or None.
+
+        A crash loop can end before its backoff does, if an administrator starts the daemon directly on the host.
+        """
         runs_ms = now_ms - self.started_ms if self.running and self.started_ms is not None else 0
         if self.backoff.looping and runs_ms < config.loop_over_ms:
             return CauseCode.DAEMON_DOWN
@@ -136,7 +144,7 @@ class AvoidEntry(msgspec.Struct, frozen=True):
 
 
 class Mirror(msgspec.Struct, frozen=True):
-    """Cordon, drain and maintenance of a peer, as far as this node knows."""
+    """This node's view of a peer's cordon, drain and maintenance state."""
 
     cordoned: bool = False
     drained: bool = False
@@ -151,8 +159,7 @@ DEFAULT_MIRROR = Mirror()
 
 
 class Chain:
-    """One chain. `pending`: an eviction was requested and no holder has gone since. `overtaken_ms`: the time when this node
-    lost a copy that it shall hold. It dropped nothing, so a later version had replaced the copy."""
+    """The replication state of one chain: its holders, its leader and its last rebalance."""
 
     __slots__ = ("holders", "last_rebalance_ms", "leader", "overtaken_ms", "pending")
 
@@ -161,7 +168,9 @@ class Chain:
         self.leader: Id | None = None
         self.last_rebalance_ms: int | None = None
         self.overtaken_ms: int | None = None
+        """Loop time at which a newer version superseded this node's copy."""
         self.pending = False
+        """True if an eviction was requested, and no holder has been removed since."""
 
     @property
     def empty(self) -> bool:
@@ -211,7 +220,7 @@ class Counts:
 
 
 class Work:
-    """Ids that the next pass has to look at."""
+    """The daemons, chains and peers that changed, and that the next reconcile pass must examine."""
 
     __slots__ = ("all_daemons", "chains", "daemons", "peers")
 
@@ -223,7 +232,10 @@ class Work:
 
 
 class EngineState:
-    """Everything the engine knows. Samples are ordered by time, so the expired ones come first."""
+    """The actual and desired state of this node, and its view of peers and replicas.
+
+    `rtt` and `health` are ordered by time, so expired samples come first.
+    """
 
     __slots__ = (
         "avoid",
@@ -275,7 +287,7 @@ class EngineState:
         self.last_full_pass_ms: int | None = None
         self.desired = Desired()
         self.surveyed = True
-        """True if everything that exists here is known. False for a while after a start."""
+        """False during start-up, until all local daemons, replicas and intents have been published."""
 
         self.life = NodeLifecycle()
         self.own_health = NodeHealthMonitor()
@@ -298,6 +310,7 @@ class EngineState:
 
         self.chains: dict[Id, Chain] = {}
         self.led: set[Id] = set()
+        """Chains that this node leads."""
         self.held_by: dict[Id, set[Id]] = {}
         """Chains that each node holds."""
         self.scores: dict[str, dict[str, float]] = {}
@@ -307,14 +320,15 @@ class EngineState:
 
         self.emitted: dict[Key, Emitted] = {}
         self.in_flight: dict[Key, int] = {}
-        """Actions under way, each with the loop time at which it is considered lost. None of them is emitted again."""
+        """Expiry time of each action in progress. An action isn't emitted again while it is listed here."""
         self.failures: deque[FailureRecord] = deque(maxlen=self.config.recent_failures_capacity)
         self.counts = Counts()
-        self.controls: deque[DaemonControl] = deque(maxlen=CONTROLS_KEPT)
-        """Controls for daemons; the loop removes those that it passes on."""
+        self.controls: deque[DaemonControl] = deque(maxlen=MAX_CONTROLS)
+        """Control messages that the loop has yet to send to the daemons."""
 
         self.work = Work()
         self.timers: list[tuple[int, int, str, Id | Key]] = []
+        """Heap of (due time, sequence number, kind, target)."""
         self.timer_count = 0
         self.changed: set[str] = set()
         self.changed_peers: set[Id] = set()
@@ -329,34 +343,36 @@ class EngineState:
 
     @property
     def draining(self) -> bool:
-        """True if this node is to become, or stay, empty."""
+        """True if this node must run no work, because it is stopping, drained or in maintenance."""
         life = self.life
         return life.stopping is not None or life.drain is not None or life.maintenance.draining
 
     def overlaps(self, key: Id) -> bool:
         """Returns True for a running daemon that a drain leaves alone until another node has taken it over."""
-        intent, daemon = self.desired.daemons.get(key), self.daemons.get(key)
+        intent = self.desired.daemons.get(key)
+        daemon = self.daemons.get(key)
         is_spared = intent is not None and intent.overlaps and self.life.stopping is None
         return is_spared and daemon is not None and daemon.running
 
     @property
     def causes(self) -> dict[Cause, str]:
-        """Causes of Degraded, each with its words, the gravest first, because the text may be cut off at the end."""
+        """Reasons why the node is Degraded, with their messages. The most severe come first, to survive truncation."""
         causes = {
             Cause(code, str(key)): f"daemon {key} {DAEMON_WORDS[code]}"
             for key, code in sorted(self.unhealthy_daemons.items(), key=lambda item: str(item[0]))[:MAX_NAMED]
         }
-        if more := len(self.unhealthy_daemons) - len(causes):
+        more = len(self.unhealthy_daemons) - len(causes)
+        if more:
             causes[Cause(CauseCode.MORE_DAEMONS)] = f"{more} more daemons with problems"
         return causes | self.own_health.causes(self.config)
 
     def remaining_work(self) -> list[str]:
-        """Returns the daemons, chains and stored files that keep this node from being empty, in words."""
+        """Returns descriptions of the daemons, chains and stored files that a drain still has to stop or move."""
         running = [key for key, daemon in self.daemons.items() if daemon.running]
         held = self.held_by.get(self.this_node, set()) - set(self.config.exempt_chains)
         return [
-            f"{counted(len(ids), what)} {doing} ({_first_few(ids)})"
-            for ids, what, doing in (
+            f"{counted(len(ids), kind)} {status} ({_first_few(ids)})"
+            for ids, kind, status in (
                 (running, "daemon", "running"),
                 (held, "chain", "held"),
                 (self.local_blobs, "file", "held"),
@@ -368,41 +384,41 @@ class EngineState:
 
     def daemon(self, key: Id) -> Daemon:
         """Returns the daemon with that id; creates its record if there is none."""
-        found = self.daemons.get(key)
-        if found is None:
-            found = self.daemons[key] = Daemon(self.now_ms)
-        return found
+        record = self.daemons.get(key)
+        if record is None:
+            record = self.daemons[key] = Daemon(self.now_ms)
+        return record
 
     def chain(self, key: Id) -> Chain:
         """Returns the chain with that id; creates its record if there is none."""
-        found = self.chains.get(key)
-        if found is None:
-            found = self.chains[key] = Chain()
-        return found
+        record = self.chains.get(key)
+        if record is None:
+            record = self.chains[key] = Chain()
+        return record
 
     def gate_of(self, daemon: Id) -> int | None:
         """Returns the loop time until which a daemon may not start; None if it may start now."""
-        found = self.daemons.get(daemon)
-        return None if found is None else found.backoff.until_ms
+        record = self.daemons.get(daemon)
+        return None if record is None else record.backoff.until_ms
 
     def node_draining(self, node: Id) -> bool:
-        """Returns True if a node is to become, or stay, empty."""
+        """Returns True if the given node, which may be this one, is draining, drained or in maintenance."""
         if node == self.this_node:
             return self.draining
         return self.mirrors.get(node, DEFAULT_MIRROR).draining
 
     def update_counted(self, node: Id) -> None:
-        """Updates whether a node counts as a holder."""
-        counts = not (node in self.dead or self.node_draining(node))
-        if counts is (node not in self.uncounted):
+        """Recomputes whether a node's replicas count towards replica totals. They don't if it is dead or draining."""
+        is_counted = not (node in self.dead or self.node_draining(node))
+        if is_counted is (node not in self.uncounted):
             return
-        if counts:
+        if is_counted:
             self.uncounted.discard(node)
         else:
             self.uncounted.add(node)
         self.work.chains.update(self.held_by.get(node, ()))
 
-    # --- actions under way
+    # --- actions in flight
 
     def mark_in_flight(self, key: Key, until_ms: int) -> None:
         """Marks an action as under way, until that loop time at the latest."""
@@ -410,7 +426,7 @@ class EngineState:
         self.set_timer(until_ms, "flight", key)
 
     def clear_in_flight(self, key: Key) -> None:
-        """Clears the mark of an action under way, and has the next pass look at its target."""
+        """Marks an action as no longer in flight, and schedules its target for the next reconcile pass."""
         if self.in_flight.pop(key, None) is None:
             return
         kind, target = key
@@ -423,16 +439,18 @@ class EngineState:
         elif kind in CHAIN_KINDS:
             self.work.chains.add(target)
 
-    def set_timer(self, at_ms: int, what: str, about: Id | Key) -> None:
-        """Sets a timer: the first tick at or after `at_ms` looks at the target."""
+    def set_timer(self, at_ms: int, kind: str, target: Id | Key) -> None:
+        """Schedules a timer that fires on the first tick at or after `at_ms`. `kind` selects the handler in `fold`."""
         self.timer_count += 1
-        heapq.heappush(self.timers, (at_ms, self.timer_count, what, about))
+        heapq.heappush(self.timers, (at_ms, self.timer_count, kind, target))
 
     def add_failure(self, record: FailureRecord) -> None:
-        """Adds a failure to the recent ones. Of many equal ones the oldest goes, so that a program that fails again and
-        again hides no other."""
+        """Adds a failure to the recent failures.
+
+        Only the newest few with the same cause are retained, so that one repeating failure can't displace all others.
+        """
         same = [old for old in self.failures if old.cause == record.cause]
-        if len(same) >= EQUAL_FAILURES_KEPT:
+        if len(same) >= MAX_EQUAL_FAILURES:
             self.failures.remove(same[0])
         self.failures.append(record)
         self.counts.failures += 1

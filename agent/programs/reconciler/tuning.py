@@ -1,4 +1,4 @@
-"""Settings of the engine: every number with its unit in the name, and its default."""
+"""The engine's intervals, limits and thresholds, with their defaults."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Queued events folded within a tick; the others are folded after it."""
     action_queue_capacity: Positive = 1024
     full_pass_interval_ms: Count = 30_000
-    """Interval of passes over everything; those in between look at changed ids only."""
+    """Interval between full reconcile passes. Other passes examine only the ids that changed."""
     sample_ttl_ms: Count = 30_000
     """Lifetime of RTT and health samples."""
     probe_refresh_ms: Count = 12_000
     """Time after which a sample is folded again although it equals the last one."""
     scored_chains_per_tick: Count = 32
-    """Chains that are scored per tick; all get their turn."""
+    """Maximum number of chains whose holders are scored in one tick."""
     score_refresh_ms: Count = 30_000
     """Time after which a chain is scored again."""
     recent_failures_capacity: Positive = 256
@@ -42,8 +42,9 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """An RTT strictly above this limit puts the peer on the avoid list."""
     avoid_ttl_ms: Count = 300_000
     link_degraded_ms: Count = 1_500
+    """Time without a response on a connection after which the peer counts as degraded."""
     link_unreachable_ms: Count = 5_000
-    """Silence on a link after which its peer counts as degraded, and as unreachable."""
+    """Time without a response on a connection after which the peer counts as unreachable."""
     dead_after_ms: Count = 60_000
     """Time after which an unreachable node no longer counts as a holder."""
 
@@ -61,9 +62,9 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     crash_loop_crashes: Positive = 5
     crash_loop_ms: Count = 300_000
     loop_over_ms: Count = 12_000
-    """Run time after which a daemon has left its crash loop: a crash after such a run is too late to be part of one."""
+    """Uptime after which a daemon no longer counts as crash-looping."""
     stable_run_ms: Count = 60_000
-    """Run time after which the crashes before the run are forgotten, when the run ends."""
+    """Minimum length of a run that resets the daemon's crash history when the run ends."""
     short_run_ms: Count = 1_000
     """Run time below which a clean exit counts as a crash."""
 
@@ -76,7 +77,7 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     # scheduler
     score_floor: float = 0.5
-    """Score below which a holder is moved, if another node is better by more than the gap."""
+    """Score below which a holder loses its replica, if another node scores more than `score_gap` higher."""
     score_gap: float = 0.2
     rebalance_cooldown_ms: Count = 300_000
 
@@ -94,7 +95,7 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     # executor
     strikes_max: Count = 16
-    """Retries and deferrals of an action, except those for a slot, before it is dropped."""
+    """Number of retries and deferrals after which an action is dropped. Waiting for a rate-limit slot doesn't count."""
     dispatches_at_once: Positive = 8
     dispatch_timeout_ms: Positive = 60_000
 
@@ -102,11 +103,11 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     cpu_budget_permille: int = 950
     mem_budget_permille: int = 950
     disk_budget_permille: int = 950
-    """Share of the host's resources. 1000: the node never becomes degraded because of them."""
+    """Usage above which the node becomes Degraded, as for CPU and memory. 1000 disables the check."""
     budget_margin_permille: int = 50
     """Margin below its budget that a load must reach to count as recovered."""
     disk_margin_permille: int = 10
-    """Margin for the disk, whose usage doesn't hover around a value."""
+    """Recovery margin for disk usage. It is smaller than for CPU and memory, because disk usage fluctuates less."""
     health_samples: Positive = 3
     """Samples in a row that make the node degraded, or recovered."""
     health_sample_interval_ms: Count = 5_000

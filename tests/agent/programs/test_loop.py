@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+import textwrap
 from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -73,7 +76,7 @@ def running(
 def test_tick_runs_its_steps_in_the_documented_order(monkeypatch: pytest.MonkeyPatch) -> None:
     order: list[str] = []
     arm = lambda look: order.append(f"reconcile at {look.now_ms}") or locality(look)  # noqa: E731
-    monkeypatch.setattr("agent.programs.loop.ARMS", (arm,))
+    monkeypatch.setattr("agent.programs.loop.RULES", (arm,))
     hand = Hand(
         on_action=lambda action: order.append(f"action {action.target}"),
         on_snapshot=lambda snapshot: order.append(f"snapshot avoiding {sorted(snapshot.avoid_list)}"),
@@ -248,7 +251,7 @@ def test_callbacks_that_raise_do_not_stop_the_loop() -> None:
 
 
 def test_arm_that_raises_is_a_failure_record_and_the_loop_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.programs.loop.ARMS", (lambda look: 1 / 0,))
+    monkeypatch.setattr("agent.programs.loop.RULES", (lambda look: 1 / 0,))
     hand = Hand()
     hand.tick()
     hand.tick()
@@ -507,3 +510,9 @@ def test_events_without_a_fold_are_ignored() -> None:
         hand.loop.publish_nowait(event)
     hand.tick()
     assert hand.loop.life.state is State.ALIVE
+
+
+def test_the_node_loop_page_quotes_the_body_of_tick() -> None:
+    page = Path(__file__).parents[3] / "docs/internals/node-loop.md"
+    body = inspect.getsource(MeshLoop.tick).rpartition('"""\n')[2]
+    assert f"```python\n{textwrap.dedent(body)}```" in page.read_text()

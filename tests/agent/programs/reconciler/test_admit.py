@@ -308,7 +308,7 @@ def run(outbox: Outbox, until_ms: int, step_ms: int = 10) -> list[tuple[int, Act
     """Returns the dispatched actions with their times, if every dispatch succeeds."""
     out = []
     for now_ms in range(0, until_ms + 1, step_ms):
-        while (step := outbox.step(now_ms)) is not None:
+        while (step := outbox.admit_next(now_ms)) is not None:
             if isinstance(step, Dispatch):
                 outbox.succeeded(step.action)
                 out.append((now_ms, step.action))
@@ -340,8 +340,8 @@ def test_repeated_action_keeps_the_place_of_the_first_with_the_latest_fields() -
 def test_gated_action_leaves_the_outbox() -> None:
     busy = outbox({"web": 900}.get)
     busy.submit(StartDaemon("web"))
-    assert busy.step(0) == Blocked(StartDaemon("web"), Gate(900, "daemon-backoff"))
-    assert (busy.step(0), len(busy), busy.gated) == (None, 0, 1)
+    assert busy.admit_next(0) == Blocked(StartDaemon("web"), Gate(900, "daemon-backoff"))
+    assert (busy.admit_next(0), len(busy), busy.gated) == (None, 0, 1)
 
 
 def test_retry_is_admitted_again_up_to_16_strikes() -> None:
@@ -349,7 +349,7 @@ def test_retry_is_admitted_again_up_to_16_strikes() -> None:
     busy.submit(pull(1))
     tried, now_ms, dropped = 0, 0, None
     while dropped is None:
-        step = busy.step(now_ms)
+        step = busy.admit_next(now_ms)
         if isinstance(step, Dispatch):
             tried += 1
             dropped = busy.failed(step.action, 100, now_ms)
@@ -357,13 +357,13 @@ def test_retry_is_admitted_again_up_to_16_strikes() -> None:
     assert (tried, busy.retries, busy.dropped) == (17, 17, 1)
     assert "more than 16 times" in dropped.reason
     busy.submit(pull(2))
-    assert busy.step(now_ms) == Dispatch(pull(2))
+    assert busy.admit_next(now_ms) == Dispatch(pull(2))
 
 
 def test_deferrals_without_a_slot_count_as_strikes() -> None:
     busy = outbox(backpressure_high=1, backpressure_low=0)
     busy.submit(MigrateBlob(1, 2))
-    steps = [busy.step(now_ms) for now_ms in range(0, 17 * 5000, 5000)]
+    steps = [busy.admit_next(now_ms) for now_ms in range(0, 17 * 5000, 5000)]
     assert all(isinstance(step, Deferred) for step in steps[:16])
     assert isinstance(steps[16], Dropped)
 
@@ -371,20 +371,20 @@ def test_deferrals_without_a_slot_count_as_strikes() -> None:
 def test_failure_without_retry_is_final() -> None:
     busy = outbox()
     busy.submit(pull(1))
-    step = busy.step(0)
+    step = busy.admit_next(0)
     assert isinstance(step, Dispatch)
     assert busy.failed(step.action, None, 0) is None
-    assert (len(busy), busy.step(10**6)) == (0, None)
+    assert (len(busy), busy.admit_next(10**6)) == (0, None)
 
 
 def test_deferred_action_that_is_due_precedes_waiting_ones() -> None:
     busy = outbox()
     for chain in (1, 2):
         busy.submit(pull(chain))
-    while busy.step(0):
+    while busy.admit_next(0):
         pass
     busy.submit(StopDaemon("a", 0))
-    first = busy.step(250)
+    first = busy.admit_next(250)
     assert isinstance(first, Dispatch) and first.action == pull(2)
 
 

@@ -25,7 +25,7 @@ from agent.programs.reconciler.inputs import (
     Tick,
     encode_line,
 )
-from agent.programs.reconciler.reconcile import ARMS, reconcile, run_pass, write_back
+from agent.programs.reconciler.reconcile import RULES, reconcile, run_pass, write_back
 from agent.programs.reconciler.replay import play, read
 from agent.programs.reconciler.snapshot import SnapshotBuilder
 from agent.programs.reconciler.snapshot_json import document
@@ -54,7 +54,7 @@ def test_pass_over_changed_ids_equals_a_pass_over_everything(events: list[Event]
         if isinstance(event, Tick):
             whole = reconcile(state)
             if state.last_full_pass_ms is not None:
-                assert reconcile(state, ARMS, state.work) == whole
+                assert reconcile(state, RULES, state.work) == whole
             assert run_pass(state) == whole
 
 
@@ -92,7 +92,7 @@ def test_no_arm_starves_another(events: list[Event]) -> None:
     for event in events:
         fold(state, event)
         if isinstance(event, Tick):
-            alone = [action for arm in ARMS for action in reconcile(state, (arm,))]
+            alone = [action for arm in RULES for action in reconcile(state, (arm,))]
             assert reconcile(state) == alone
             run_pass(state)
 

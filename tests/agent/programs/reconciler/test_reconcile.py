@@ -14,7 +14,7 @@ from agent.programs.reconciler.actions import MarkAvoid
 from agent.programs.reconciler.fold import fold
 from agent.programs.reconciler.inputs import ActionOutcome, Id, RttSample, Tick
 from agent.programs.reconciler.reconcile import (
-    ARMS,
+    RULES,
     ReconcileContext,
     locality,
     reconcile,
@@ -127,24 +127,24 @@ def pushing(look: ReconcileContext) -> Iterator[Any]:
     yield Push("x")
 
 
-ARMS_WITH_PUSH = (*ARMS, pushing)
+RULES_WITH_PUSH = (*RULES, pushing)
 
 
 def test_action_under_way_is_not_emitted_again_until_its_outcome() -> None:
     state = measured()
-    assert run_pass(state, ARMS_WITH_PUSH) == [Push("x")]
-    assert run_pass(state, ARMS_WITH_PUSH) == []
+    assert run_pass(state, RULES_WITH_PUSH) == [Push("x")]
+    assert run_pass(state, RULES_WITH_PUSH) == []
     fold(state, ActionOutcome("push", "x", "failed", "no route"))
-    assert run_pass(state, ARMS_WITH_PUSH) == [Push("x")]
+    assert run_pass(state, RULES_WITH_PUSH) == [Push("x")]
 
 
 def test_action_under_way_may_be_emitted_again_after_a_minute() -> None:
     state = measured()
-    run_pass(state, ARMS_WITH_PUSH)
+    run_pass(state, RULES_WITH_PUSH)
     fold(state, Tick(at_ms=60_999))
-    assert run_pass(state, ARMS_WITH_PUSH) == []
+    assert run_pass(state, RULES_WITH_PUSH) == []
     fold(state, Tick(at_ms=61_000))
-    assert run_pass(state, ARMS_WITH_PUSH) == [Push("x")]
+    assert run_pass(state, RULES_WITH_PUSH) == [Push("x")]
 
 
 def test_actions_come_in_the_order_of_the_arms() -> None:
