@@ -1,1 +1,1 @@
-"""The node's event loop and the programs that it runs: it feeds the pure `reconciler` and carries out its actions."""
+"""The node loop and the daemons that it manages. Feeds events to the pure `reconciler`, and executes its actions."""

@@ -1,14 +1,19 @@
-"""One systemd unit or container that the spec adopts: watched, and started and stopped through its own manager."""
+"""Monitors, starts and stops one existing systemd unit or container that the spec adopts as a daemon.
+
+The service's manager is systemd or the container engine. A note file preserves the last known state across restarts of
+the agent.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -21,6 +26,8 @@ from agent.host.services.adoption_rules import (
     UP_STATES,
     AdoptionNote,
     ObservedState,
+    Signal,
+    Transition,
     as_job,
     must_stay_stopped,
     restore_timer_job,
@@ -42,23 +49,26 @@ from agent.programs.supervisor.reported_health import HealthState
 from agent.programs.supervisor.run_files import fingerprint_of
 from agent.spec.spec_file import DaemonSpec
 from discovery.backoff import Backoff
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 
+logger = logging.getLogger(__name__)
+
 START_WAIT_S = 20.0
-"""Time that the engine waits for the start of a service. A longer start continues."""
-FIRST_LOOK_S = 5.0
+"""Maximum time that the engine waits for a service to start. A slower start continues in the background."""
+FIRST_POLL_TIMEOUT_S = 5.0
 """Time that a start waits for the first observation."""
 RETRY_BACKOFF_MS = Backoff(5_000, 40_000)
-"""First and longest delay of a start after one for which the manager gave no answer."""
+"""Delays between attempts to start a service while its manager is unreachable."""
 UNKNOWN_AFTER = 2
-"""Number of questions in a row without an answer after which the state of a service is reported as unknown."""
+"""Number of consecutive failed polls after which a service's state is reported as unknown."""
 RECHECK_S = 5.0
-"""Delay before a service is checked again whose manager gave no answer, or was about to restart it."""
+"""Delay before polling a service again after a failed poll, or while a start or restart is pending."""
 SendEvent = Callable[[DaemonLifecycle], None]
 
 
 class AdoptionContext(NamedTuple):
-    """Node that adopts a service."""
+    """Callbacks from an adopted service to the node that manages it."""
 
     send_event: SendEvent
     """Sends events to the engine."""
@@ -71,14 +81,17 @@ class AdoptionContext(NamedTuple):
 
 
 class AdoptedService:
-    """One unit or container, as long as the spec wants it here."""
+    """A systemd unit or container that this node manages as a daemon, for as long as the spec assigns it here."""
 
     def __init__(
         self, context: AdoptionContext, spec: DaemonSpec, file: Path, manager: ServiceManager
     ) -> None:
         assert spec.adopts is not None
         self.spec = spec
-        self.up = self.stopped_on_host = False
+        self.up = False
+        """True if the service was last reported to the engine as running."""
+        self.stopped_on_host = False
+        """True if the service was stopped outside Quarterdeck, or finished, and so must not be restarted."""
         self.unknown_reason = ""
         self.observed: ObservedState | None = None
         self._context = context
@@ -88,55 +101,65 @@ class AdoptedService:
         self._id = ":".join(spec.adopts)
         self._note = read_note(file)
         self._unobserved = True
-        """True until the first observation. Until then the last agent's note counts."""
-        self._first_look = asyncio.Event()
-        self._due_ms = self._note.due_ms if self._note is not None and self._note.what == self._id else 0
-        self._triggers = self._note.triggers if self._note is not None and self._note.what == self._id else ()
+        """True until the first successful poll. Until then, the state comes from the previous agent's note."""
+        self._first_poll_done = asyncio.Event()
+        note = self._own_note
+        self._due_ms = note.due_ms if note is not None else 0
+        self._triggers = note.triggers if note is not None else ()
         """Sockets, timers and paths that were stopped with the service, until it runs again."""
         self._requested = ""
-        self._stop_pending = (
-            self._note is not None
-            and self._note.was == "stopping"
-            and (self._note.what, self._note.boot) == (self._id, boot_id())
-        )
-        """True if the service may still end by an earlier request of this node whose end nobody saw."""
+        """The request, `start` or `stop`, whose effect hasn't been observed yet; empty if there is none."""
+        self._stop_pending = note is not None and note.was == "stopping" and note.boot == boot_id()
+        """True if an earlier stop request with an unknown result may still take effect."""
         self._start_task: asyncio.Task[None] | None = None
         self._retry_ms = RETRY_BACKOFF_MS.initial
-        self._process_seen = False
-        """True if this process can see the main process of the service. In a container it can't."""
-        self._unanswered = 0
-        """Number of questions to the manager without an answer since the last one with an answer."""
+        self._is_process_visible = False
+        """True if the service's main process is visible in /proc. It isn't if the agent runs in a container."""
+        self._failed_polls = 0
+        """Number of consecutive polls that the manager didn't answer."""
         self._changed = asyncio.Event()
         self._health = HealthState(spec.name, context.send_event)
         self._check_task: asyncio.Task[None] | None = None
         self._kill_timer: asyncio.TimerHandle | None = None
         self._overdue_timer: asyncio.TimerHandle | None = None
         self._running_commands: set[asyncio.Task[None]] = set()
-        manager.watch(self._name, self._changed.set)
-        self._task = asyncio.get_running_loop().create_task(
-            run_with_restarts("services", self._watch), name=f"adopted {spec.name}"
+        self._task = self._start_watching()
+
+    def _start_watching(self) -> asyncio.Task[None]:
+        self._manager.watch(self._name, self._changed.set)
+        return asyncio.get_running_loop().create_task(
+            run_with_restarts("services", self._watch), name=f"adopted {self.spec.name}"
         )
 
     @property
-    def present(self) -> bool:
-        """True if the service exists; before the first observation, as in the last agent's note.
+    def _own_note(self) -> AdoptionNote | None:
+        """The saved state, or None if it is missing or describes a different unit or container."""
+        if self._note is not None and self._note.what == self._id:
+            return self._note
+        return None
 
-        A masked service is not counted where the spec sets a number of them.
+    @property
+    def present(self) -> bool:
+        """True if the service exists on this host. Uses the saved state until the first poll.
+
+        A masked service counts as absent if the spec sets a `count`, so that another host can run the daemon.
         """
         if self.observed is None:
-            return self._note is not None and self._note.what == self._id
+            return self._own_note is not None
         return self.observed.exists and not (self.masked and self.spec.count is not None)
 
     @property
     def name_on_host(self) -> tuple[str, str]:
-        """Kind and name under which the host lists the service. The spec may have an alias of it."""
+        """The service's kind and canonical name on the host. The spec may use an alias instead."""
         assert self.spec.adopts is not None
         kind, name = self.spec.adopts
-        return kind, (self.observed.own_name if self.observed is not None else "") or name
+        if self.observed is not None and self.observed.own_name:
+            return kind, self.observed.own_name
+        return kind, name
 
     @property
     def masked(self) -> bool:
-        """True if the service does not run and nobody can start it."""
+        """True if the unit is masked in systemd and isn't running."""
         return self.observed is not None and self.observed.masked and self.observed.state not in UP_STATES
 
     @property
@@ -146,14 +169,18 @@ class AdoptedService:
             return MASKED.format(self._name)
         if self.timer_trouble:
             return self.timer_trouble
-        if self.stopped_on_host and (reason := self._idle_reason):
-            return f"{reason}; `qd start` tries again"
+        if self.stopped_on_host and self._idle_reason:
+            return f"{self._idle_reason}; `qd start` tries again"
         return STOPPED_ON_HOST if self.stopped_on_host else ""
 
     @property
     def _idle_reason(self) -> str:
-        noted = self._note.idle_reason if self._note is not None and self._note.was == "resting" else ""
-        return (self.observed.idle_reason if self.observed is not None else "") or noted
+        """Reason why the service isn't running although it wasn't stopped, such as an unmet start condition."""
+        if self.observed is not None and self.observed.idle_reason:
+            return self.observed.idle_reason
+        if self._note is not None and self._note.was == "resting":
+            return self._note.idle_reason
+        return ""
 
     @property
     def is_done(self) -> bool:
@@ -162,21 +189,26 @@ class AdoptedService:
 
     @property
     def timer_trouble(self) -> str:
-        """Says that the timer of a job was stopped or disabled on its host; empty if it wasn't."""
+        """An error message if the service's systemd timer was stopped or disabled on the host; otherwise empty."""
         job = self.observed.job if self.observed is not None else None
-        is_off = job is not None and not job.is_scheduled and self.stopped_on_host and not self._triggers
-        return TIMER_OFF.format(job.timers[0]) if job is not None and is_off else ""
+        if job is None or job.is_scheduled:
+            return ""
+        # With `_triggers`, this node stopped the timer itself.
+        if self.stopped_on_host and not self._triggers:
+            return TIMER_OFF.format(job.timers[0])
+        return ""
 
     @property
     def waits_for_timer(self) -> bool:
-        """True if the service does not run now, and its timer starts it when it is due."""
+        """True if a timer-driven service is between two runs."""
         job = self.observed.job if self.observed is not None else None
         return self.up and job is not None and not job.is_running
 
     @property
     def status(self) -> str:
-        """Kind and name of the service; for a job of a timer also when it ran and when it is due."""
-        name, observed = " ".join(self.name_on_host), self.observed
+        """A status line with the service's kind and name, plus any timer schedule or pending restart."""
+        name = " ".join(self.name_on_host)
+        observed = self.observed
         if observed is not None and observed.job is not None:
             return f"{name}: {observed.job.status(wall_ms())}"
         if observed is not None and observed.state == "restarting":
@@ -207,35 +239,37 @@ class AdoptedService:
 
     def define(self, spec: DaemonSpec) -> None:
         """Replaces the spec. A new health check starts at once."""
-        previous, self.spec = self.spec, spec
+        previous = self.spec
+        self.spec = spec
         if previous.health != spec.health and self.up:
             self._health.check_result = HEALTHY_CONDITION
             self._start_checks()
             self._changed.set()
 
     async def start(self) -> None:
-        """Has the manager start the service, unless it runs or is about to. DispatchError if that fails."""
-        if self._task.done():  # it was detached
-            self._manager.watch(self._name, self._changed.set)
-            self._task = asyncio.get_running_loop().create_task(
-                run_with_restarts("services", self._watch), name=f"adopted {self.spec.name}"
-            )
+        """Starts the service, unless it is running or about to restart. Raises DispatchError if the start fails."""
+        if self._task.done():  # the service was detached
+            self._task = self._start_watching()
         if self._unobserved:  # the agent has just started and may not be connected to the manager yet
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(FIRST_LOOK_S):
-                    await self._first_look.wait()
+                async with asyncio.timeout(FIRST_POLL_TIMEOUT_S):
+                    await self._first_poll_done.wait()
         if self.up or (self.observed is not None and self.observed.restart_expected):
+            logger.debug("service %s: start skipped, already running or restarting", self._id)
             return
         if self._start_task is None:
             self._requested = "start"
-            self._start_task = asyncio.get_running_loop().create_task(self._carry_out_start())
+            self._start_task = asyncio.get_running_loop().create_task(self._request_start())
         task = self._start_task
-        if (await asyncio.wait({task}, timeout=START_WAIT_S))[0]:
+        finished, _ = await asyncio.wait({task}, timeout=START_WAIT_S)
+        if finished:
             await task
         else:
+            logger.debug("service %s: the start continues in the background", self._id)
+            # Retrieve any exception, so that asyncio doesn't log it as unhandled.
             task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
-    async def _carry_out_start(self) -> None:
+    async def _request_start(self) -> None:
         try:
             await self._manager.start(self._name, self._triggers)
         except Unreachable as error:
@@ -252,14 +286,15 @@ class AdoptedService:
             self._changed.set()
 
     def stop(self, timeout_s: float) -> None:
-        """Has the manager stop the service normally, and kills it after `timeout_s` if a limit is set."""
+        """Requests a graceful stop, and kills the service after `timeout_s` unless that is infinite."""
         if self._context.is_host_leaving():
+            logger.debug("service %s: not stopped, because the host is leaving the mesh", self._id)
             self.detach("left unchanged: its host is leaving the mesh")
             return
         first_request = self._requested != "stop"
         self._requested = "stop"
         if first_request:
-            self._execute(self._carry_out_stop(), self._note_failed_stop)
+            self._execute(self._request_stop(), self._report_failed_stop)
             self._save_note()
         if self._kill_timer is not None:
             self._kill_timer.cancel()
@@ -267,43 +302,47 @@ class AdoptedService:
         if not math.isinf(timeout_s):
             self._kill_timer = asyncio.get_running_loop().call_later(timeout_s, self._kill)
 
-    async def _carry_out_stop(self) -> None:
+    async def _request_stop(self) -> None:
         self._triggers = tuple(await self._manager.stop(self._name)) or self._triggers
         self._save_note()
 
     def unpause(self) -> None:
-        """Lets the service go on if somebody paused it on its host."""
+        """Resumes the container if it was paused on the host."""
         if self.observed is not None and self.observed.paused:
-            self._execute(self._manager.start(self._name), self._note_failed_unpause)
+            self._execute(self._manager.start(self._name), self._report_failed_unpause)
 
     def _kill(self) -> None:
         if self.up and (self.stop_requested or self._stop_pending):
-            self._execute(self._manager.kill(self._name), self._note_failed_stop)
+            logger.debug("service %s: killing it, because the stop timed out", self._id)
+            self._execute(self._manager.kill(self._name), self._report_failed_stop)
 
-    def _execute(self, command: Any, on_error: Callable[[QuarterdeckError], None]) -> None:
-        async def carry_out() -> None:
+    def _execute(self, command: Awaitable[object], on_error: Callable[[QuarterdeckError], None]) -> None:
+        """Runs a manager command in the background, and polls the service afterwards."""
+
+        async def run_command() -> None:
             try:
                 await command
             except QuarterdeckError as error:
                 on_error(error)
             self._changed.set()
 
-        task = asyncio.get_running_loop().create_task(carry_out())
+        task = asyncio.get_running_loop().create_task(run_command())
         self._running_commands.add(task)
         task.add_done_callback(self._running_commands.discard)
 
-    def _note_failed_stop(self, why: QuarterdeckError) -> None:
-        """Reports a stop that failed. The service may end by it all the same, if the request arrived."""
-        refused = isinstance(why, Refused) and why.code != "failed"
-        arrived = not refused and getattr(why, "maybe_arrived", True)
-        self._requested, self._stop_pending = "", self._stop_pending or arrived
-        self._context.report_problem(self.spec.name, f"{self._id}: not stopped: {why}")
+    def _report_failed_stop(self, error: QuarterdeckError) -> None:
+        """Reports a failed stop request. The service may still stop if the request reached its manager."""
+        was_refused = isinstance(error, Refused) and error.code != "failed"
+        may_have_arrived = not was_refused and getattr(error, "maybe_arrived", True)
+        self._requested = ""
+        self._stop_pending = self._stop_pending or may_have_arrived
+        self._context.report_problem(self.spec.name, f"{self._id}: not stopped: {error}")
 
-    def _note_failed_unpause(self, why: QuarterdeckError) -> None:
-        self._context.report_problem(self.spec.name, f"{self._id}: still paused: {why}")
+    def _report_failed_unpause(self, error: QuarterdeckError) -> None:
+        self._context.report_problem(self.spec.name, f"{self._id}: still paused: {error}")
 
     def detach(self, reason: str, *, forget: bool = False) -> None:
-        """Stops watching the service, which stays as it is."""
+        """Stops monitoring the service without stopping it. With `forget`, also deletes its saved state."""
         self._manager.unwatch(self._name)
         self._task.cancel()
         self._stop_checks()
@@ -326,39 +365,48 @@ class AdoptedService:
             try:
                 observed = await self._manager.observe(self._name)
             except QuarterdeckError as error:
-                self._unanswered += 1
-                if self.observed is None and self._note is None:
-                    self.observed = ObservedState(False)
-                elif self._unanswered >= UNKNOWN_AFTER:
-                    self._apply_silence(str(error))
-                if self.observed is None or self.observed.exists:  # its manager may only be busy
-                    asyncio.get_running_loop().call_later(RECHECK_S, self._changed.set)
+                self._handle_failed_poll(error)
                 continue
-            self._unanswered, self._retry_ms, self.unknown_reason = 0, RETRY_BACKOFF_MS.initial, ""
-            self._process_seen = _process_exists(observed.pid)
+            self._failed_polls = 0
+            self._retry_ms = RETRY_BACKOFF_MS.initial
+            self.unknown_reason = ""
+            self._is_process_visible = _process_exists(observed.pid)
             self._apply_observation(observed)
             self._check_when_overdue(observed.job)
-            if (observed.restart_expected and observed.state != "restarting") or (
-                self._requested == "start" and not self.up
-            ):
+            is_restart_pending = observed.restart_expected and observed.state != "restarting"
+            is_start_pending = self._requested == "start" and not self.up
+            if is_restart_pending or is_start_pending:
                 asyncio.get_running_loop().call_later(RECHECK_S, self._changed.set)
 
+    def _handle_failed_poll(self, error: QuarterdeckError) -> None:
+        logger.debug("polling service %s failed: %s", self._id, type(error).__name__)
+        self._failed_polls += 1
+        if self.observed is None and self._note is None:
+            # The service has never been seen on this host.
+            self.observed = ObservedState(exists=False)
+        elif self._failed_polls >= UNKNOWN_AFTER:
+            self._handle_unresponsive_manager(str(error))
+        if self.observed is None or self.observed.exists:  # the manager may only be busy
+            asyncio.get_running_loop().call_later(RECHECK_S, self._changed.set)
+
     def _check_when_overdue(self, job: TimerJob | None) -> None:
+        """Schedules a poll for the time when the job's next run becomes overdue. None cancels that poll."""
         if self._overdue_timer is not None:
             self._overdue_timer.cancel()
             self._overdue_timer = None
-        if (
-            job is not None
-            and job.due_ms is not None
-            and (wait_ms := job.due_ms + OVERDUE_MS - wall_ms()) > 0
-        ):
+        if job is None or job.due_ms is None:
+            return
+        wait_ms = job.due_ms + OVERDUE_MS - wall_ms()
+        if wait_ms > 0:
             self._overdue_timer = asyncio.get_running_loop().call_later(wait_ms / 1000 + 1, self._changed.set)
 
-    def _look_for_missed_run(self, observed: ObservedState) -> ObservedState:
-        """Returns the state of a job with the time of a run that did not begin, until another one does. systemd only knows
-        the next time.
+    def _with_missed_run(self, observed: ObservedState) -> ObservedState:
+        """Returns the observation, with the due time of a missed timer run if there was one.
+
+        systemd reports only the next due time, so the missed one is remembered here until another run starts.
         """
-        job, now_ms = observed.job, wall_ms()
+        job = observed.job
+        now_ms = wall_ms()
         if job is not None and job.missed(self._due_ms, now_ms):
             return as_job(observed, job._replace(due_ms=self._due_ms), now_ms)
         self._due_ms = 0
@@ -366,67 +414,105 @@ class AdoptedService:
             self._due_ms = job.due_ms + job.spread_ms
         return observed
 
-    def _apply_silence(self, why: str) -> None:
-        """Reports a service whose manager gives no answer: as ended if its process is gone, else as unknown."""
-        if self.up and self.observed is not None and self._process_seen and not _process_exists(self.pid):
+    def _handle_unresponsive_manager(self, reason: str) -> None:
+        """Reports a service whose manager doesn't respond: as failed if its process is gone, and otherwise as unknown."""
+        if (
+            self.up
+            and self.observed is not None
+            and self._is_process_visible
+            and not _process_exists(self.pid)
+        ):
             ended = self.observed._replace(state="failed", clean=False, pid=None, health=None)
-            self._apply_observation(ended._replace(reason=f"exited; {why}"))
+            self._apply_observation(ended._replace(reason=f"exited; {reason}"))
         else:
-            self.unknown_reason = f"its current state is unknown: {why}"
+            self.unknown_reason = f"its current state is unknown: {reason}"
             self._health.reported = DaemonHealth.DEGRADED, self.unknown_reason
             self._health.publish()
 
     def _apply_observation(self, observed: ObservedState) -> None:
-        job = restore_timer_job(observed, self._note if self._note and self._note.what == self._id else None)
-        is_disabled = job is not None and observed.job is None
-        observed = self._look_for_missed_run(observed if job is None else as_job(observed, job, wall_ms()))
-        previous, previous_state = self.observed, (self.present, self.hold_reason)
+        """Compares a new observation with the previous one, and reports the changes to the engine."""
+        job = restore_timer_job(observed, self._own_note)
+        is_timer_disabled = job is not None and observed.job is None  # systemd doesn't list disabled timers
+        if job is not None:
+            observed = as_job(observed, job, wall_ms())
+        observed = self._with_missed_run(observed)
+
+        previous = self.observed
+        previous_availability = (self.present, self.hold_reason)
         if self._unobserved:
             self._unobserved = False
-            self.stopped_on_host = (
-                bool(observed.idle_reason)
-                or (is_disabled and not self._triggers)
-                or must_stay_stopped(self._note, self._id, boot_id(), observed)
-            )
-        starting = observed.state == "starting" or (
-            self._start_task is not None and observed.state not in UP_STATES
-        )
-        if self._requested == "start" and starting:
-            self.observed = observed
-            return
-        requested = self._requested or ("stop" if self._stop_pending else "")
-        state = transition(
+            self.stopped_on_host = self._was_stopped_on_host(observed, is_timer_disabled)
+        self.observed = observed
+        if self._is_start_in_progress(observed):
+            return  # until the start completes, "not running" would be mistaken for its result
+
+        change = self._advance_state(previous, observed)
+        if previous is None or previous_availability != (self.present, self.hold_reason):
+            # Update the assignments before sending signals, or the engine could stop a service that has just started.
+            self._context.on_change()
+        self._first_poll_done.set()
+        self._publish_change(change)
+        self._save_note()
+
+    def _was_stopped_on_host(self, observed: ObservedState, is_timer_disabled: bool) -> bool:
+        """Returns True if the first observation shows a service that must stay stopped."""
+        if observed.idle_reason:
+            return True
+        # With `_triggers`, this node stopped the timer itself.
+        if is_timer_disabled and not self._triggers:
+            return True
+        return must_stay_stopped(self._note, self._id, boot_id(), observed)
+
+    def _is_start_in_progress(self, observed: ObservedState) -> bool:
+        """Returns True if this node requested a start that has neither succeeded nor failed yet."""
+        if self._requested != "start":
+            return False
+        if observed.state == "starting":
+            return True
+        return self._start_task is not None and observed.state not in UP_STATES
+
+    def _advance_state(self, previous: ObservedState | None, observed: ObservedState) -> Transition:
+        """Updates the tracked state from two consecutive observations, and returns the transition between them."""
+        requested = self._requested
+        if not requested and self._stop_pending:
+            requested = "stop"
+        change = transition(
             previous, observed, up=self.up, stopped_on_host=self.stopped_on_host, requested=requested
         )
-        self.observed, self.stopped_on_host = observed, state.stopped_on_host
-        if (
-            observed.job is not None
-            and observed.job.failure
-            and not (previous and previous.job and previous.job.failure)
-        ):
-            self._context.report_problem(self.spec.name, observed.job.problem(wall_ms()))
-        changed = previous_state != (self.present, self.hold_reason) or previous is None
-        if state.up != self.up or state.signals:
-            self._requested = ""
-        if not state.up:
+        self.stopped_on_host = change.stopped_on_host
+        self._report_new_job_failure(previous, observed.job)
+
+        if change.up != self.up or change.signals:
+            self._requested = ""  # the request has had its effect
+        if not change.up:
             self._stop_pending = False
             self._stop_checks()
-        self.up = state.up
-        self._health.reported = (observed.health if self.spec.health is None else None) or HEALTHY_CONDITION
-        if changed:
-            self._context.on_change()  # before the signals: otherwise a service that was just started could be stopped
-        self._first_look.set()
-        for signal, reason in state.signals:
+        self.up = change.up
+
+        # A health check in the spec replaces the manager's own.
+        manager_health = observed.health if self.spec.health is None else None
+        self._health.reported = manager_health or HEALTHY_CONDITION
+        return change
+
+    def _report_new_job_failure(self, previous: ObservedState | None, job: TimerJob | None) -> None:
+        was_reported = previous is not None and previous.job is not None and previous.job.failure
+        if job is not None and job.failure and not was_reported:
+            self._context.report_problem(self.spec.name, job.problem(wall_ms()))
+
+    def _publish_change(self, change: Transition) -> None:
+        """Sends the lifecycle events and the health to the engine. Restarts the health checks after a start."""
+        for signal, reason in change.signals:
             self._send_signal(signal, reason)
-        if state.signals and state.up:
+        has_started = change.up and bool(change.signals)
+        if has_started:
             self._triggers = ()
             self._health.check_result = HEALTHY_CONDITION
             self._health.start()
             self._start_checks()
         self._health.publish()
-        self._save_note()
 
-    def _send_signal(self, signal: Any, reason: str = "") -> None:
+    def _send_signal(self, signal: Signal, reason: str = "") -> None:
+        logger.debug("service %s: %s", self._id, signal)
         since_ms = self.observed.since_ms if signal == "started" and self.observed is not None else None
         running_ms = max(0, since_ms or 0)
         reason = reason or taken_over_text(running_ms)
@@ -454,31 +540,39 @@ class AdoptedService:
             self._check_task = None
         self._health.close()
 
+    def _state_for_note(
+        self, observed: ObservedState
+    ) -> Literal["running", "stopping", "stopped", "resting"]:
+        if observed.state in UP_STATES:
+            return "stopping" if self.stop_requested or self._stop_pending else "running"
+        return "resting" if self.stopped_on_host else "stopped"
+
+    def _last_failed_run(self, job: TimerJob | None) -> tuple[str, int | None]:
+        """Returns (reason, start time) of the job's unresolved failure, or ("", None) if there is none."""
+        if job is not None and job.failure:
+            return job.failure, job.began_ms
+        if job is not None and job.earlier_failure and self._note is not None:
+            return job.earlier_failure, self._note.failed_run_ms
+        return "", None
+
     def _save_note(self) -> None:
-        """Saves the present state for the next agent."""
+        """Saves the service's state for the next agent process, if the state has changed."""
         if self.observed is None or not self.observed.exists:
             return
-        if self.observed.state in UP_STATES:
-            was = "stopping" if self.stop_requested or self._stop_pending else "running"
-        else:
-            was = "resting" if self.stopped_on_host else "stopped"
-        idle_reason = self._idle_reason if was == "resting" else ""
-        job, failure, failed_run_ms = self.observed.job, "", None
-        if job is not None and job.failure:
-            failure, failed_run_ms = job.failure, job.began_ms
-        elif self._note is not None and job is not None and job.earlier_failure:
-            failure, failed_run_ms = job.earlier_failure, self._note.failed_run_ms
+        state = self._state_for_note(self.observed)
+        job = self.observed.job
+        failure, failed_run_ms = self._last_failed_run(job)
         note = AdoptionNote(
-            self._id,
-            boot_id(),
-            was,  # type: ignore[arg-type]
-            self.observed.ended_at,
-            idle_reason,
-            self._due_ms,
-            self._triggers,
-            job.timers if job is not None else (),
-            failure,
-            failed_run_ms,
+            what=self._id,
+            boot=boot_id(),
+            was=state,
+            ended_at=self.observed.ended_at,
+            idle_reason=self._idle_reason if state == "resting" else "",
+            due_ms=self._due_ms,
+            triggers=self._triggers,
+            timers=job.timers if job is not None else (),
+            failure=failure,
+            failed_run_ms=failed_run_ms,
         )
         if note == self._note:
             return
@@ -497,11 +591,10 @@ def _write_note(file: Path, note: bytes) -> None:
 
 
 def read_note(file: Path) -> AdoptionNote | None:
-    """Returns what the last agent noted of a service; None without a readable note."""
-    try:
+    """Returns the service state that the previous agent process saved, or None if the file is missing or invalid."""
+    with log_and_ignore(logger, "reading the saved state of a service", OSError, msgspec.MsgspecError):
         return msgspec.json.decode(file.read_bytes(), type=AdoptionNote)
-    except (OSError, msgspec.MsgspecError):
-        return None
+    return None
 
 
 def _process_exists(pid: int | None) -> bool:

@@ -1,10 +1,11 @@
-"""Adopted services of this host: watched while a spec wants them here, started and stopped through their own manager.
+"""Tracks the existing systemd units and containers that the spec adopts as daemons on this host.
 
-They keep running unchanged when the agent ends or the spec no longer names them.
+Adopted services keep running when the agent exits, or when they are removed from the spec.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,11 +18,11 @@ if TYPE_CHECKING:  # loaded when it is first needed
     from agent.host.services.manager_watch import ServiceManager
     from agent.programs.adopted_service import AdoptedService, SendEvent
 
+logger = logging.getLogger(__name__)
+
 NOTE_FILE = "adopted.json"
 LEAVING_FILE = "leaving"
-"""File in a node's folder while `qd undeploy` drains the node. The host keeps its own services, so none of them is
-stopped.
-"""
+"""Marker file in the node's folder while `qd undeploy` drains the node. It prevents stopping any adopted service."""
 
 
 class ServiceAdoption:
@@ -32,23 +33,24 @@ class ServiceAdoption:
 
     def __init__(
         self,
-        place: Path,
+        folder: Path,
         *,
         manager: Callable[[str], ServiceManager],
         send_event: SendEvent,
         report_problem: Callable[[str, str], None],
         on_change: Callable[[], object],
     ) -> None:
-        self._place = place
+        self._folder = folder
         self._manager = manager
-        self._callbacks = send_event, report_problem, on_change, (place.parent / LEAVING_FILE).exists
+        self._callbacks = send_event, report_problem, on_change, (folder.parent / LEAVING_FILE).exists
         self._services: dict[str, AdoptedService] = {}
 
     def set_specs(self, specs: Mapping[str, DaemonSpec]) -> None:
-        """Sets the adopted services. All others are released and stay as they are."""
+        """Adopts the services in `specs`, and releases all others without stopping them."""
         for name, service in tuple(self._services.items()):
             spec = specs.get(name)
             if spec is None or spec.adopts != service.spec.adopts:
+                logger.debug("daemon %s: releasing its service", name)
                 self._services.pop(name).detach("left unchanged: this node no longer manages it", forget=True)
             else:
                 service.define(spec)
@@ -56,21 +58,25 @@ class ServiceAdoption:
             if name not in self._services and spec.adopts is not None:
                 from agent.programs.adopted_service import AdoptedService, AdoptionContext
 
-                context, note = AdoptionContext(*self._callbacks), self._place / name / NOTE_FILE
+                logger.debug("daemon %s: adopting its service", name)
+                context = AdoptionContext(*self._callbacks)
+                note = self._folder / name / NOTE_FILE
                 self._services[name] = AdoptedService(context, spec, note, self._manager(spec.adopts[0]))
 
     def noted(self, specs: Mapping[str, DaemonSpec]) -> dict[str, bool]:
-        """Returns the daemons whose service the last agent found on this host, each with True if it ran since this boot."""
-        found = {}
+        """Returns the daemons whose service has a saved state, each with True if it was last seen running in this
+        boot.
+        """
+        was_running = {}
         for name, spec in specs.items():
             from agent.programs.adopted_service import read_note
 
             if spec.adopts is None:
                 continue
-            note = read_note(self._place / name / NOTE_FILE)
+            note = read_note(self._folder / name / NOTE_FILE)
             if note is not None and note.what == ":".join(spec.adopts):
-                found[name] = note.was == "running" and note.boot == boot_id()
-        return found
+                was_running[name] = note.was == "running" and note.boot == boot_id()
+        return was_running
 
     def release(self) -> None:
         """Releases all services, because the agent ends. They keep running."""
@@ -90,7 +96,7 @@ class ServiceAdoption:
 
     @property
     def hold_reasons(self) -> dict[str, str]:
-        """Daemons that must not be started because somebody stopped or masked them on this host, with the reason."""
+        """Reasons why services must not be started, such as being stopped or masked on the host, by daemon name."""
         return {name: service.hold_reason for name, service in self._services.items() if service.hold_reason}
 
     def daemon_names(self) -> dict[tuple[str, str], str]:
@@ -98,14 +104,14 @@ class ServiceAdoption:
         return {service.name_on_host: name for name, service in self._services.items() if service.present}
 
     def allow_start(self, name: str) -> None:
-        """Allows the start of a service that was stopped on its host, because an operator asked for it. Refused
-        `failed` if it is masked.
-        """
-        if (service := self._services.get(name)) is not None:
-            if service.masked:
-                raise Refused("failed", f"{name}: {service.hold_reason}")
-            service.stopped_on_host = False
-            service.unpause()
+        """Lets an operator start a service that was stopped on the host. Raises Refused `failed` if it is masked."""
+        service = self._services.get(name)
+        if service is None:
+            return
+        if service.masked:
+            raise Refused("failed", f"{name}: {service.hold_reason}")
+        service.stopped_on_host = False
+        service.unpause()
 
     def of(self, name: str) -> AdoptedService | None:
         return self._services.get(name)
@@ -115,7 +121,7 @@ class ServiceAdoption:
 
 
 class ServiceManagers:
-    """One manager for each kind of service, created for the first adopted service of that kind."""
+    """Creates the clients for systemd and for the container engine on first use, and caches them."""
 
     def __init__(self, node: str) -> None:
         self._node = node

@@ -1,12 +1,13 @@
-"""Assignments of one node: turns the spec in force and this node's view of the mesh into intents for the engine.
+"""Decides which daemons this node should run, from the active spec and the mesh membership.
 
-Every node computes its own assignments (`spec.placement`); there is no central scheduler. A node starts nothing before
-it has joined: alone in its own view, it would take over the work of the whole mesh.
+The results go to the engine as intents. Every node computes its own assignments (`spec.placement`), without a central
+scheduler. A node starts nothing until it has joined: seeing no peers, it would take over the work of the whole mesh.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Mapping
 
@@ -31,18 +32,20 @@ from discovery.levels import STAYING_DAEMONS, supports
 from discovery.member import Member, Record
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
 EVALUATE_SOON_S = 0.02
 """Delay of an evaluation, so that changes which arrive together are evaluated once."""
 EVALUATION_PAUSE_FACTOR = 20
-"""Pause between evaluations, as a multiple of the duration of the last one. An evaluation takes longer in a larger mesh;
-so all of them together take at most a twentieth of the time."""
+"""Pause between evaluations, as a multiple of the last one's duration. Limits them to 5 % of the time in a large mesh."""
 MIB = 1 << 20
+MIN_SETTLE_DELAY_S = 0.05
 JOIN_SETTLE_S = 2.0
-"""Time after joining in which a node starts no daemon that has a `count`: it may not have met all peers yet."""
+"""Time after joining in which a node starts no new daemon with a `count`, because its member list may be incomplete."""
 
 
 class Assignments:
-    """The daemons that one node runs by the spec in force, and the intents published for them."""
+    """Computes the daemons that the active spec assigns to this node, and publishes them to the engine as intents."""
 
     def __init__(
         self,
@@ -56,7 +59,7 @@ class Assignments:
     ) -> None:
         self._context = context
         self._swim = swim
-        self._life = life
+        self._shutdown = life
         self._engine = engine
         self._chains = chains
         self.restore = restore
@@ -67,12 +70,13 @@ class Assignments:
         self._published: dict[str, DaemonIntent] = {}
         self._assignment_bits = AssignmentBits(())
         self._last_kept: dict[int, frozenset[str]] = {}
-        """Last known `keeps` of each peer, by node id. A new spec reaches the peers and this node at different moments;
-        meanwhile the bits of a peer can't be decoded."""
+        """Daemons last known to be reserved on each peer, by node id. Used while a peer is on a different spec, which
+        makes its assignment bits undecodable.
+        """
         self._last_running: dict[int, frozenset[str]] = {}
-        """The same for the daemons that run on each peer and could run elsewhere."""
+        """Movable daemons last known to run on each peer, by node id. Used while a peer is on a different spec."""
         self._reserved: frozenset[str] = frozenset()
-        """Daemons with resources that this node runs, as of the last evaluation. Peers count on them."""
+        """This node's daemons that reserve resources, as of the last evaluation. Peers use them to compute placement."""
         self._running: frozenset[str] = frozenset()
         """Daemons without resources that this node runs and that could run elsewhere, as of the last evaluation."""
         self._local_services: frozenset[str] = frozenset()
@@ -81,22 +85,22 @@ class Assignments:
         """Resources that daemon classes loaded here declare themselves."""
         self._stopped: Mapping[str, Mapping[int, str]] = {}
         self._adopted = False
-        """True once the daemons of an earlier process are known. Until then a start might run one twice."""
+        """True once the previous agent's processes are adopted. Starting a daemon earlier could run it twice."""
         self._on_hold = False
-        """True while this node starts nothing, because it may have orders that it doesn't know yet."""
+        """True while starts are suspended, because operations queued for this node may not have arrived yet."""
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
         self._joined_at: float | None = None
         self._surveyed = False
         self._changed_members = swim.watch_changes()
         self._placement_facts: dict[int, tuple[object, ...]] = {}
-        """Placement facts of each member, as of its last change."""
+        """The attributes of each member that affect placement, for detecting relevant changes."""
         self._evaluation_s = 0.0
         """Duration of the last evaluation."""
 
     @property
     def spec(self) -> FleetSpec:
-        """The spec in force on this node; empty before the first one."""
+        """The active spec; empty if none has been applied."""
         return self._chains.spec
 
     @property
@@ -105,29 +109,27 @@ class Assignments:
         return self._swim.local.record.runs_no_programs
 
     def _allowed(self, specs: dict[str, DaemonSpec]) -> dict[str, DaemonSpec]:
-        """Returns the daemons that this host may run or adopt: all of them, or none."""
+        """Returns `specs`, or an empty dict if this host isn't allowed to run daemons."""
         return {} if self._is_limited else specs
 
     async def begin(self) -> None:
         """Adopts the daemons that an earlier process left running."""
-        journal, specs = self._context.journal, {daemon.name: daemon for daemon in self.spec.daemon}
+        journal = self._context.journal
+        specs = {daemon.name: daemon for daemon in self.spec.daemon}
         self._assignment_bits = AssignmentBits(specs)
         specs = self._allowed(specs)
         adopted = await self._engine.begin_daemons(specs)
         self._adopted = True
         for name in adopted:
+            # While the spec is unavailable, a daemon that isn't listed may still be wanted.
             if name not in specs and (self._is_limited or not self._chains.spec_missing):
                 self._publish_intent(DaemonIntent(name, "stop"))
-        noted = self._engine.adopting.noted(specs)
-        self._publish_services(frozenset(name for name in noted if specs[name].count is not None))
-        ran = [name for name, was_running in noted.items() if was_running]
-        self._reserve(
-            {
-                name: specs[name]
-                for name in (*adopted, *ran, *journal.get(TAKEN_ON, [], list[str]))
-                if name in specs
-            }
-        )
+
+        saved = self._engine.adopting.noted(specs)
+        self._publish_services(frozenset(name for name in saved if specs[name].count is not None))
+        ran = [name for name, was_running in saved.items() if was_running]
+        inherited = (*adopted, *ran, *journal.get(TAKEN_ON, [], list[str]))
+        self._reserve({name: specs[name] for name in inherited if name in specs})
         journal.set(TAKEN_ON, None)
         self._publish_counts()
         self.evaluate_soon()
@@ -137,7 +139,7 @@ class Assignments:
         self._context.journal.set(TAKEN_ON, sorted(self._reserved | self._running) or None)
 
     def apply_spec(self, spec: FleetSpec) -> None:
-        """Applies a spec that came into force."""
+        """Recomputes the assignments for a newly active spec."""
         if not self._engine.begun:
             return  # `begin` applies the spec later
         specs = {daemon.name: daemon for daemon in spec.daemon}
@@ -156,18 +158,18 @@ class Assignments:
 
     def stopped_daemons(self) -> dict[str, dict[int, str]]:
         """Returns the daemons that operators stopped: daemon → node id → operator."""
-        found: dict[str, dict[int, str]] = {}
+        stopped: dict[str, dict[int, str]] = {}
         for node, desired in self._chains.admin.state().nodes.items():
             for name, by in desired.stopped.items():
-                found.setdefault(name, {})[int(node, 16)] = by
-        return found
+                stopped.setdefault(name, {})[int(node, 16)] = by
+        return stopped
 
     def _publish_counts(self) -> None:
         """Publishes the wanted replica counts of artifacts and chains."""
-        counts: dict[Key, int] = {("artifact", found.name): found.replicas for found in self.spec.artifact}
-        chains = {found.name: found.replicas for found in self.spec.chain}
+        counts: dict[Key, int] = {("artifact", entry.name): entry.replicas for entry in self.spec.artifact}
+        chains = {entry.name: entry.replicas for entry in self.spec.chain}
         counts |= {("chain", name): count for name, count in chains.items()}
-        self._chains.users.set_spec(chains, {found.name: found.keep for found in self.spec.chain})
+        self._chains.users.set_spec(chains, {entry.name: entry.keep for entry in self.spec.chain})
         self._context.topics.replica_counts_changed.publish(counts)
 
     def assignment_bits(self, *, cordoned: bool) -> bytes:
@@ -176,41 +178,50 @@ class Assignments:
         return self._assignment_bits.encode(kept, self._running)
 
     def kept_by_node(self) -> dict[int, frozenset[str]]:
-        """Returns the daemons that stay on each node in view, by node id: the reserved ones, or all running ones if the
-        node is cordoned. If this node is drained, those that another one has taken stay there."""
+        """Returns the daemons that placement must leave on each node, by node id.
+
+        These are the reserved daemons, or all running daemons of a cordoned node. While this node drains, it gives up
+        daemons that reserve resources or already run on a peer.
+        """
         swim = self._swim
-        self._last_kept = found = self._decode_peers(self._assignment_bits.decode, self._last_kept)
-        own = (
-            self._engine.kept_daemons()
-            if swim.local.record.takes_no_work
-            else self._reserved | self._local_services
-        )
+        self._last_kept = by_node = self._decode_peers(self._assignment_bits.decode, self._last_kept)
+        if swim.local.record.takes_no_work:
+            own = self._engine.kept_daemons()
+        else:
+            own = self._reserved | self._local_services
         if self._engine.loop.state.draining:
             own -= self._daemons_with_resources().union(*self._last_running.values())
-        return {**found, swim.local.id: own}
+        return {**by_node, swim.local.id: own}
 
     def running_by_node(self) -> dict[int, frozenset[str]]:
-        """Returns the daemons without resources that run on each node in view and could run elsewhere, by node id."""
-        self._last_running = found = self._decode_peers(
+        """Returns the movable daemons without resource reservations that run on each node, by node id."""
+        self._last_running = by_node = self._decode_peers(
             self._assignment_bits.decode_running, self._last_running
         )
-        return {**found, self._swim.local.id: frozenset(self._assignment_bits.limit_running(self._running))}
+        return {**by_node, self._swim.local.id: frozenset(self._assignment_bits.limit_running(self._running))}
 
     def _decode_peers(
         self, decode: Callable[[bytes], frozenset[str] | None], last: Mapping[int, frozenset[str]]
     ) -> dict[int, frozenset[str]]:
-        """Returns the daemons in the member record of each peer, or the last known ones if its spec is another one."""
-        found = {}
+        """Decodes the daemons in each peer's member record. Falls back to `last` for a peer that is on a different
+        spec.
+        """
+        by_node = {}
         for member in self._swim.members.values():
-            decoded = decode(member.record.keeps)
-            if known := last.get(member.id) if decoded is None else decoded:
-                found[member.id] = known
-        return found
+            daemons = decode(member.record.keeps)
+            if daemons is None:
+                daemons = last.get(member.id)
+            if daemons:
+                by_node[member.id] = daemons
+        return by_node
 
     def stop_reason(self, name: str) -> str:
-        """Returns why a daemon that ended here is not wanted here now; empty if it still is, or will be after an update."""
-        state, spec = self._engine.loop.state, self.daemon(name)
-        if self._life.stopping or state.life.stopping is not None or state.life.update is not None:
+        """Returns why a daemon should no longer run on this node. Empty if it should, or if the agent is stopping or
+        updating.
+        """
+        state = self._engine.loop.state
+        spec = self.daemon(name)
+        if self._shutdown.stopping or state.life.stopping is not None or state.life.update is not None:
             return ""
         if state.draining:
             return "its node is in maintenance" if state.maintenance.draining else "its node is drained"
@@ -220,8 +231,12 @@ class Assignments:
             return "this node runs no daemons"
         if self._is_limited:
             return f'this host has max_role = "{self._context.settings.max_role}"'
-        if (by := self.stopped_by(name)) is not None:
-            return f"stopped by {by}"
+        operator = self.stopped_by(name)
+        if operator is not None:
+            return f"stopped by {operator}"
+        return self._placement_stop_reason(name)
+
+    def _placement_stop_reason(self, name: str) -> str:
         if self.plan is None or name in self.plan.here:
             return ""
         if name not in self.plan.outranked:
@@ -231,15 +246,18 @@ class Assignments:
         return f"it runs on {', '.join(elsewhere)}" if elsewhere else ""
 
     def start_reason(self, name: str) -> str:
-        """Returns which snapshot of another host a daemon was started from; empty if there was none."""
-        if (origin := self.restore.origins.get(name)) is None:
+        """Describes the snapshot from another host that a daemon was restored from; empty if there was none."""
+        origin = self.restore.origins.get(name)
+        if origin is None:
             return ""
         from agent.core.formatting import age  # imported here because an idle agent needs no views
 
         return f"from the snapshot of {origin.node}, {age(origin.age_ms)} old"
 
     def _daemons_with_resources(self) -> frozenset[str]:
-        """Returns the daemons with resources. A drained node gives them up before another one has taken them."""
+        """Returns the daemons that reserve resources. A draining node releases these without waiting for a
+        replacement.
+        """
         return frozenset(daemon.name for daemon in self.spec.daemon if daemon.resources)
 
     def required_resources(self, name: str) -> Resources | None:
@@ -247,7 +265,7 @@ class Assignments:
         return self._required_resources.get(name)
 
     def admit(self, name: str, needs: Resources | None) -> bool:
-        """Returns True if a class with these needs may start here. Otherwise its daemon is held, with the reason."""
+        """Records the resources that a daemon's Python class requires, and returns True if the daemon may start here."""
         if needs is None:
             self._required_resources.pop(name, None)
         else:
@@ -257,7 +275,7 @@ class Assignments:
         return intent is None or not intent.held
 
     def hold(self) -> None:
-        """Starts nothing until `release`."""
+        """Suspends the starting of daemons until `release` is called."""
         self._on_hold = True
 
     def release(self) -> None:
@@ -266,7 +284,7 @@ class Assignments:
             self.evaluate_soon()
 
     def evaluate_soon(self, within_s: float = EVALUATE_SOON_S) -> None:
-        """Schedules an evaluation: the view or a daemon changed, so other daemons may have to run here."""
+        """Schedules `evaluate` to run within `within_s`, unless it is already scheduled to run sooner."""
         due_at = time.monotonic() + within_s
         if self._timer is not None:
             if due_at >= self._due_at:
@@ -277,141 +295,203 @@ class Assignments:
 
     def members_changed(self) -> None:
         """Schedules an evaluation if members changed in a way that matters for placement."""
-        matters = False
+        affects_placement = False
         for node in self._changed_members:
             member = self._swim.members.get(node)
-            seen = None if member is None else _placement_facts(member)
-            matters = matters or seen != self._placement_facts.get(node)
-            if seen is None:
+            facts = None if member is None else _placement_facts(member)
+            affects_placement = affects_placement or facts != self._placement_facts.get(node)
+            if facts is None:
                 self._placement_facts.pop(node, None)
             else:
-                self._placement_facts[node] = seen
+                self._placement_facts[node] = facts
         self._changed_members.clear()
-        if matters and (self.spec.daemon or self._published):
+        if affects_placement and (self.spec.daemon or self._published):
             self.evaluate_soon(max(EVALUATE_SOON_S, EVALUATION_PAUSE_FACTOR * self._evaluation_s))
 
     def evaluate(self) -> None:
-        """Computes the daemons that shall run here and publishes changed intents to the engine."""
+        """Computes the daemons that should run on this node, and publishes the changed intents to the engine."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        engine = self._engine
-        waits = self._on_hold or not self._adopted or not engine.loop.life.joined
-        if waits or self._life.stopping or self._chains.spec_missing:
-            for intent in list(self._published.values()):  # nothing would end their wait in a drain
+        if not self._can_evaluate():
+            # Without evaluations, a daemon that waits for its replacement would block a drain forever.
+            for intent in list(self._published.values()):
                 self._publish_intent(replace(intent, overlaps=False))
             return
+
         began = time.monotonic()
         now_ms = round(began * 1000)
-        me, specs = self._context.id, {daemon.name: daemon for daemon in self.spec.daemon}
-        adopting = engine.adopting
-        adopting.set_specs(self._adoptable(self._allowed(specs)))
-        self._publish_services(frozenset(name for name in adopting.present if specs[name].count is not None))
-        self._stopped = self.stopped_daemons()
-        plan = self._planner.plan(self.spec, me, self._candidates(), self._stopped)
+        specs = {daemon.name: daemon for daemon in self.spec.daemon}
+        plan = self._compute_plan(specs)
         self._evaluation_s = time.monotonic() - began
-        held = {name: nodes[me] for name, nodes in plan.held.items() if me in nodes}
-        running = {*engine.daemons.names(), *adopting.running}
-        here = {name: spec for name, spec in plan.here.items() if not spec.adopts or name in adopting.present}
-        plan = replace(plan, here=here)
-        if (settles_s := self._settle_left_s()) > 0:
-            known = running | self._published.keys() | self._reserved | self._running
-            known |= {name for name, spec in specs.items() if is_bound_to_node(spec)}
-            plan = replace(plan, here={name: spec for name, spec in plan.here.items() if name in known})
-            held = {name: why for name, why in held.items() if name in known}
-            self.evaluate_soon(settles_s)
-        if draining := engine.loop.state.draining:
+        running = {*self._engine.daemons.names(), *self._engine.adopting.running}
+
+        join_wait_s = self._settle_left_s()
+        plan, held = self._restrict_plan(plan, specs, running, has_just_joined=join_wait_s > 0)
+        if join_wait_s > 0:
+            self.evaluate_soon(join_wait_s)
+        self._apply_plan(plan, specs, held, running, now_ms)
+
+        if join_wait_s <= 0 and not self._surveyed:
+            self._surveyed = True
+            self._engine.publish_nowait(Surveyed())
+        due_ms = self._settling.due_ms
+        if due_ms is not None:
+            self.evaluate_soon(max(MIN_SETTLE_DELAY_S, (due_ms - now_ms) / 1000))
+
+    def _can_evaluate(self) -> bool:
+        is_ready = not self._on_hold and self._adopted and self._engine.loop.life.joined
+        return is_ready and not self._shutdown.stopping and not self._chains.spec_missing
+
+    def _compute_plan(self, specs: dict[str, DaemonSpec]) -> Plan:
+        """Refreshes the adopted services and the operators' stops, and returns the placement for the whole mesh."""
+        adoption = self._engine.adopting
+        adoption.set_specs(self._adoptable(self._allowed(specs)))
+        self._publish_services(frozenset(name for name in adoption.present if specs[name].count is not None))
+        self._stopped = self.stopped_daemons()
+        return self._planner.plan(self.spec, self._context.id, self._candidates(), self._stopped)
+
+    def _restrict_plan(
+        self, plan: Plan, specs: dict[str, DaemonSpec], running: set[str], *, has_just_joined: bool
+    ) -> tuple[Plan, dict[str, str]]:
+        """Returns (plan, hold reasons by daemon), without the daemons that this node can't take on now."""
+        own_id = self._context.id
+        held = {name: nodes[own_id] for name, nodes in plan.held.items() if own_id in nodes}
+        services = self._engine.adopting.present
+        here = {name: spec for name, spec in plan.here.items() if not spec.adopts or name in services}
+        if has_just_joined:
+            # A peer that isn't in the member list yet may already run any other daemon.
+            allowed = running | self._published.keys() | self._reserved | self._running
+            allowed |= {name for name, spec in specs.items() if is_bound_to_node(spec)}
+            here = {name: spec for name, spec in here.items() if name in allowed}
+            held = {name: reason for name, reason in held.items() if name in allowed}
+        return replace(plan, here=here), held
+
+    def _apply_plan(
+        self, plan: Plan, specs: dict[str, DaemonSpec], held: dict[str, str], running: set[str], now_ms: int
+    ) -> None:
+        """Publishes an intent for each daemon that is or was assigned to this node, and reserves the assigned ones."""
+        is_draining = self._engine.loop.state.draining
+        if is_draining:
             plan = replace(plan, outranked=frozenset())
         self.plan = plan
         wanted = self._settling.step(self.spec, plan, now_ms)
-        if draining:
+        if is_draining:
+            # These daemons keep running until their replacements on other nodes are healthy.
             overlapping = self.overlap.in_drain(self._allowed(specs), self._place_elsewhere) & running
             wanted |= {name: specs[name] for name in overlapping}
         else:
             overlapping = self.overlap.before_drain(wanted, plan.placed)
-        held |= self._find_lacking_resources(wanted, running)
-        held |= self._find_lacking_secrets(wanted, running)
-        held |= {name: why for name, why in adopting.hold_reasons.items() if name in wanted}
-        held |= {name: f"stopped by {by}" for name in wanted if (by := self.stopped_by(name)) is not None}
-        held |= self.restore.hold_reasons(() if draining else wanted.keys() - held.keys(), running)
-        for name, spec in {**wanted, **{name: specs[name] for name in held}}.items():
-            why = held.get(name, "")
-            overlaps = name in overlapping and not why
+
+        held = held | self._find_hold_reasons(wanted, running)
+        startable = () if is_draining else wanted.keys() - held.keys()
+        held |= self.restore.hold_reasons(startable, running)
+
+        assigned = wanted | {name: specs[name] for name in held}
+        for name, spec in assigned.items():
+            reason = held.get(name, "")
+            overlaps = name in overlapping and not reason
             self._publish_intent(
-                DaemonIntent(name, "run", None, tuple(spec.after), fingerprint_of(spec), why, overlaps)
+                DaemonIntent(name, "run", None, tuple(spec.after), fingerprint_of(spec), reason, overlaps)
             )
-        for name in (self._published.keys() | running) - wanted.keys() - held.keys():
+        for name in (self._published.keys() | running) - assigned.keys():
             self._publish_intent(DaemonIntent(name, "stop" if name in running else "none"))
-        self._reserve(
-            {} if draining else {name: wanted[name] for name in wanted.keys() - self.restore.elsewhere}
-        )
-        if settles_s <= 0 and not self._surveyed:
-            self._surveyed = True
-            engine.publish_nowait(Surveyed())
-        if (due_ms := self._settling.due_ms) is not None:
-            self.evaluate_soon(max(0.05, (due_ms - now_ms) / 1000))
+
+        reserved = () if is_draining else wanted.keys() - self.restore.elsewhere
+        self._reserve({name: wanted[name] for name in reserved})
+
+    def _find_hold_reasons(self, wanted: dict[str, DaemonSpec], running: set[str]) -> dict[str, str]:
+        """Returns the reasons why assigned daemons must not run, by name. An operator's stop takes precedence."""
+        held = self._find_missing_resources(wanted, running)
+        held |= self._find_missing_secrets(wanted, running)
+        held |= {
+            name: reason for name, reason in self._engine.adopting.hold_reasons.items() if name in wanted
+        }
+        for name in wanted:
+            operator = self.stopped_by(name)
+            if operator is not None:
+                held[name] = f"stopped by {operator}"
+        return held
 
     def _place_elsewhere(self) -> Placed:
         """Returns the placement as other nodes compute it while this one is drained."""
-        me, *others = self._candidates()
-        return Planner().plan(self.spec, me.id, [replace(me, eligible=False), *others], self._stopped).placed
+        local, *others = self._candidates()
+        return (
+            Planner()
+            .plan(self.spec, local.id, [replace(local, eligible=False), *others], self._stopped)
+            .placed
+        )
 
     def _adoptable(self, specs: dict[str, DaemonSpec]) -> dict[str, DaemonSpec]:
-        """Returns the units and containers that the spec adopts on this node, except names that still run as a program."""
-        me, programs = _candidate_of(self._swim.local, True, {}), self._engine.daemons.names()
+        """Returns the units and containers to adopt on this node. Skips a daemon that still runs as a supervised
+        process.
+        """
+        local = _candidate_of(self._swim.local, True, {})
+        programs = self._engine.daemons.names()
         return {
             name: spec
             for name, spec in specs.items()
-            if spec.adopts and name not in programs and read_selector(spec.on).matches(me)
+            if spec.adopts and name not in programs and read_selector(spec.on).matches(local)
         }
 
     def _publish_services(self, services: frozenset[str]) -> None:
-        """Publishes the units and containers with a `count` found here: peers must know where one can run."""
+        """Advertises which adopted services with a `count` exist on this host, because peers need that for placement."""
         if services != self._local_services:
             self._local_services = services
             self._engine.update_record()
 
     def _reserve(self, wanted: dict[str, DaemonSpec]) -> None:
-        """Reserves these daemons for this node, and publishes that to the peers. Those that no other node could run need
-        it only for their resources."""
+        """Advertises this node's daemons to its peers. Omits daemons that can't move and reserve no resources."""
         reserved = frozenset(name for name, spec in wanted.items() if spec.resources)
         running = frozenset(
             name for name, spec in wanted.items() if not spec.resources and not is_bound_to_node(spec)
         )
         if (reserved, running) != (self._reserved, self._running):
-            self._reserved, self._running = reserved, running
+            self._reserved = reserved
+            self._running = running
             self._engine.update_record()
 
-    def _find_lacking_resources(self, wanted: dict[str, DaemonSpec], running: set[str]) -> dict[str, str]:
-        """Returns daemons that can't start for lack of resources, with the reason. Only classes that declare their own
-        needs are checked, and only those that don't run yet."""
+    def _find_missing_resources(self, wanted: dict[str, DaemonSpec], running: set[str]) -> dict[str, str]:
+        """Returns the daemons that can't start for lack of resources, each with the reason.
+
+        Checks only daemons that aren't running, and whose Python class declares the resources instead of the spec.
+        """
         declared = {
             name: needs
             for name, needs in self._required_resources.items()
             if name in wanted and wanted[name].resources is None
         }
-        me, has, reservations = (
-            self._context.id,
-            _capacity_of(self._swim.local.record),
-            ResourceReservations(),
-        )
+        own_id = self._context.id
+        capacity = _capacity_of(self._swim.local.record)
+        reservations = ResourceReservations()
         reserved_needs = [spec.resources for spec in wanted.values() if spec.resources is not None]
         for needs in (*reserved_needs, *(needs for name, needs in declared.items() if name in running)):
-            reservations.reserve(me, UNKNOWN, needs)
-        new = sorted(declared.keys() - running)
-        return {name: why for name in new if (why := reservations.reserve(me, has, declared[name]))}
+            reservations.reserve(own_id, UNKNOWN, needs)
+        reasons = {}
+        for name in sorted(declared.keys() - running):
+            reason = reservations.reserve(own_id, capacity, declared[name])
+            if reason:
+                reasons[name] = reason
+        return reasons
 
-    def _find_lacking_secrets(self, wanted: dict[str, DaemonSpec], running: set[str]) -> dict[str, str]:
-        """Returns daemons that can't start for lack of a secret, with the reason. Those that run keep running."""
+    def _find_missing_secrets(self, wanted: dict[str, DaemonSpec], running: set[str]) -> dict[str, str]:
+        """Returns the daemons that can't start because a secret is missing, each with the reason. Skips running
+        daemons.
+        """
         why_missing = self._context.place.secrets.why_missing
-        return {
-            name: why
-            for name in wanted.keys() - running
-            if (why := next(filter(None, map(why_missing, wanted[name].secrets.values())), ""))
-        }
+        reasons = {}
+        for name in wanted.keys() - running:
+            for secret in wanted[name].secrets.values():
+                reason = why_missing(secret)
+                if reason:
+                    reasons[name] = reason
+                    break
+        return reasons
 
     def _settle_left_s(self) -> float:
-        """Returns the seconds left to wait, after joining, for peers that this node has not met yet."""
+        """Returns the seconds left of the wait for a complete member list after joining. The first call starts the
+        wait.
+        """
         if self._joined_at is None:
             self._joined_at = time.monotonic()
         return self._joined_at + JOIN_SETTLE_S - time.monotonic()
@@ -420,6 +500,7 @@ class Assignments:
         name = str(intent.daemon)
         if self._published.get(name) == intent:
             return
+        logger.debug("daemon %s: intent is now %s (held: %s)", name, intent.intent, bool(intent.held))
         if intent.intent == "none":
             self._published.pop(name, None)
         else:
@@ -427,7 +508,9 @@ class Assignments:
         self._engine.publish_nowait(intent)
 
     def _candidates(self) -> list[Candidate]:
-        swim, runs, keeps = self._swim, self.running_by_node(), self.kept_by_node()
+        swim = self._swim
+        runs = self.running_by_node()
+        keeps = self.kept_by_node()
         others = [
             _candidate_of(
                 member, member.present and may_run(member.state.word, member.record.maintenance), keeps, runs
@@ -445,15 +528,27 @@ class Assignments:
             self._timer = None
 
     def daemon(self, name: str) -> DaemonSpec | None:
-        """Returns a daemon of the spec in force by its name, or None."""
+        """Returns the daemon with this name from the active spec, or None."""
         return next((daemon for daemon in self.spec.daemon if daemon.name == name), None)
 
 
 def _placement_facts(member: Member) -> tuple[object, ...]:
-    """Returns the facts of a member that matter for placement."""
-    r = member.record
-    able = member.present and may_run(member.state.word, r.maintenance) and not r.runs_no_programs
-    return r.name, r.kind, r.tags, able, r.takes_no_work, r.workstation, r.keeps, r.millicores, r.memory_mib
+    """Returns the attributes of a member that affect placement, as a tuple for comparison."""
+    record = member.record
+    is_eligible = (
+        member.present and may_run(member.state.word, record.maintenance) and not record.runs_no_programs
+    )
+    return (
+        record.name,
+        record.kind,
+        record.tags,
+        is_eligible,
+        record.takes_no_work,
+        record.workstation,
+        record.keeps,
+        record.millicores,
+        record.memory_mib,
+    )
 
 
 def _candidate_of(

@@ -1,7 +1,7 @@
-"""Store of the crash backoff of daemons: the next process of a node starts none of them earlier than this one would.
+"""Persists the daemons' crash backoff, so that restarting the agent doesn't restart a crashing daemon early.
 
-Times are loop times, which all processes of a host share until it reboots. After a reboot they are converted by the wall
-clock, and the fold shortens any backoff that is longer than a new one would be.
+Times use the monotonic clock, which all processes share until a reboot. After a reboot they are converted through the
+wall clock, and the reconciler caps each restored backoff at its maximum.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from agent.programs.reconciler.state import EngineState
 REASON_CHARS = 256
 
 
-class _Kept(msgspec.Struct, frozen=True):
-    """The stored value. `offset_ms`: Unix time minus loop time when it was written."""
+class _StoredBackoffs(msgspec.Struct, frozen=True):
+    """The backoffs as stored in the journal. `offset_ms` is Unix time minus loop time at the time of writing."""
 
     boot: str
     offset_ms: int
@@ -29,7 +29,7 @@ class _Kept(msgspec.Struct, frozen=True):
 
 
 class BackoffStore:
-    """Backoff state of daemons in the journal. `now_ms`: the loop's time."""
+    """Saves and loads the daemons' backoff state in the journal. `now_ms` returns the loop time."""
 
     def __init__(self, journal: Journal, now_ms: Callable[[], int], boot: str | None = None) -> None:
         self._journal = journal
@@ -38,18 +38,20 @@ class BackoffStore:
         self._last: list[BackoffRestored] | None = None
 
     def load(self) -> list[BackoffRestored]:
-        """Returns the backoffs that the last process stored, in loop times of this one."""
-        kept: _Kept | None = self._journal.get(CRASHES, kind=_Kept)
-        if kept is None:
+        """Returns the backoffs that the previous agent process saved, converted to the current loop time."""
+        stored: _StoredBackoffs | None = self._journal.get(CRASHES, kind=_StoredBackoffs)
+        if stored is None:
             return []
         shift_ms = 0
-        if kept.boot != self._boot:
-            shift_ms = self._now_ms() - wall_ms() + kept.offset_ms
-        return [_shifted(daemon, shift_ms) for daemon in kept.daemons]
+        if stored.boot != self._boot:
+            shift_ms = self._now_ms() - wall_ms() + stored.offset_ms
+        return [_shifted(daemon, shift_ms) for daemon in stored.daemons]
 
     def save(self, state: EngineState) -> None:
-        """Stores the backoffs if they changed. They are written to the file at once, so that they survive a kill;
-        they are not flushed to the disk, because a power failure ends the daemons as well."""
+        """Saves the backoffs if they have changed.
+
+        They are written immediately, to survive a kill, but not synced, because a power failure stops the daemons too.
+        """
         daemons = [
             msgspec.structs.replace(daemon, reason=daemon.reason[:REASON_CHARS])
             for daemon in export_backoffs(state)
@@ -57,8 +59,8 @@ class BackoffStore:
         if daemons == self._last:
             return
         self._last = daemons
-        kept = _Kept(self._boot, wall_ms() - self._now_ms(), daemons)
-        self._journal.set(CRASHES, msgspec.to_builtins(kept) if daemons else None)
+        stored = _StoredBackoffs(self._boot, wall_ms() - self._now_ms(), daemons)
+        self._journal.set(CRASHES, msgspec.to_builtins(stored) if daemons else None)
         self._journal.start_commit()
 
 

@@ -1,9 +1,9 @@
-"""Checks of an op before it is committed. They look at more than the admin chain: members, builds, a running trial."""
+"""Pre-commit checks of an op that need more than the admin chain: membership, versions, and any unconfirmed spec."""
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
+import logging
 
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import Spec, parse_grant
@@ -20,13 +20,16 @@ from agent.programs.spec_trial import SpecTrial
 from agent.spec.alert_rules import check_mesh
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.sshsig import SignerKey
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
 
 class CommitChecks:
-    """Checks an op against the spec in force, the members and their builds."""
+    """Validates an op against the active spec, the mesh's members and their versions."""
 
     def __init__(self, swim: Swim, build_support: BuildSupport, admin: AdminChain, trial: SpecTrial) -> None:
         self._swim = swim
@@ -35,7 +38,10 @@ class CommitChecks:
         self._trial = trial
 
     async def check(self, op: Op, signer: SignerKey, content: bytes | None, spec: Spec | None) -> None:
-        """Raises Refused if the op must not be committed. `content`: the spec that it applies; `spec`: the one in force."""
+        """Raises Refused if the op must not be committed.
+
+        `content` is the new spec of an `apply` op, and `spec` is the currently active one.
+        """
         if op.verb == "apply":
             content = self._check_spec(op, content, spec)
             if isinstance(op.args, ApplySpec):
@@ -48,35 +54,43 @@ class CommitChecks:
         if isinstance(op.args, OrderArgs):
             self._build_support.refuse_old_host(int(op.args.node, 16))
             self._build_support.refuse_limited(int(op.args.node, 16), max_role_for(op.args.op), op.args.op)
-        for host in op.args.hosts if isinstance(op.args, JobArgs) else ():
-            self._build_support.refuse_limited(int(host, 16), op.role, "a job", Effect.RUN_PROGRAMS)
+        if isinstance(op.args, JobArgs):
+            for host in op.args.hosts:
+                self._build_support.refuse_limited(int(host, 16), op.role, "a job", Effect.RUN_PROGRAMS)
         if isinstance(op.args, Forget):
             self._check_forget(op.args)
         if op.mesh_wide:
             self._build_support.refuse_bound(signer)
 
     async def _check_trial(self, args: ApplySpec) -> None:
-        """Refused `unconfirmed` while another spec waits to be confirmed. The same spec without a condition confirms it,
-        if all hosts that have it answer."""
-        spec, trial = self._trial.running, self._trial
+        """Raises Refused `unconfirmed` if another spec is awaiting confirmation.
+
+        Applying that same spec again without `--confirm` confirms it, provided that all its hosts respond.
+        """
+        spec = self._trial.running
+        trial = self._trial
         if args.confirm is not None:
             self._build_support.refuse_without_trial()
         if spec is None or spec.confirm is None:
             return
-        if args.confirm is not None or (args.sha256, args.base) != (spec.sha256, spec.op_id):
+        is_confirmation = args.confirm is None and (args.sha256, args.base) == (spec.sha256, spec.op_id)
+        if not is_confirmation:
+            logger.debug("apply refused: spec %s is awaiting confirmation", spec.op_id)
             raise Refused(
                 "unconfirmed",
                 f"a spec by {spec.by} is awaiting confirmation; run `qd confirm {spec.confirm.id}`, or wait "
                 f"{trial.left_ms / 1000:.0f} s for the rollback",
             )
+        # Hosts that an operator has killed or forgotten since the apply don't need to respond.
         nodes = self._admin.state().nodes
         ended = {node for node, each in nodes.items() if each.ended and each.ended.at_ms >= spec.at_ms}
         hosts = {node: name for node, name in trial.hosts.items() if node not in ended}
         await self._build_support.refuse_unanswered(spec.confirm.id, hosts)
 
     def _check_grant(self, args: Grant) -> None:
-        """Raises Refused for a key that has expired or was revoked, and for a role that older nodes don't know."""
-        with contextlib.suppress(LocalError):  # the fold reports a bad line
+        """Raises Refused if the key is expired or revoked, no admin would remain, or older nodes lack the role."""
+        # The admin chain's fold reports a malformed line.
+        with log_and_ignore(logger, "checking a grant", LocalError):
             grant, line = parse_grant(args.line)
             if line.has_expired(wall_ms()):
                 raise Refused(
@@ -86,18 +100,23 @@ class CommitChecks:
                 raise Refused("revoked_key", "that key was revoked; a new one is needed")
             self._require_admin(grant.fingerprint, line)
             if grant.role == "append":
-                held = self._admin.state().roster.get(grant.fingerprint)
-                self._build_support.refuse_role_append(instead=held is not None and held.role != grant.role)
+                current = self._admin.state().roster.get(grant.fingerprint)
+                self._build_support.refuse_role_append(
+                    instead=current is not None and current.role != grant.role
+                )
 
     def _require_admin(self, changed_key: str, new_line: Line | None) -> None:
-        """Raises Refused `last_admin` if this change of one key leaves no unexpired admin. The fold can't check that,
-        because its result must not depend on the time."""
+        """Raises Refused `last_admin` if changing this key would leave no unexpired admin.
+
+        The admin chain's fold can't check this, because its result must not depend on the current time.
+        """
         state = self._admin.state()
         others = [key for key in state.roster if key != changed_key and key not in state.cuts]
         lines = [parse_grant(state.roster[key].line)[1] for key in others]
         if new_line is not None:
             lines.append(new_line)
         if not has_admin(lines, wall_ms()):
+            logger.debug("key change refused: no admin would be left")
             raise Refused("last_admin", "no operator with the role admin would be left")
 
     def _check_forget(self, args: Forget) -> None:
@@ -109,14 +128,17 @@ class CommitChecks:
                 f"{args.name} is running; `qd kill {args.name}` stops it, and it won't be listed as away",
             )
 
-    def _check_spec(self, op: Op, content: bytes | None, held: Spec | None) -> bytes:
+    def _check_spec(self, op: Op, content: bytes | None, current: Spec | None) -> bytes:
+        """Validates the spec of an `apply` op, and returns its content. Raises Refused if it is invalid or outdated."""
         if content is None:
             raise Refused("malformed", "apply_spec: the spec is missing")
         base = getattr(op.args, "base", None)
-        if base is not None and base != (held.op_id if held is not None else ""):
-            who = f"by {held.by}" if held is not None else "none"
+        if base is not None and base != (current.op_id if current is not None else ""):
+            logger.debug("apply refused: it is based on an outdated spec")
+            author = f"by {current.by}" if current is not None else "none"
             raise Refused(
-                "superseded", f"another spec was applied in the meantime ({who}); check the difference again"
+                "superseded",
+                f"another spec was applied in the meantime ({author}); check the difference again",
             )
         try:
             spec = read_spec(content.decode("utf-8"))
@@ -124,28 +146,32 @@ class CommitChecks:
                 check_mesh(spec.alert, self._swim.local.record.mesh)
         except (LocalError, UnicodeDecodeError) as error:
             raise Refused("bad_spec", str(error)) from error
-        pinged = {name for name, contact in self._admin.state().contacts.items() if contact.ping_ms}
-        for alert in spec.alert:
-            for name in pinged.intersection(alert.to or ()):
-                what = f"alert {alert.name}: `to`: {name} was added with --ping and gets no notifications"
-                raise Refused("bad_spec", f"{what}; use another contact")
+        self._check_alert_contacts(spec)
         self._build_support.refuse_misread(spec)
         if spec.route:
-            self._check_route_contacts(spec, hashlib.sha256(content).hexdigest(), held)
+            self._check_route_contacts(spec, hashlib.sha256(content).hexdigest(), current)
         return content
 
-    def _check_route_contacts(self, spec: FleetSpec, sha256: str, held: Spec | None) -> None:
+    def _check_alert_contacts(self, spec: FleetSpec) -> None:
+        """Raises Refused if an alert is addressed to a contact that only receives pings."""
+        ping_contacts = {name for name, contact in self._admin.state().contacts.items() if contact.ping_ms}
+        for alert in spec.alert:
+            for name in ping_contacts.intersection(alert.to or ()):
+                problem = f"alert {alert.name}: `to`: {name} was added with --ping and gets no notifications"
+                raise Refused("bad_spec", f"{problem}; use another contact")
+
+    def _check_route_contacts(self, spec: FleetSpec, sha256: str, current: Spec | None) -> None:
         """Raises Refused if a route newly names an unknown contact. An earlier spec can always be restored."""
         from agent.spec.route_rules import unknown_contact  # late: most specs have no routes
 
         if any(earlier.sha256 == sha256 for earlier in self._admin.state().specs):
             return
-        known = {name for name, contact in self._admin.state().contacts.items() if not contact.ping_ms}
+        contacts = {name for name, contact in self._admin.state().contacts.items() if not contact.ping_ms}
         # A contact that was removed since the last apply must not block `qd confirm` or `qd checks pause`.
-        content = None if held is None else self._admin.spec_bytes(held)
+        content = None if current is None else self._admin.spec_bytes(current)
         if content is not None:
             active = read_spec(content.decode("utf-8", "replace"), in_force=True)
-            known.update(to for route in active.route for to in route.to)
-        problem = unknown_contact(spec.route, known)
+            contacts.update(to for route in active.route for to in route.to)
+        problem = unknown_contact(spec.route, contacts)
         if problem:
             raise Refused("bad_spec", problem)

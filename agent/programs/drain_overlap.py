@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Collection, Mapping
 
 from agent.core.api.lists import Query
@@ -17,13 +18,16 @@ from agent.spec.spec_file import DaemonSpec
 from discovery.swim import Swim
 from discovery.topic import Topic
 
-ASK_EVERY_S, ASK_TIMEOUT_S = 0.3, 2.0
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 0.3
+POLL_TIMEOUT_S = 2.0
 Placed = Mapping[str, Collection[int]]
-"""Ids of the nodes of each daemon."""
+"""The ids of the nodes that each daemon is placed on, by daemon name."""
 
 
 class DrainOverlap:
-    """Decides which daemons of one node outlast the beginning of a drain or maintenance, and for how long."""
+    """Decides which daemons keep running during a drain or maintenance until their replacements are ready."""
 
     def __init__(self, engine: Engine, swim: Swim, fanout: Fanout) -> None:
         self._engine = engine
@@ -31,69 +35,81 @@ class DrainOverlap:
         self._fanout = fanout
         self._waiting: dict[str, DaemonSpec] = {}
         """Daemons that wait for their new copies, or would if a drain began now."""
-        self._before: Placed = {}
+        self._placed_before_drain: Placed = {}
         self._successors: dict[str, set[int]] = {}
         """Nodes that start each waiting daemon because of the drain."""
         self._period_ms: tuple[int, int] | None = None
         """Beginning and deadline of the drain, in the engine's time."""
-        self._asking: asyncio.Task[None] | None = None
+        self._poll_task: asyncio.Task[None] | None = None
         self._tasks = Tasks("placement")
         self.released: Topic[[]] = Topic()
-        """A daemon waits no longer."""
+        """Published when a daemon stops waiting for its replacement, and so may be stopped."""
 
     def before_drain(self, wanted: Mapping[str, DaemonSpec], placed: Placed) -> set[str]:
         """Returns the daemons that a drain must not stop at once. Called at each evaluation while there is no drain."""
         self._waiting = {name: spec for name, spec in wanted.items() if not is_bound_to_node(spec)}
-        self._before, self._successors, self._period_ms = placed, {}, None
+        self._placed_before_drain = placed
+        self._successors = {}
+        self._period_ms = None
         return with_needed(self._waiting, wanted)
 
     def in_drain(self, specs: Mapping[str, DaemonSpec], place_elsewhere: Callable[[], Placed]) -> set[str]:
         """Returns the daemons that still have to run. `place_elsewhere` computes the placement without this node."""
         placed = place_elsewhere() if self._waiting else {}
-        new = {name: {*placed.get(name, ())} - {*self._before.get(name, ())} for name in self._waiting}
+        new = {
+            name: {*placed.get(name, ())} - {*self._placed_before_drain.get(name, ())}
+            for name in self._waiting
+        }
         moving = (specs[name] for name in new.keys() & specs.keys() if new[name])
         self._waiting = {spec.name: spec for spec in moving if self._may_wait(spec)}
         self._successors = {name: new[name] for name in self._waiting}
-        if self._successors and (self._asking is None or self._asking.done()):
-            self._asking = self._tasks.keep_running(self._follow)
+        if self._successors and (self._poll_task is None or self._poll_task.done()):
+            self._poll_task = self._tasks.keep_running(self._poll_successors)
         return with_needed(self._waiting, specs)
 
     def _may_wait(self, spec: DaemonSpec) -> bool:
-        """Returns True while a daemon serves, and there is time. One with a snapshot has to end before the next starts."""
+        """Returns True if a daemon may keep running while its replacement starts.
+
+        The daemon must be ready and not unhealthy, with time left before the drain's deadline. A daemon that hands
+        over a snapshot must stop before its replacement starts.
+        """
         loop = self._engine.loop
-        daemon, deadline_ms = loop.state.daemons.get(spec.name), loop.life.empty_by_ms
-        if (
-            deadline_ms is None
-            or daemon is None
-            or not daemon.ready
-            or daemon.health is DaemonHealth.UNHEALTHY
-        ):
+        daemon = loop.state.daemons.get(spec.name)
+        deadline_ms = loop.life.empty_by_ms
+        if deadline_ms is None or daemon is None:
+            return False
+        if not daemon.ready or daemon.health is DaemonHealth.UNHEALTHY:
             return False
         if self._period_ms is None or self._period_ms[1] != deadline_ms:
             self._period_ms = loop.now_ms(), deadline_ms
         hands_over = spec.moves_snapshot and self._engine.daemons.has_snapshots(spec.name)
         return not hands_over and loop.now_ms() < last_stop_ms(spec, *self._period_ms)
 
-    async def _follow(self) -> None:
-        """Asks the successors for their copies until no daemon waits."""
-        while asked := dict(self._successors):
-            nodes, machine = set().union(*asked.values()), self._swim.local.record.host
-            members = [member for member in self._fanout.live_members() if member.id in nodes]
-            responses = await self._fanout.ask(members, DAEMONS.own_method, Query(), ASK_TIMEOUT_S)
-            ready = {
-                (row.name, member.id)
-                for member, response in responses.given
-                for row in DAEMONS.parse(rows_of(response))
-                if row.name in self._waiting
-                and has_taken_over(self._waiting[row.name], row, same_machine=member.record.host == machine)
-            }
+    async def _poll_successors(self) -> None:
+        """Polls the successor nodes, and releases each daemon once it is replaced or can't wait any longer."""
+        while self._successors:
+            ready = await self._fetch_ready_replacements()
             for name, successors in list(self._successors.items()):
-                if all((name, node) in ready for node in successors) or not self._may_wait(
-                    self._waiting[name]
-                ):
+                is_replaced = all((name, node) in ready for node in successors)
+                if is_replaced or not self._may_wait(self._waiting[name]):
+                    logger.debug("daemon %s: may stop now (replaced: %s)", name, is_replaced)
                     del self._waiting[name], self._successors[name]
                     self.released.publish()
-            await asyncio.sleep(ASK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _fetch_ready_replacements(self) -> set[tuple[str, int]]:
+        """Returns (daemon name, node id) for each replacement that has taken over."""
+        nodes = set().union(*self._successors.values())
+        machine = self._swim.local.record.host
+        members = [member for member in self._fanout.live_members() if member.id in nodes]
+        responses = await self._fanout.ask(members, DAEMONS.own_method, Query(), POLL_TIMEOUT_S)
+        ready = set()
+        for member, response in responses.given:
+            for row in DAEMONS.parse(rows_of(response)):
+                spec = self._waiting.get(row.name)
+                if spec is not None and has_taken_over(spec, row, same_machine=member.record.host == machine):
+                    ready.add((row.name, member.id))
+        return ready
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -1,8 +1,8 @@
-"""Engine of a node, connected to the other parts of the agent.
+"""Connects the node loop to the rest of the agent.
 
-The pure reconciler (`agent.programs.reconciler`) decides. This module brings its decisions to the daemons, gossip, the event
-stream and the journal, and brings observations of this node and of its peers to the reconciler. Operator settings
-(drain, cordon, maintenance, replicas to drop) are stored durably, so the next process restores them.
+The pure reconciler (`agent.programs.reconciler`) makes the decisions. This module feeds it observations of this node
+and its peers, and passes its results to the supervisor, gossip, the event log and the journal. Operator settings
+(drain, cordon and maintenance) are stored durably, and restored when the agent restarts.
 """
 
 from __future__ import annotations
@@ -75,6 +75,7 @@ logger = logging.getLogger(__name__)
 
 ENGINE_TIMEOUT_S = 2.0
 REASON_CHARS = 96
+MAX_DAEMON_COUNT = 65535
 SAVE_BACKOFFS_AFTER_S = 0.05
 """Delay before the crash of a daemon is saved. The event has to be folded first; the next tick would be too late."""
 LISTEN_DELAY_S = 2.0
@@ -86,7 +87,7 @@ STOP_GRACE_S = 30.0
 
 
 class AssignedDaemons(Protocol):
-    """Assignments of this node, as far as the engine needs them."""
+    """The part of `Assignments` that the engine uses."""
 
     def daemon(self, name: str) -> DaemonSpec | None: ...
     def assignment_bits(self, *, cordoned: bool) -> bytes: ...
@@ -98,13 +99,13 @@ class AssignedDaemons(Protocol):
 
 
 class ReplicaDispatcher(Protocol):
-    """Data service of this node, as far as the engine needs it."""
+    """Executes the actions that copy, move or delete replicas."""
 
     async def dispatch(self, action: Action) -> object: ...
 
 
 class Engine:
-    """The engine of one node. `name_of` returns the name of a node for people."""
+    """Runs the node loop inside an agent, and executes its actions. `name_of` returns a node's display name."""
 
     def __init__(
         self,
@@ -117,14 +118,14 @@ class Engine:
         self._context = context
         self._pool = pool
         self._swim = pool.swim
-        self._life = life
+        self._shutdown = life
         self._peers = PeerMonitor(pool.swim.members, pool.swim.watch_changes(), connections.waiting_ms)
         self._name_of = name_of
         self._topics = context.topics
         self._assignments: AssignedDaemons
         self._replicas: ReplicaDispatcher
         self.op_lock = asyncio.Lock()
-        """Held from the check of the node's state until an op is folded, so that no other op comes between."""
+        """Serialises ops. Held from the check of the node's state until the op is applied."""
         place = context.place.path / "daemons"
         self.adopting = ServiceAdoption(
             place,
@@ -148,8 +149,9 @@ class Engine:
         self._disk_checks = Tasks("vitals")
         self._published_counts = (0, 0, 0)
         self._failed_services: tuple[tuple[str, str], ...] = ()
-        """Services of this host that failed, and that no daemon of the spec is."""
-        self._marks: dict[str, tuple[Cause, str]] = {}
+        """Kind and name of the host's failed services, except those that the spec adopts."""
+        self._host_faults: dict[str, tuple[Cause, str]] = {}
+        """Host faults to show in this node's status, with their messages, by cause code."""
         self._history = HistoryWriter(
             context.journal,
             counts=lambda: self._daemon_counts(self.loop.snapshot)[:2],
@@ -161,31 +163,34 @@ class Engine:
         self._kept_before_update: frozenset[str] = frozenset()
         """Daemons that a cordoned node kept before its update and that have not started again yet."""
         self._kept: frozenset[str] = frozenset()
-        self.begun = self._backoff_save_due = False
+        self.begun = False
+        self._backoff_save_due = False
         self._awaiting_drain_finish: set[str] = set()
         """Daemons that ended in a drain. Each gets `DrainFinish` once it runs again."""
-        self._owed_drain_start: set[str] = set()
-        """Daemons that serve on in a drain. Each gets `DrainStart` only when it is stopped."""
+        self._deferred_drain_start: set[str] = set()
+        """Daemons that keep running during a drain. Each receives `DrainStart` only just before it is stopped."""
 
     # --- start and stop
 
     async def begin(self, assignments: AssignedDaemons, replicas: ReplicaDispatcher) -> None:
-        """Starts the loop and the executor, then restores what the last process left in force. `replicas` carries out the
-        actions about replicas."""
-        self._assignments, self._replicas = assignments, replicas
-        me, settings, journal = self._context, self._context.settings, self._context.journal
+        """Starts the loop and the executor, and restores the backoffs and operator settings of the previous process."""
+        self._assignments = assignments
+        self._replicas = replicas
+        context = self._context
+        settings = self._context.settings
+        journal = self._context.journal
         config = EngineConfig(
             cpu_budget_permille=round(settings.cpu_budget * 10),
             mem_budget_permille=round(settings.mem_budget * 10),
             disk_budget_permille=round(settings.disk_budget * 10),
             degraded_rtt_ms=settings.rtt_limit,
-            exempt_chains=exempt_chains(me.id),
+            exempt_chains=exempt_chains(context.id),
         )
-        recorder = Recorder(settings.record, me.id, config) if settings.record else None
+        recorder = Recorder(settings.record, context.id, config) if settings.record else None
         self.runtime = EngineRuntime.start(
             config,
             self,
-            this_node=me.id,
+            this_node=context.id,
             on_transition=self._on_transition,
             on_control=self._on_control,
             on_snapshot=self._on_snapshot,
@@ -212,15 +217,17 @@ class Engine:
         self.begun = True
 
     def _end_node_on_error(self, task: asyncio.Task[None]) -> None:
-        """Ends the node if its loop or executor has died: nothing would supervise the daemons. They keep running, and the
-        next process adopts them."""
+        """Stops the agent if the loop or the executor has crashed, because nothing would supervise the daemons.
+
+        The daemons keep running, and the next agent process adopts them.
+        """
         error = None if task.cancelled() else task.exception()
         if error is None:
             return
         location = location_of(error)
         self._context.events.emit("node.defect", reason=cause_text(error), place=location)
         # Every role can read why a node stopped, so the exception's message is left out.
-        self._life.request_stop("error", with_location(type(error).__name__, location))
+        self._shutdown.request_stop("error", with_location(type(error).__name__, location))
         logger.error("the node loop failed", exc_info=error)
 
     async def _restore(self) -> None:
@@ -236,8 +243,10 @@ class Engine:
         return adopted
 
     async def stop_daemons(self, by: str | None, op_id: str | None) -> None:
-        """Stops every daemon, and kills those that outlast their grace period; meanwhile the node shows Draining
-        (`stopping`). Services that the spec adopts keep running."""
+        """Stops all daemons before the node leaves, and kills any that exceed their grace period.
+
+        The node shows Draining (`stopping`) meanwhile. Adopted services keep running.
+        """
         self.adopting.release()
         if not self.daemons.names():
             return
@@ -246,7 +255,7 @@ class Engine:
         await self.daemons.stop_all(STOP_GRACE_S)
 
     async def hand_over_daemons(self) -> None:
-        """Stops the daemons before an update, except those that live through one."""
+        """Stops the daemons that have `restart_on_update`, before the agent updates."""
         await self.daemons.stop_all(STOP_GRACE_S, lambda spec: not spec.restart_on_update)
 
     async def close(self) -> None:
@@ -259,24 +268,24 @@ class Engine:
     # --- events
 
     async def publish(self, event: Event) -> Transition | None:
-        """Publishes an event and waits until it is folded; then the member record shows the result."""
-        move = await self.loop.publish_folded(event, ENGINE_TIMEOUT_S)
+        """Publishes an event, waits until it is applied, and updates this node's member record."""
+        transition = await self.loop.publish_folded(event, ENGINE_TIMEOUT_S)
         if isinstance(event, Admin | MaintenanceObserved):
             self._save_operator_state()
         self.update_record()
-        return move
+        return transition
 
     async def apply_admin_op(self, op: AdminOp) -> Transition | None:
-        """Applies an accepted op of an operator; its consequences follow at once, not at the next tick."""
-        move = await self.publish(Admin(admin=op))
+        """Applies an authorized op, and requests a tick so that the op takes effect immediately."""
+        transition = await self.publish(Admin(admin=op))
         self._save_backoffs()
         self.daemons.limit_stops(self.empty_in_ms)
         self.loop.request_tick()
-        return move
+        return transition
 
     @property
     def empty_in_ms(self) -> int | None:
-        """Milliseconds that daemons have at most before a drain or maintenance is due; None without a deadline."""
+        """Milliseconds left for daemons to stop before the drain or maintenance deadline; None without a deadline."""
         by_ms = self.loop.life.empty_by_ms
         return None if by_ms is None else max(0, by_ms - self.loop.now_ms() - KILL_MARGIN_MS)
 
@@ -285,12 +294,13 @@ class Engine:
         self.loop.publish_nowait(event)
 
     def record_usage_from(self, take: Callable[[], Mapping[str, object]]) -> None:
-        """Adds the keys that `take` returns to each record of the load."""
-        self._history.take_usage = take
+        """Sets the function whose per-service usage fields are added to each load record in the history."""
+        self._history.collect_usage = take
 
     def record_vitals(self, vitals: Vitals) -> None:
-        """Takes a sample of this host's load, and looks if a full disk has room again."""
-        if (folders := full_folders(self.loop.state)) and not self._disk_checks:
+        """Passes a load sample to the loop and the history, and checks whether full disks have free space again."""
+        folders = full_folders(self.loop.state)
+        if folders and not self._disk_checks:
             self._disk_checks.spawn(self._publish_freed_disks(folders))
         problem = self._context.place.problem() or replaced_python()
         disk_full = self._context.host_settings.tolerated_disk_permille
@@ -323,35 +333,40 @@ class Engine:
         if event.signal in END_SIGNALS:
             self._assignments.evaluate_soon()
         if event.signal in (*END_SIGNALS, "started", "released"):
-            reason = event.reason
-            if event.signal == "exited_cleanly" and not reason:
-                reason = self._assignments.stop_reason(str(event.daemon))
-            elif event.signal == "started" and not reason:
-                reason = self._assignments.start_reason(str(event.daemon))
-            self._context.events.emit(
-                f"daemon.{event.signal}",
-                daemon=event.daemon,
-                reason=reason or None,
-                source="supervisor",
-            )
+            self._log_daemon_event(event)
+
+    def _log_daemon_event(self, event: DaemonLifecycle) -> None:
+        reason = event.reason
+        if event.signal == "exited_cleanly" and not reason:
+            reason = self._assignments.stop_reason(str(event.daemon))
+        elif event.signal == "started" and not reason:
+            reason = self._assignments.start_reason(str(event.daemon))
+        self._context.events.emit(
+            f"daemon.{event.signal}", daemon=event.daemon, reason=reason or None, source="supervisor"
+        )
 
     def _on_control(self, control: DaemonControl) -> None:
-        """Passes a control to the running daemons. A daemon that ended in a drain gets the end of that drain once it
-        runs again: its stored state may still say that a drain is on."""
+        """Sends a control message to the running daemons.
+
+        A daemon that stopped during a drain receives `DrainFinish` after its next start, because its stored state may
+        still show the drain as active.
+        """
         running = self.daemons.names()
         if isinstance(control, DrainStart):
             self._awaiting_drain_finish.clear()
-            self._owed_drain_start = set(filter(self.loop.state.overlaps, running))
+            self._deferred_drain_start = set(filter(self.loop.state.overlaps, running))
         for name in running:
-            if name not in self._owed_drain_start or not isinstance(control, DrainStart | DrainFinish):
+            if name not in self._deferred_drain_start or not isinstance(control, DrainStart | DrainFinish):
                 self.daemons.send_control(control, name)
         if isinstance(control, DrainFinish):
             wanted = {str(key) for key, intent in self.loop.state.desired.daemons.items() if intent.run}
             self._awaiting_drain_finish = wanted - set(running)
-            self._owed_drain_start.clear()
+            self._deferred_drain_start.clear()
 
     def _send_drain_finish(self, name: str) -> None:
-        """Sends `DrainFinish` to one daemon; one that doesn't report readiness gets a moment to start listening."""
+        """Sends `DrainFinish` to a daemon. Delays it if the daemon doesn't report readiness, and may not be listening
+        yet.
+        """
         self._awaiting_drain_finish.discard(name)
         spec = self._assignments.daemon(name)
         after_s = 0.0 if spec is not None and spec.readiness == "sd_notify" else LISTEN_DELAY_S
@@ -367,44 +382,49 @@ class Engine:
 
     # --- results of the reconciler
 
-    def _on_transition(self, move: Transition) -> None:
+    def _on_transition(self, transition: Transition) -> None:
         """Publishes a state transition of this node to gossip, the event stream and the journal."""
         self.update_record()
         event = self._context.events.emit(
             "node.state_changed",
-            from_=move.old.word if move.old is not None else None,
-            to=move.new.word,
-            reason=move.reason or None,
-            by=move.by,
-            op_id=move.op_id,
+            from_=transition.old.word if transition.old is not None else None,
+            to=transition.new.word,
+            reason=transition.reason or None,
+            by=transition.by,
+            op_id=transition.op_id,
         )
         self._history.store_vitals()
-        kept = {k: event[k] for k in ("from", "to", "reason", "by", "op_id")}
-        self._context.journal.append("node.state_changed", kept, at_ms=event["at_ms"])
+        body = {key: event[key] for key in ("from", "to", "reason", "by", "op_id")}
+        self._context.journal.append("node.state_changed", body, at_ms=event["at_ms"])
         self._topics.view_changed.publish(())
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
-        """Updates what peers see: the counts of daemons and failures, and why a drain is not finished."""
+        """Writes the changes in a new snapshot to the history, and to this node's member record and vitals."""
         self._publish_counts(snapshot)
         if snapshot.daemons is not self._last_daemons:
             self._last_daemons = snapshot.daemons
             self._save_backoffs()
             self._history.record_daemons(snapshot, complete=self.loop.state.surveyed)
         for failure in self._history.record_failures(snapshot.recent_failures):
-            if failure.source != AGENT_SOURCE:  # those are in the log already, with their place
-                about = {"source": failure.source, "action": failure.action, "target": failure.target}
-                self._context.events.log("node.failure", reason=failure.reason, **about)
-        local, maintenance = snapshot.local, snapshot.local_maintenance
+            if (
+                failure.source != AGENT_SOURCE
+            ):  # the agent's own failures are already logged, with their location
+                fields = {"source": failure.source, "action": failure.action, "target": failure.target}
+                self._context.events.log("node.failure", reason=failure.reason, **fields)
+
+        local = snapshot.local
+        maintenance = snapshot.local_maintenance
         left = (local.drain and local.drain.left, maintenance.left)
         explanation = (local.reason, *left, maintenance.state, local.cordoned)
         if explanation != self._last_explanation or (local.cordoned and snapshot.daemons):
             self._last_explanation = explanation
             self.update_record()
-        if local.cordoned and self._undisturbed and self.kept_daemons() != self._kept:
+        if local.cordoned and self._is_in_normal_operation and self.kept_daemons() != self._kept:
             self._save_operator_state()
 
     def _publish_counts(self, snapshot: Snapshot) -> None:
-        swim, counts = self._swim, self._daemon_counts(snapshot)
+        swim = self._swim
+        counts = self._daemon_counts(snapshot)
         if counts != self._published_counts and swim.local.vitals is not None:
             self._published_counts = counts
             swim.set_vitals(self.with_counts(swim.local.vitals), time.monotonic())
@@ -412,7 +432,9 @@ class Engine:
             self._topics.view_changed.publish(())
 
     def set_failed_services(self, services: Sequence[tuple[str, str]]) -> None:
-        """Marks this node with kind and name of its host's failed services. Its state stays as it is."""
+        """Shows the host's failed services, given as (kind, name), in this node's status. Doesn't make the node
+        Degraded.
+        """
         for kind, name in sorted({*services} ^ {*self._failed_services}):
             self._emit_fault(f"{_service_title(kind, name)} failed", is_active=(kind, name) in services)
         self._failed_services = tuple(services)
@@ -420,16 +442,18 @@ class Engine:
         self.update_record()
 
     def set_clock_trouble(self, text: str) -> None:
-        """Marks this node with a sentence about its wrong clock; an empty one ends that."""
+        """Shows a clock problem in this node's status. An empty `text` clears the problem."""
         self.set_mark(Cause(CauseCode.CLOCK, text), text)
 
     def set_mark(self, cause: Cause, text: str) -> None:
-        """Adds a few words about trouble of its host to this node's reason, in place of earlier ones with that code; none
-        end that. Its state stays as it is."""
-        _, previous = self._marks.get(cause.code, (cause, ""))
+        """Shows a host fault in this node's status, without making the node Degraded.
+
+        `text` replaces any earlier message with the same cause code. An empty `text` clears the fault.
+        """
+        _, previous = self._host_faults.get(cause.code, (cause, ""))
         if bool(text) != bool(previous):  # the text of a lasting fault changes with its numbers
             self._emit_fault(text or previous, is_active=bool(text))
-        self._marks[cause.code] = cause, text
+        self._host_faults[cause.code] = cause, text
         self.update_record()
 
     def _emit_fault(self, text: str, *, is_active: bool) -> None:
@@ -442,12 +466,14 @@ class Engine:
 
     def _daemon_counts(self, snapshot: Snapshot) -> tuple[int, int, int]:
         """Returns (running daemons, running or wanted daemons, recent failures)."""
-        me = self._context.id
+        own_id = self._context.id
         running = wanted = 0
         for view in snapshot.daemons.values():
-            runs = view.state in ("running", "stopping")
-            running += runs
-            wanted += runs or (view.intent == "run" and view.pinned in (None, me))
+            if view.state in ("running", "stopping"):
+                running += 1
+                wanted += 1
+            elif view.intent == "run" and view.pinned in (None, own_id):
+                wanted += 1
         return running, wanted, len(snapshot.recent_failures) + len(self._failed_services)
 
     def with_counts(self, vitals: Vitals) -> Vitals:
@@ -455,50 +481,29 @@ class Engine:
         running, total, failures = self._daemon_counts(self.loop.snapshot)
         return msgspec.structs.replace(
             vitals,
-            daemons_running=min(running, 65535),
-            daemons_total=min(total, 65535),
+            daemons_running=min(running, MAX_DAEMON_COUNT),
+            daemons_total=min(total, MAX_DAEMON_COUNT),
             failures=failures,
         )
 
     def update_record(self) -> None:
         """Updates this node's member record from the engine's state, and broadcasts the record if it changed."""
-        life, share = self.loop.life, self._assignments
-        record, state = self._swim.local.record, self.loop.state
+        life = self.loop.life
+        record = self._swim.local.record
         if life.state is State.LEAVING:
             return  # the goodbye message has the final state
-        maintenance = life.maintenance
-        deadline_at_ms = None
-        if life.update is not None:
-            deadline_at_ms = life.update.deadline_at_ms
-        reason = "" if life.state in (State.JOINING, State.ALIVE) else life.reason
-        causes = list(state.causes) if life.state is State.DEGRADED else []
-        if life.state in (State.ALIVE, State.DEGRADED):
-            marks = {cause: text for cause, text in self._marks.values() if text}
-            if failed := self._failed_services:
-                (kind, name), more = failed[0], f" and {len(failed) - 1} more" if failed[1:] else ""
-                marks[Cause(CauseCode.SERVICE)] = f"{_service_title(kind, name)}{more} failed"
-            is_busy = all(cause.code in BUSY_CODES for cause in causes)  # the least trouble, so it comes last
-            parts = (*marks.values(), reason) if is_busy else (reason, *marks.values())
-            causes += marks
-            reason = "; ".join(filter(None, parts))
-        if life.state is State.DRAINING and state.draining:
-            causes += [Cause(CauseCode.STOPPING)] if life.stopping else []
-            if left := ", ".join(state.remaining_work()):
-                deadline_at_ms = life.empty_by_ms
-                if maintenance.state is not MaintenanceState.DRAIN_FAILED:  # its reason names what was left
-                    reason = f"{reason}: {left}"
-            elif life.drain and not life.stopping and not life.after_failed_update:
-                reason, causes = "drained", [Cause(CauseCode.DRAINED)]
+
+        reason, causes, deadline_at_ms = self._status()
         wanted: dict[str, Any] = {
             "state": life.state,
             "cordoned": life.cordoned or record.workstation or record.runs_no_programs,
             "limited_and_cordoned": life.cordoned and record.runs_no_programs,
             "reason": _truncate(reason),
             "causes": causes,
-            "maintenance": maintenance.state.value,
-            "keeps": share.assignment_bits(cordoned=life.cordoned),
+            "maintenance": life.maintenance.state.value,
+            "keeps": self._assignments.assignment_bits(cordoned=life.cordoned),
         }
-        changes = {k: v for k, v in wanted.items() if getattr(record, k) != v}
+        changes = {key: value for key, value in wanted.items() if getattr(record, key) != value}
         if changes or deadline_at_ms != self._published_deadline_ms:
             self._published_deadline_ms = deadline_at_ms
             left_ms = None if deadline_at_ms is None else max(0, deadline_at_ms - self.loop.now_ms())
@@ -506,13 +511,48 @@ class Engine:
             self._swim.update_self(time.monotonic(), **changes)
             self._pool.flush()
             self._topics.own_record_changed.publish()
-            share.evaluate_soon()
+            self._assignments.evaluate_soon()
             self._topics.view_changed.publish(())
 
+    def _status(self) -> tuple[str, list[Cause], int | None]:
+        """Returns (reason, causes, deadline in loop time), which explain this node's state to its peers."""
+        life = self.loop.life
+        reason = "" if life.state in (State.JOINING, State.ALIVE) else life.reason
+        causes = list(self.loop.state.causes) if life.state is State.DEGRADED else []
+        deadline_at_ms = None if life.update is None else life.update.deadline_at_ms
+        if life.state in (State.ALIVE, State.DEGRADED):
+            reason, causes = self._with_host_faults(reason, causes)
+        if life.state is not State.DRAINING or not self.loop.state.draining:
+            return reason, causes, deadline_at_ms
+
+        if life.stopping:
+            causes.append(Cause(CauseCode.STOPPING))
+        remaining = ", ".join(self.loop.state.remaining_work())
+        if remaining:
+            # The reason of a failed drain already lists the remaining work.
+            if life.maintenance.state is not MaintenanceState.DRAIN_FAILED:
+                reason = f"{reason}: {remaining}"
+            return reason, causes, life.empty_by_ms
+        if life.drain and not life.stopping and not life.after_failed_update:
+            return "drained", [Cause(CauseCode.DRAINED)], deadline_at_ms
+        return reason, causes, deadline_at_ms
+
+    def _with_host_faults(self, reason: str, causes: list[Cause]) -> tuple[str, list[Cause]]:
+        """Returns (reason, causes) with the host's faults and failed services added."""
+        faults = {cause: text for cause, text in self._host_faults.values() if text}
+        if self._failed_services:
+            (kind, name), *others = self._failed_services
+            more = f" and {len(others)} more" if others else ""
+            faults[Cause(CauseCode.SERVICE)] = f"{_service_title(kind, name)}{more} failed"
+        # High load is the least severe problem, so it comes last.
+        is_only_busy = all(cause.code in BUSY_CODES for cause in causes)
+        messages = (*faults.values(), reason) if is_only_busy else (reason, *faults.values())
+        return "; ".join(filter(None, messages)), [*causes, *faults]
+
     @property
-    def _undisturbed(self) -> bool:
-        """Returns True if the daemons that run are the wanted ones: no drain, shutdown or update is ending any."""
-        return not (self.loop.state.draining or self.loop.life.update or self._life.stopping)
+    def _is_in_normal_operation(self) -> bool:
+        """True unless a drain, shutdown or update is stopping daemons."""
+        return not (self.loop.state.draining or self.loop.life.update or self._shutdown.stopping)
 
     def kept_daemons(self) -> frozenset[str]:
         """Returns the daemons that stay on this node while it is cordoned: those that run or are about to run again."""
@@ -520,18 +560,18 @@ class Engine:
             return self._kept  # daemons that an update stops come back
         state = self.loop.state
         wanted = {key for key, intent in state.desired.daemons.items() if intent.run}
-        kept = {
-            str(key)
-            for key, d in state.daemons.items()
-            if d.running or (d.ran_since_cordon and (key in wanted or d.backoff.until_ms is not None))
-        }
+        kept = set()
+        for key, daemon in state.daemons.items():
+            will_restart = key in wanted or daemon.backoff.until_ms is not None
+            if daemon.running or (daemon.ran_since_cordon and will_restart):
+                kept.add(str(key))
         if self.loop.state.draining or not self.loop.life.cordoned:
             self._kept_before_update = frozenset()
         return self._kept_before_update.union(kept)
 
     def _save_operator_state(self) -> None:
-        """Stores the operator settings. If the disk refuses, that is reported, and the settings stay in force."""
-        if self._undisturbed:
+        """Saves the drain, cordon and maintenance state. A failed write is reported, and the settings remain active."""
+        if self._is_in_normal_operation:
             self._kept = self.kept_daemons()
         save_operator_state(self._context.journal, self.loop.life, self.loop.now_ms(), self._kept)
 
@@ -558,27 +598,27 @@ class Engine:
 
     async def dispatch(self, action: Action) -> None:
         """Starts an action. Returns once the action is under way; its result comes back as events."""
-        deed = explain(
+        explanation = explain(
             self.loop.state, action, lambda key: self._name_of(key) if isinstance(key, int) else key
         )
-        await self._carry_out(action)
-        if deed is not None:
-            self._context.events.emit(deed.kind, target=deed.target, reason=deed.reason)
+        await self._execute(action)
+        if explanation is not None:
+            self._context.events.emit(explanation.kind, target=explanation.target, reason=explanation.reason)
 
-    async def _carry_out(self, action: Action) -> None:
+    async def _execute(self, action: Action) -> None:
         match action:
             case StartDaemon(daemon=daemon):
                 await self.daemons.start(str(daemon))
             case StopDaemon(daemon=daemon):
-                if daemon in self._owed_drain_start:
-                    self._owed_drain_start.remove(daemon)
+                if daemon in self._deferred_drain_start:
+                    self._deferred_drain_start.remove(daemon)
                     self.daemons.send_control(DrainStart(self.empty_in_ms or 0), daemon)
                 # The supervisor enforces the daemon's own grace period: it also knows when a daemon asks for more time.
                 await self.daemons.stop(str(daemon), self.empty_in_ms)
             case CommitMaintenanceTransition():
                 await self._commit_maintenance(action)
             case MarkAvoid() | ApplyBackoff():
-                return  # in force since reconcile wrote them back to the state
+                return  # `write_back` has already applied these to the state
             case _:
                 await self._replicas.dispatch(action)
 

@@ -1,8 +1,8 @@
-"""Full disks as the cause of crashes: a daemon that crashed while its disk was full starts again once there is room."""
+"""Detects daemon crashes on a full disk, so that the daemon can restart as soon as there is free space."""
 
 from __future__ import annotations
 
-import contextlib
+import logging
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +12,9 @@ from agent.process.system.path_calls import announce_path, call_on_path
 from agent.programs.reconciler.inputs import DiskFreed
 from agent.programs.reconciler.state import EngineState
 from agent.spec.spec_file import DaemonSpec
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 
 def full_disk_among(folders: list[Path], *, test_write: bool = True) -> FullDisk | None:
@@ -24,20 +27,21 @@ def full_disk_among(folders: list[Path], *, test_write: bool = True) -> FullDisk
 
 
 async def find_full_disk(node_folder: Path, spec: DaemonSpec) -> FullDisk | None:
-    """Returns a full disk that a daemon probably writes to. None, too, if one of its folders doesn't answer."""
-    try:
+    """Returns a full disk that the daemon probably writes to. Returns None if there is none, or if a folder hangs."""
+    with log_and_ignore(logger, "checking for a full disk", OSError):
         return await call_on_path(
             f"a folder of {spec.name}", lambda: full_disk_among([*used_folders(spec), node_folder])
         )
-    except OSError:
-        return None
+    return None
 
 
 def used_folders(spec: DaemonSpec) -> list[Path]:
-    """Returns the folders that a daemon probably writes to: its `cwd`, and those of the paths in its command and `env`.
-    Those on network disks are left out, because their server may be gone. Blocks."""
-    words = (spec.cwd or "", *spec.command, *spec.env.values())
-    paths = [Path(word.rpartition("=")[2]) for word in words]
+    """Returns the folders that a daemon probably writes to, from its `cwd`, command and `env`. Blocks.
+
+    Skips network file systems, whose server may be unreachable.
+    """
+    values = (spec.cwd or "", *spec.command, *spec.env.values())
+    paths = [Path(value.rpartition("=")[2]) for value in values]
     folders = []
     for path in on_local_disks([path for path in paths if path.is_absolute()]):
         announce_path(path)
@@ -54,7 +58,7 @@ async def freed_disks(folders: list[str]) -> list[DiskFreed]:
     """Returns an event for each of these folders that has room again."""
     freed = []
     for folder in folders:
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "checking for free disk space", OSError):
             if not await call_on_path(folder, partial(is_full, Path(folder))):
                 freed.append(DiskFreed(folder))
     return freed

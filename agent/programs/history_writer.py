@@ -23,21 +23,25 @@ from agent.programs.reconciler.snapshot import Snapshot
 from discovery.member import Vitals
 
 STORE_VITALS_EVERY_S = 60.0
-RECORDS_AN_HOUR = 256
-"""Records that a calm node writes in an hour. A busier one is read further back, up to MAX_RECORDS_READ."""
+RECORDS_PER_HOUR = 256
+"""Upper estimate of an idle node's journal records per hour. A busier node needs up to MAX_RECORDS_READ."""
 MAX_RECORDS_READ = 4_096
 REPEAT_DAEMONS_EVERY_H = 6
-"""Holders of the history read its last records only, so the state of a calm daemon is repeated."""
+"""Hours between repeated records of an unchanged daemon, because replicas read only the end of the history."""
+MAX_REASON_CHARS = 4096
+MAX_KIND_CHARS = 64
 
 
 def _mean(values: Sequence[int | None]) -> int | None:
-    known = [value for value in values if value is not None]
-    return round(sum(known) / len(known)) if known else None
+    measured = [value for value in values if value is not None]
+    return round(sum(measured) / len(measured)) if measured else None
 
 
 class HistoryWriter:
-    """Appends changes to the journal. `counts()`: (running daemons, running or wanted daemons). `pid_of(daemon)`: the
-    id of its process."""
+    """Appends load samples, daemon state changes and failures to the node's journal.
+
+    `counts()` returns (running daemons, running or wanted daemons). `pid_of(daemon)` returns a daemon's process id.
+    """
 
     def __init__(
         self, journal: Journal, *, counts: Callable[[], tuple[int, int]], pid_of: Callable[[str], int | None]
@@ -45,8 +49,8 @@ class HistoryWriter:
         self._journal = journal
         self._counts = counts
         self._pid_of = pid_of
-        self.take_usage: Callable[[], Mapping[str, object]] = dict
-        """Returns the keys of a record of the load that tell which services used the host since the last one."""
+        self.collect_usage: Callable[[], Mapping[str, object]] = dict
+        """Returns the per-service usage since the previous call, as extra fields for a load record."""
         self._vitals_stored_at = float("-inf")
         self._vitals: tuple[int, Vitals] | None = None
         """The last sample with its wall time; None if it is stored already."""
@@ -57,8 +61,8 @@ class HistoryWriter:
         self._last_rollup: Rollup | None = None
         self._daemons: dict[str, dict[str, Scalar]] = {}
         """Last stored record of each daemon."""
-        self._compared = False
-        """True once the daemons that the process before had stored were compared with the present ones."""
+        self._has_checked_history = False
+        """True once the daemons in the previous agent's history have been compared with the current ones."""
         self._last_failure: FailureRecord | None = None
 
     def record_vitals(self, vitals: Vitals) -> None:
@@ -69,10 +73,13 @@ class HistoryWriter:
             self.store_vitals()
 
     def store_vitals(self) -> None:
-        """Stores the last sample now, unless it is stored already: the node is about to change its state."""
+        """Stores the latest load sample unless it is already stored. Called every minute, and when the node changes
+        state.
+        """
         if self._vitals is None:
             return
-        (at_ms, vitals), self._vitals = self._vitals, None
+        at_ms, vitals = self._vitals
+        self._vitals = None
         self._vitals_stored_at = time.monotonic()
         shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": shown_disk(vitals)}
         body: dict[str, object] = {
@@ -80,7 +87,7 @@ class HistoryWriter:
         }
         body[FIGURES_KEY] = [_mean(values) for values in zip(*map(metrics_of, self._unstored), strict=True)]
         self._unstored.clear()
-        body |= self.take_usage()
+        body |= self.collect_usage()
         running, total = self._counts()
         self._journal.append(VITALS_KIND, {**body, "running": running, "total": total}, at_ms=at_ms)
         if self._hour != at_ms // HOUR_MS:
@@ -92,8 +99,11 @@ class HistoryWriter:
 
     def _store_hours(self, now_ms: int) -> None:
         """Stores the average load of each complete hour that is not stored yet."""
-        for count in (RECORDS_AN_HOUR, MAX_RECORDS_READ):
-            times_ms, loads, newest = [], [], None
+        # Try a short read first, and read further back only if it doesn't reach the last rollup.
+        for count in (RECORDS_PER_HOUR, MAX_RECORDS_READ):
+            times_ms = []
+            loads = []
+            newest = None
             for record in self._journal.each_of_tail(count):
                 times_ms.append(record.emitted_at_ms)
                 if record.kind == VITALS_KIND:
@@ -106,14 +116,16 @@ class HistoryWriter:
             if len(times_ms) < count or times_ms[0] < since_ms:
                 break
         loads = [load for load in loads if load[0] >= since_ms]
-        rolled = extend_rollup(self._last_rollup or Rollup(), loads, now_ms)
-        if rolled is not None:
-            self._last_rollup = rolled
-            self._journal.append(ROLLUP_KIND, msgspec.structs.asdict(rolled), at_ms=now_ms)
+        rollup = extend_rollup(self._last_rollup or Rollup(), loads, now_ms)
+        if rollup is not None:
+            self._last_rollup = rollup
+            self._journal.append(ROLLUP_KIND, msgspec.structs.asdict(rollup), at_ms=now_ms)
 
     def record_daemons(self, snapshot: Snapshot, *, complete: bool) -> None:
-        """Stores the state of each daemon that changed, and which daemons this node has no more. `complete`: the snapshot
-        has all daemons of this node; it has not while the agent starts."""
+        """Stores a record for each daemon that changed or was removed.
+
+        `complete` is False during start-up, when the snapshot may still lack some daemons.
+        """
         now_ms = wall_ms()
         present = {str(key) for key in snapshot.daemons}
         for key, view in snapshot.daemons.items():
@@ -121,16 +133,17 @@ class HistoryWriter:
             row: dict[str, Scalar] = {"name": name, "state": view.state}
             row["health"] = view.health and view.health.value
             row |= {"reason": view.reason, "restarts": view.restarts}
-            if not row.items() <= self._daemons.get(name, {}).items():
+            is_unchanged = row.items() <= self._daemons.get(name, {}).items()
+            if not is_unchanged:
                 since_ms = None if view.since_ms is None else now_ms - (snapshot.at_ms - view.since_ms)
                 self._daemons[name] = {**row, "pid": self._pid_of(name), "since_ms": since_ms}
                 self._journal.append(DAEMON_KIND, self._daemons[name], at_ms=now_ms)
-        gone = self._daemons.keys() - present
-        if complete and not self._compared:
-            self._compared = True
+        removed = self._daemons.keys() - present
+        if complete and not self._has_checked_history:
+            self._has_checked_history = True
             stored = fold_postmortem(self._journal.each_of_tail(MAX_RECORDS_READ)).daemons
-            gone |= {daemon["name"] for daemon in stored} - present
-        for name in sorted(gone):
+            removed |= {daemon["name"] for daemon in stored} - present
+        for name in sorted(removed):
             self._daemons.pop(name, None)
             self._journal.append(DAEMON_KIND, {"name": name, "state": "gone"}, at_ms=now_ms)
 
@@ -143,10 +156,9 @@ class HistoryWriter:
             new.append(failure)
         self._last_failure = ring[-1] if ring else None
         for failure in reversed(new):
-            if failure.source != "action":
+            if failure.source != "action":  # the executor records failed actions
                 body = {"target": failure.target, "action": failure.action}
-                reason = Failed(failure.reason[:4096] or failure.source)
-                self._journal.append(
-                    f"{FAILURE_KIND_PREFIX}{failure.source}"[:64], body, reason, at_ms=wall_ms()
-                )
+                reason = Failed(failure.reason[:MAX_REASON_CHARS] or failure.source)
+                kind = f"{FAILURE_KIND_PREFIX}{failure.source}"[:MAX_KIND_CHARS]
+                self._journal.append(kind, body, reason, at_ms=wall_ms())
         return new[::-1]

@@ -1,9 +1,9 @@
-"""Failures of this node's host, beside those of the node: services that have failed, unplanned reboots, and processes that
-the kernel killed for want of memory."""
+"""Collects host-level failures: failed services, unplanned reboots and out-of-memory (OOM) kills."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from agent.context.node_context import NodeContext
@@ -24,15 +24,20 @@ from agent.process.tasks import Tasks
 from agent.process.ticker import tick
 from agent.programs.engine import Engine
 
-LOOK_EVERY_S = 5.0
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 5.0
 SETTLE_S = 2.5
-"""Time after a kill by which the end of its service is listed."""
+"""Time to wait after an OOM kill, so that the affected service shows up as failed."""
 NEAR_MS = 2_000
-"""Longest time between a kill and the end of its service."""
+"""Maximum time between an OOM kill and a service failure for the two to count as related."""
 
 
 class HostFailures:
-    """Watches one host. Consoles and workstations have no events: they are switched off as people like."""
+    """Monitors this host for failures.
+
+    Reboots and OOM kills aren't recorded on consoles and workstations, which are switched off routinely.
+    """
 
     def __init__(
         self,
@@ -51,11 +56,11 @@ class HostFailures:
         self._past = PastFailures(context.journal)
         failed_services.polled.subscribe(self._past.record)
         self._kills_from_ms = self._events.last_record_ms or context.start_ms
-        """Kills before this time were noted by an earlier process. It may have been killed itself."""
+        """OOM kills before this time were recorded by the previous agent process, which may itself have been killed."""
         self._tasks = Tasks("reports")
 
     def begin(self, life: Shutdown, uptimes_ms: Callable[[], Iterable[int]]) -> None:
-        """Starts to watch. `uptimes_ms()`: of the other hosts of the mesh."""
+        """Starts monitoring. `uptimes_ms` returns the uptimes of the mesh's other hosts."""
         if self._is_host:
             self._events.begin()
             self._tasks.spawn(self._events.note_end(life))
@@ -66,8 +71,10 @@ class HostFailures:
         await self._tasks.close()
 
     async def rows(self, *, brief: bool = False, recovered: bool = False) -> list[Mapping[str, object]]:
-        """Returns the rows of `qd failures` about this host; none if another node of the mesh reports it. `recovered` adds
-        the earlier failures of services."""
+        """Returns this host's rows for `qd failures`, or none if another node reports for this host.
+
+        `recovered` includes past failures of services that have since recovered.
+        """
         is_reporter = self._failed_services.is_reporter()
         events = self._events.rows() if is_reporter else []
         current = await self._failed_services.rows(brief=brief)
@@ -75,49 +82,56 @@ class HostFailures:
         return [*events, *earlier, *current]
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the sources whose rows are the last known ones."""
+        """Returns the sources that couldn't be read, and whose rows may therefore be stale."""
         return [each for each in self._failed_services.unread() if not each.is_absent]
 
     async def _watch_memory(self) -> None:
         counter = await call_on_path("the count of killed processes", KillCounter)
         while True:
-            await tick(LOOK_EVERY_S)
+            await tick(POLL_INTERVAL_S)
             kills = self._kernel.take_kills() if self._kernel.is_readable else counter.new_kills()
-            if kills := [kill for kill in kills if kill.at_ms >= self._kills_from_ms]:
+            kills = [kill for kill in kills if kill.at_ms >= self._kills_from_ms]
+            if kills:
                 await asyncio.sleep(SETTLE_S)
             for kill in kills:
                 services = await self._services_of(kill)
+                logger.debug("OOM kill attributed to %d services", len(services))
                 for service in services:
                     self._events.add_kill(kill, service)
                 if not services and kill.is_own:
                     self._events.add_kill(kill, None)
 
     async def _services_of(self, kill: MemoryKill) -> list[str]:
-        """Returns the service of each killed process that had one, named as in `qd daemons`.
+        """Returns the names of the services that an OOM kill affected, as shown in `qd daemons`.
 
-        Its control group tells, except for daemons, which share that of the agent. Else it is the service that failed at
-        that moment.
+        The cgroup usually identifies the service. Daemons share the agent's cgroup, so they are matched by time
+        instead.
         """
         unit, container_id = parse_cgroup(kill.cgroup)
-        unit, found = unit and unit.rpartition("/")[2], None
+        unit = unit and unit.rpartition("/")[2]
+        service = None
         if container_id is not None:
             name = await self._host_services.container_name(container_id)
-            found = FoundService("container", name) if name else None
+            service = FoundService("container", name) if name else None
         elif unit is not None and unit != own_unit() and not unit.startswith("user@"):
-            found = FoundService("unit", unit)
-        if found is not None:
-            return [self._host_services.daemon_of(found) or found.name]
+            service = FoundService("unit", unit)
+        if service is not None:
+            return [self._host_services.daemon_of(service) or service.name]
+        return await self._services_failed_near(kill)
+
+    async def _services_failed_near(self, kill: MemoryKill) -> list[str]:
+        """Returns the services that failed closest in time to an OOM kill, at most one per killed process."""
         failed = list(self._crashes())
         if not kill.cgroup:
             await self._failed_services.check(force=True)
             rows = await self._failed_services.rows(brief=True)
             failed += [(row["at_ms"], row["target"], row["reason"]) for row in rows]
-        near = [
-            (abs(at_ms - kill.at_ms), name)
-            for at_ms, name, reason in failed
-            if -NEAR_MS - kill.within_ms <= at_ms - kill.at_ms <= NEAR_MS
-            and (kill.is_own or any(sign in reason for sign in ABRUPT_KILL_REASONS))
-        ]
+        near = []
+        for at_ms, name, reason in failed:
+            delay_ms = at_ms - kill.at_ms
+            is_near = -NEAR_MS - kill.within_ms <= delay_ms <= NEAR_MS
+            if is_near and (kill.is_own or any(sign in reason for sign in ABRUPT_KILL_REASONS)):
+                near.append((abs(delay_ms), name))
         return [name for _, name in sorted(near)[: kill.times]]
 
     def _crashes(self) -> Iterator[tuple[int, str, str]]:

@@ -1,7 +1,7 @@
-"""Report of this host's condition, which its neighbours keep for the time when the host is dead.
+"""Sends status reports of this host to its neighbours, so that its last state can be read after it goes down.
 
-It is sent once a minute, and at once when something turns bad: memory or a disk that is nearly full, a service that failed,
-an error of the kernel.
+A report is sent every minute, and sooner after a new problem: nearly full memory or disk, a failed service, or a
+kernel error.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.programs.copies.last_copies import Copy, LastCopies
 from agent.programs.host_failures import HostFailures
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.member import Vitals
 
@@ -42,21 +43,23 @@ PART = "last_seen"
 PADDED_BYTES = 2048
 """A report is padded to a multiple of this size, so that its file keeps its size and is overwritten in place."""
 INTERVAL_S = 60.0
-TROUBLE_AFTER_S = 5.0
-"""Minimum time between two reports when something else turns bad."""
-TIGHT_INTERVAL_S = 10.0
+NEW_PROBLEM_INTERVAL_S = 5.0
+"""Minimum interval before a new problem triggers another report."""
+LOW_MEMORY_INTERVAL_S = 10.0
 """Time between two reports while memory is nearly full: the host may be about to die."""
-MEMORY_TIGHT, DISK_TIGHT = 900, 950
+MEMORY_FULL_PERMILLE = 900
+DISK_FULL_PERMILLE = 950
 """Permille from which memory or a disk counts as nearly full."""
 DISKS_MAX = 6
-SERVICES_MAX, LINES_A_SERVICE = 5, 8
+SERVICES_MAX = 5
+LINES_PER_SERVICE = 8
 LISTED_SERVICES_MAX = 500
 FAILURES_MAX = 12
 LINE_MAX_CHARS = 240
 LOG_TIMEOUT_S = 3.0
 PROCESSES_EVERY_S = 300.0
 LOAD_CHANGE = 100
-"""Change of the host's memory or processor load, in permille, after which the largest processes may be others."""
+"""Change in memory or CPU usage, in permille, that triggers a new scan for the largest processes."""
 
 
 class ReportedService(msgspec.Struct, frozen=True, array_like=True):
@@ -73,7 +76,7 @@ class ReportedFailure(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
-    """Condition of a host at a time of its own clock. Loads are shares of the host from 0 to 1."""
+    """A host's status at `at_ms`, by the host's own clock. `cpu`, `mem` and `disk` are fractions from 0 to 1."""
 
     at_ms: int
     cpu: float | None = None
@@ -114,27 +117,29 @@ def decode_report(copy: Copy) -> HostReport | None:
     try:
         return msgspec.json.decode(copy.data, type=HostReport)
     except msgspec.DecodeError as error:
-        logger.debug("ignoring a damaged report on %s: %s", copy.kept_by, error)
+        logger.debug("ignoring a damaged report on %s: %s", copy.kept_by, type(error).__name__)
         return None
 
 
-def is_due(now: float, sent_at: float, trouble: frozenset[str], reported: frozenset[str]) -> bool:
-    """Returns True if a report has to be sent now. `reported` is the trouble at the time of the last one."""
-    passed_s = now - sent_at
-    if trouble - reported and passed_s >= TROUBLE_AFTER_S:
+def is_due(now: float, sent_at: float, problems: frozenset[str], reported: frozenset[str]) -> bool:
+    """Returns True if a report must be sent now. `reported` has the problems at the time of the last report."""
+    elapsed_s = now - sent_at
+    if problems - reported and elapsed_s >= NEW_PROBLEM_INTERVAL_S:
         return True
-    return passed_s >= (TIGHT_INTERVAL_S if "memory" in trouble else INTERVAL_S)
+    return elapsed_s >= (LOW_MEMORY_INTERVAL_S if "memory" in problems else INTERVAL_S)
 
 
 def may_have_grown(now: Vitals, before: Vitals) -> bool:
-    """Returns True if the load differs so much that other processes may be the largest."""
+    """Returns True if memory or CPU usage has changed enough to make the list of largest processes outdated."""
     pairs = ((now.mem, before.mem), (now.cpu, before.cpu))
     return any(new is None or old is None or abs(new - old) >= LOAD_CHANGE for new, old in pairs)
 
 
 class HostReporter:
-    """Sends the reports of one host to the neighbours that keep its copies. With `figures_only` they have
-    no processes, services or lines."""
+    """Sends this host's status reports to its neighbours.
+
+    With `figures_only`, the reports omit processes, services and log lines.
+    """
 
     def __init__(
         self,
@@ -160,50 +165,56 @@ class HostReporter:
         self._disks = disks
         self._processes = LargestProcesses()
         self._process_rows: list[dict[str, Any]] = []
-        self._processes_at, self._processes_load = float("-inf"), Vitals()
-        """Time and load of the host when its processes were read."""
+        self._processes_at = float("-inf")
+        self._processes_load = Vitals()
+        """The host's load at the last process scan."""
         self._failed: tuple[tuple[str, str], ...] = ()
-        self._lines_of: tuple[tuple[str, str], ...] = ()
-        """Failed services whose lines were read."""
+        self._services_with_lines: tuple[tuple[str, str], ...] = ()
+        """The failed services whose logs are cached in `_service_lines`."""
         self._service_lines: list[ReportedLine] = []
         self._reported = frozenset[str]()
         self._sent_at = float("-inf")
         self._tasks = Tasks("reports")
-        failed_services.polled.subscribe(self._note_failed_services)
+        failed_services.polled.subscribe(self._set_failed_services)
 
-    def _note_failed_services(self, failures: Sequence[ServiceFailure]) -> None:
+    def _set_failed_services(self, failures: Sequence[ServiceFailure]) -> None:
         self._failed = tuple((failure["source"], failure["target"]) for failure in failures)
 
     def take_vitals(self, vitals: Vitals) -> None:
         """Takes a sample of the host's load, and sends a report if it is time."""
         new = [line.text for line in self._kernel.read() if line.at_ms >= self._began_ms]
         if new:
-            self._on_kernel_error(new[-1] + (f" (and {len(new) - 1} more errors)" if new[1:] else ""))
+            more = f" (and {len(new) - 1} more errors)" if len(new) > 1 else ""
+            self._on_kernel_error(new[-1] + more)
         if len(self._tasks) or not self._has_neighbours():
             return
-        trouble = self._trouble(vitals)
+        problems = self._current_problems(vitals)
         now = time.monotonic()
-        if is_due(now, self._sent_at, trouble, self._reported):
-            self._sent_at, self._reported = now, trouble
+        if is_due(now, self._sent_at, problems, self._reported):
+            self._sent_at = now
+            self._reported = problems
             self._tasks.spawn(self._send(vitals))
 
-    def _trouble(self, vitals: Vitals) -> frozenset[str]:
-        found = {f"{kind} {name}" for kind, name in self._failed}
+    def _current_problems(self, vitals: Vitals) -> frozenset[str]:
+        problems = {f"{kind} {name}" for kind, name in self._failed}
         if self._kernel.count:
-            found.add(f"kernel {self._kernel.count}")
-        if (vitals.mem or 0) >= MEMORY_TIGHT:
-            found.add("memory")
-        if (shown_disk(vitals) or 0) >= DISK_TIGHT:
-            found.add("disk")
-        return frozenset(found)
+            problems.add(f"kernel {self._kernel.count}")
+        if (vitals.mem or 0) >= MEMORY_FULL_PERMILLE:
+            problems.add("memory")
+        if (shown_disk(vitals) or 0) >= DISK_FULL_PERMILLE:
+            problems.add("disk")
+        return frozenset(problems)
 
     async def _send(self, vitals: Vitals) -> None:
-        if self._lines_of != self._failed and not self._figures_only:
-            self._lines_of, self._service_lines = self._failed, await self._read_services(self._failed)
+        if self._services_with_lines != self._failed and not self._figures_only:
+            failed = self._failed  # may change while the logs are read
+            self._service_lines = await self._read_service_logs(failed)
+            self._services_with_lines = failed
         shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": shown_disk(vitals)}
         kernel: list[ReportedLine] = [
             {"at_ms": line.at_ms, "source": "kernel", "text": line.text} for line in self._kernel.errors
         ]
+        lines = [] if self._figures_only else [*self._service_lines, *kernel]
         report = HostReport(
             at_ms=wall_ms(),
             load=None if vitals.load is None else vitals.load / 100,
@@ -213,9 +224,7 @@ class HostReporter:
                 if each.level is not None
             ],
             processes=[] if self._figures_only else await self._largest_processes(vitals),
-            lines=[]
-            if self._figures_only
-            else sorted([*self._service_lines, *kernel], key=lambda line: line["at_ms"] or 0),
+            lines=sorted(lines, key=lambda line: line["at_ms"] or 0),
             services=await self._services(),
             failures=await self._failures(),
             **{key: None if value is None else value / 1000 for key, value in shares.items()},
@@ -246,31 +255,30 @@ class HostReporter:
         ]
 
     async def _largest_processes(self, vitals: Vitals) -> list[dict[str, Any]]:
-        """Returns the largest processes. On a calm host they are read every few minutes, because that means to read each
-        process."""
-        passed_s = time.monotonic() - self._processes_at
-        calm = "memory" not in self._reported and not may_have_grown(vitals, self._processes_load)
-        if not calm or passed_s >= PROCESSES_EVERY_S:
+        """Returns the largest processes. A scan reads every process, so the result is cached while the load is steady."""
+        elapsed_s = time.monotonic() - self._processes_at
+        is_steady = "memory" not in self._reported and not may_have_grown(vitals, self._processes_load)
+        if not is_steady or elapsed_s >= PROCESSES_EVERY_S:
             # The first reading has no processor use yet, so the next report needs another one.
             self._processes_load = vitals if self._process_rows else Vitals()
             self._processes_at = time.monotonic()
             self._process_rows = await self._processes.rows()
             return self._process_rows
-        passed_ms = round(1000 * passed_s)
-        return [{**row, "since_ms": row["since_ms"] + passed_ms} for row in self._process_rows]
+        elapsed_ms = round(1000 * elapsed_s)
+        return [{**row, "since_ms": row["since_ms"] + elapsed_ms} for row in self._process_rows]
 
-    async def _read_services(self, names: Sequence[tuple[str, str]]) -> list[ReportedLine]:
-        """Returns the last lines of these services, as far as this user may read them."""
-        found: list[ReportedLine] = []
+    async def _read_service_logs(self, names: Sequence[tuple[str, str]]) -> list[ReportedLine]:
+        """Returns the last log lines of these services, skipping logs that the agent can't read."""
+        log_lines: list[ReportedLine] = []
         for kind, name in names[:SERVICES_MAX]:
             service = FoundService("unit" if kind == "unit" else "container", name)
-            lines = self._host_services.read_log(service, LogQuery(LINES_A_SERVICE))
-            with contextlib.suppress(QuarterdeckError, TimeoutError):
+            lines = self._host_services.read_log(service, LogQuery(LINES_PER_SERVICE))
+            with log_and_ignore(logger, "reading a failed service's log", QuarterdeckError, TimeoutError):
                 async with asyncio.timeout(LOG_TIMEOUT_S), contextlib.aclosing(lines):
                     async for line in lines:
                         text = str(line["line"])[:LINE_MAX_CHARS]
-                        found.append({"at_ms": line["at_ms"], "source": name, "text": text})
-        return found
+                        log_lines.append({"at_ms": line["at_ms"], "source": name, "text": text})
+        return log_lines
 
     async def close(self) -> None:
         """Stops sending."""

@@ -1,4 +1,4 @@
-"""The tags of this node: those that it was started with, and what `qd tag` changed since. A change outlives restarts."""
+"""Manages this node's tags: the configured tags, plus changes by `qd tag`, which persist across restarts."""
 
 from __future__ import annotations
 
@@ -24,32 +24,36 @@ from discovery.wording import some_names
 logger = logging.getLogger(__name__)
 
 Change = tuple[str | None, str | None]
-"""A tag's value at the start of the agent when it was changed, and its new one; None where the node has no such tag."""
+"""(configured value, new value) of a tag that `qd tag` changed. None means that the tag is absent."""
 
 
-def merge_tags(given: Mapping[str, str], changes: Mapping[str, Change]) -> dict[str, str]:
-    """Returns the tags of a node that was started with `given`. A change counts as long as the agent is started with the
-    value that was changed."""
-    tags = dict(given)
-    for key, (was, now) in changes.items():
-        if given.get(key) != was:
+def merge_tags(configured: Mapping[str, str], changes: Mapping[str, Change]) -> dict[str, str]:
+    """Returns the configured tags with the stored changes applied.
+
+    A change is ignored if the tag's configured value has been edited since the change was made.
+    """
+    tags = dict(configured)
+    for key, (old_value, new_value) in changes.items():
+        if configured.get(key) != old_value:
             continue
-        if now is None:
+        if new_value is None:
             tags.pop(key, None)
         else:
-            tags[key] = now
+            tags[key] = new_value
     return tags
 
 
 def _stored_changes(context: NodeContext) -> dict[str, Change]:
-    """Returns the changes in the journal."""
+    """Returns the tag changes that are stored in the journal."""
     changes: dict[str, Change] = context.journal.get(TAGS, {}, dict[str, Change])
     return changes
 
 
 class NodeTags:
-    """Changes the tags of the running node. `spec` returns the spec in force. `on_change` is called after a change:
-    other daemons may have to run here."""
+    """Applies `qd tag` to the running node.
+
+    `spec` returns the active spec. `on_change` is called after each change, because tags affect daemon placement.
+    """
 
     def __init__(
         self,
@@ -89,15 +93,18 @@ class NodeTags:
         return {key: value for key, value in tags.items() if key not in args.remove}
 
     async def change(self, op: Op) -> str | None:
-        """Adds or replaces tags, removes others, and stores that. Returns a note if nothing changed. Refused if the node
-        would have too many, or as by `check`."""
+        """Applies and stores the op's tag changes. Returns a message if nothing changed, and otherwise None.
+
+        Raises Refused if the tags would exceed their size limit, or if `check` fails.
+        """
         async with self._changing:
             return await self._change(op)
 
     async def _change(self, op: Op) -> str | None:
         # Two concurrent changes may each pass the first check, and together match a selector.
         self.check(op)
-        given, record = self._context.settings.tag, self._pool.swim.local.record
+        configured = self._context.settings.tag
+        record = self._pool.swim.local.record
         wanted = self._tags_after(op)
         if wanted == record.tags:
             return "nothing changed: the node already has these tags"
@@ -106,9 +113,9 @@ class NodeTags:
                 "too_long", "the node's tags would be too many or too long; remove some with --untag"
             )
         changes = {
-            key: (given.get(key), wanted.get(key))
-            for key in sorted({*given, *wanted})
-            if given.get(key) != wanted.get(key)
+            key: (configured.get(key), wanted.get(key))
+            for key in sorted({*configured, *wanted})
+            if configured.get(key) != wanted.get(key)
         }
         await self._context.journal.set_durably(TAGS, changes or None)
         self._pool.swim.update_self(time.monotonic(), tags=wanted)

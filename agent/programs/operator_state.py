@@ -31,38 +31,45 @@ def read_operator_state(journal: Journal) -> OperatorState:
     return state
 
 
-def restored_events(journal: Journal, me: int) -> list[Event]:
-    """Returns the stored settings as events for the engine, in order. A clock that was set back extends no deadline."""
-    found: list[Event] = []
-    standing, now = read_operator_state(journal), wall_ms()
-    if standing != OperatorState():
+def restored_events(journal: Journal, node: int) -> list[Event]:
+    """Returns the events that restore the saved cordon, maintenance and drain.
+
+    Deadlines aren't extended if the clock was set back.
+    """
+    events: list[Event] = []
+    settings = read_operator_state(journal)
+    now_ms = wall_ms()
+    if settings != OperatorState():
         left_ms = None
-        if standing.until_ms is not None:
-            left_ms = max(0, standing.until_ms - max(now, standing.since_ms))
+        if settings.until_ms is not None:
+            left_ms = max(0, settings.until_ms - max(now_ms, settings.since_ms))
         restored = Restored(
-            cordoned=standing.cordoned,
-            maintenance=standing.maintenance,
-            reason=standing.reason,
-            age_ms=max(0, now - standing.since_ms),
+            cordoned=settings.cordoned,
+            maintenance=settings.maintenance,
+            reason=settings.reason,
+            age_ms=max(0, now_ms - settings.since_ms),
             left_ms=left_ms,
-            ran=tuple(standing.ran),
-            by=standing.by,
-            op_id=standing.op_id,
+            ran=tuple(settings.ran),
+            by=settings.by,
+            op_id=settings.op_id,
         )
-        found.append(restored)
+        events.append(restored)
     override = journal.get(OVERRIDE, {})
     if override.get("op") == "drain":
         began_ms = int(override.get("since_ms", 0))
-        left_ms = max(0, int(override.get("until_ms", 0)) - max(now, began_ms))
-        found.append(Admin(admin=AdminOp("drain", me, left_ms, override.get("by"), override.get("op_id"))))
-    return found
+        left_ms = max(0, int(override.get("until_ms", 0)) - max(now_ms, began_ms))
+        events.append(Admin(admin=AdminOp("drain", node, left_ms, override.get("by"), override.get("op_id"))))
+    return events
 
 
 def save_operator_state(journal: Journal, life: NodeLifecycle, now_ms: int, ran: frozenset[str]) -> None:
-    """Stores the settings durably; raises Refused if the disk can't. `now_ms`: the loop's time. `ran`: the daemons that
-    a cordoned node keeps."""
+    """Saves the node's drain, cordon and maintenance state in the journal.
+
+    `now_ms` is the loop time. `ran` has the daemons that stay on the node while it is cordoned.
+    """
     offset_ms = wall_ms() - now_ms
-    drain, maintenance = life.drain, life.maintenance
+    drain = life.drain
+    maintenance = life.maintenance
     override = None
     if drain is not None:
         override = {
@@ -73,7 +80,7 @@ def save_operator_state(journal: Journal, life: NodeLifecycle, now_ms: int, ran:
             "op_id": drain.op_id,
         }
     deadline_ms = maintenance.deadline_at_ms
-    standing = OperatorState(
+    settings = OperatorState(
         cordoned=life.cordon,
         maintenance=maintenance.state,
         reason=maintenance.reason,
@@ -83,5 +90,7 @@ def save_operator_state(journal: Journal, life: NodeLifecycle, now_ms: int, ran:
         op_id=maintenance.op_id,
         ran=sorted(ran) if life.cordoned else [],
     )
-    idle = not life.cordon and maintenance.state is MaintenanceState.ACTIVE
-    journal.set_urgently({OVERRIDE: override, STANDING: None if idle else msgspec.to_builtins(standing)})
+    is_default = not life.cordon and maintenance.state is MaintenanceState.ACTIVE
+    journal.set_urgently(
+        {OVERRIDE: override, STANDING: None if is_default else msgspec.to_builtins(settings)}
+    )

@@ -1,8 +1,8 @@
-"""Monitor of the other members for the engine: each tick samples the members that changed, and a share of the others.
-The share grows with the time since the last tick.
+"""Samples the round-trip time, health and state of peers for the node loop.
 
-Samples expire in the engine, so every member is sampled again and again. In a mesh so large that this costs too much,
-healthy members are sampled less often, and count as unknown in between. Unhealthy members are always sampled in time.
+Each tick samples the members that changed, plus a round-robin batch that grows with the time since the last tick.
+Samples expire, so every member is sampled repeatedly. In a very large mesh, healthy members are sampled less often and
+count as unknown in between. Unhealthy members are always sampled before their sample expires.
 """
 
 from __future__ import annotations
@@ -19,17 +19,20 @@ from discovery.lifecycle import State
 from discovery.member import Member
 
 MIN_PER_TICK = 8
-"""Members sampled at every tick at least, or all if the mesh has fewer."""
+"""Minimum number of members to sample per tick."""
 MAX_HEALTHY_PER_TICK = 40
-"""Healthy members sampled at every tick of a busy node at most."""
+"""Maximum number of healthy members to sample per normal tick interval."""
 ROUND_TICKS = 40
-"""Ticks of a busy node in which every member is sampled once: two thirds of the lifetime of a sample."""
+"""Number of normal tick intervals in which to sample every member once: two thirds of a sample's lifetime."""
 SAMPLE_MAX_AGE_S = 30.0
 
 
 class PeerMonitor:
-    """Probes for the engine's loop. `news` collects the ids of changed members (`Swim.news`). `waiting_ms(node)`: how long
-    an answer on the links to that node is overdue."""
+    """Provides the node loop's probes for peers.
+
+    Gossip adds the ids of changed members to `changed_members`. `waiting_ms(node)` returns how long a response from
+    that node is overdue.
+    """
 
     def __init__(
         self,
@@ -42,18 +45,19 @@ class PeerMonitor:
         self._waiting_ms = waiting_ms
         self._config = config or EngineConfig()
         self._changed_members = changed_members
-        self._turn: list[int] = []
+        self._queue: list[int] = []
         self._unhealthy: set[int] = set()
         """Members that were unhealthy at their last sample."""
-        self._unhealthy_turn: list[int] = []
+        self._unhealthy_queue: list[int] = []
         self._chosen: list[Member] = []
         self._chosen_at = time.monotonic()
         self._published: dict[int, PeerState] = {}
-        """The state that the engine has of each peer. It outlasts the member, which may come back with another one."""
+        """The last state sent to the engine for each peer. Retained after a peer leaves, to detect a change when it
+        returns.
+        """
 
     def states(self) -> Iterator[PeerState]:
-        """Yields the state that members report about themselves, if placement needs it and it changed. A draining holder
-        no longer counts from then on."""
+        """Yields the cordon, drain and maintenance state of each sampled member whose state has changed."""
         for member in self._chosen:
             state = peer_state(member)
             if self._published.get(member.id, PeerState(member.id)) != state:
@@ -65,8 +69,10 @@ class PeerMonitor:
                 del self._published[gone]
 
     def rtts(self) -> Iterator[tuple[Id, float]]:
-        """Yields round trips to members that answered recently. The loop polls this probe first in a tick, so it chooses
-        the members for all three."""
+        """Yields (node id, round-trip time in ms) for the sampled members that responded recently.
+
+        The loop polls this probe first, so it also selects the members for `healths` and `states`.
+        """
         self._choose()
         oldest = time.monotonic() - SAMPLE_MAX_AGE_S
         for member in self._chosen:
@@ -75,14 +81,14 @@ class PeerMonitor:
                 yield member.id, rtt_s * 1000
 
     def healths(self) -> Iterator[tuple[Id, Health, str]]:
-        """Yields the health of the chosen members, as gossip and their links see it."""
+        """Yields (node id, health, reason) for this tick's sampled members."""
         for member in self._chosen:
-            health, why = self._health(member)
+            health, reason = self._health(member)
             if health is not Health.HEALTHY:
                 self._unhealthy.add(member.id)
             elif self._unhealthy:
                 self._unhealthy.discard(member.id)
-            yield member.id, health, why
+            yield member.id, health, reason
 
     def _health(self, member: Member) -> tuple[Health, str]:
         link_age_ms = self._waiting_ms(member.id)
@@ -96,7 +102,8 @@ class PeerMonitor:
 
     def _choose(self) -> None:
         """Chooses the members to sample in this tick."""
-        members, now = self._members, time.monotonic()
+        members = self._members
+        now = time.monotonic()
         ticks = min(
             ROUND_TICKS, max(1, round(1000 * (now - self._chosen_at) / self._config.tick_interval_ms))
         )
@@ -106,18 +113,18 @@ class PeerMonitor:
         if len(members) <= MIN_PER_TICK:
             chosen.update(members)
         else:
-            self._turn = self._turn or list(members)
-            share = ticks * min(MAX_HEALTHY_PER_TICK, len(members) // ROUND_TICKS + 1)
-            _take_next(self._turn, share, chosen)
+            self._queue = self._queue or list(members)
+            batch_size = ticks * min(MAX_HEALTHY_PER_TICK, len(members) // ROUND_TICKS + 1)
+            _take_next(self._queue, batch_size, chosen)
             if self._unhealthy:
-                self._unhealthy_turn = self._unhealthy_turn or list(self._unhealthy)
-                _take_next(self._unhealthy_turn, ticks * (len(self._unhealthy) // ROUND_TICKS + 1), chosen)
+                self._unhealthy_queue = self._unhealthy_queue or list(self._unhealthy)
+                _take_next(self._unhealthy_queue, ticks * (len(self._unhealthy) // ROUND_TICKS + 1), chosen)
         self._unhealthy -= chosen - members.keys()
         self._chosen = [members[node] for node in chosen if node in members]
 
 
-def _take_next(turn: list[int], count: int, chosen: set[int]) -> None:
-    """Moves the next members of a round from `turn` to `chosen`."""
+def _take_next(queue: list[int], count: int, chosen: set[int]) -> None:
+    """Moves `count` member ids, but at least MIN_PER_TICK, from the end of `queue` to `chosen`."""
     count = max(MIN_PER_TICK, count)
-    chosen.update(turn[-count:])
-    del turn[-count:]
+    chosen.update(queue[-count:])
+    del queue[-count:]

@@ -8,6 +8,7 @@ as soon as they are folded, whole lines in one write, so the file of a killed pr
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from pathlib import Path
 from typing import BinaryIO
@@ -19,14 +20,19 @@ from agent.programs.reconciler.inputs import Event, Id, encode_line
 from agent.programs.reconciler.tuning import EngineConfig
 from discovery.errors import LocalError
 
+logger = logging.getLogger(__name__)
+
 LINES_MAX = 1000
 """Maximum of lines kept in memory; a flood of events between two ticks is written earlier."""
 BATCHES_MAX = 600
+"""Maximum number of batches that may wait for the disk before the recording is abandoned."""
 
 
 class Recorder:
-    """Appends events to a new file. `failed` is the reason if writing failed; `lost` counts the events that are missing
-    since then."""
+    """Records the node loop's events in a new file.
+
+    After a write error, `failed` has the error message, and `lost` counts the events that weren't recorded.
+    """
 
     def __init__(self, path: Path, this_node: Id, config: EngineConfig) -> None:
         self.path = path
@@ -38,7 +44,7 @@ class Recorder:
         try:
             from agent.programs.reconciler.replay import RunHeader
 
-            _keep_earlier(path)
+            _rotate(path)
             self._file: BinaryIO = path.open("wb", buffering=0)
             self._file.write(msgspec.json.encode(RunHeader(this_node, config.overrides())) + b"\n")
         except OSError as error:
@@ -52,25 +58,25 @@ class Recorder:
         try:
             self._lines.append(encode_line(event))
         except (msgspec.EncodeError, TypeError, ValueError, OverflowError) as error:
-            self._give_up(error)
+            self._abort(error)
         if len(self._lines) >= LINES_MAX:
             self.flush()
 
     def flush(self) -> None:
-        """Has the added events written to the file, whole lines in one write."""
+        """Passes the buffered events to the writer thread as one batch of whole lines."""
         if not self._lines or self.failed is not None:
             return
         if len(self._batches) >= BATCHES_MAX:
-            self._give_up(TimeoutError("the disk doesn't keep up"))
+            self._abort(TimeoutError("the disk doesn't keep up"))
             return
         self._batches.append(self._lines)
         self._lines = []
         write_later(self, self._write_batches)
 
     def close(self) -> None:
-        """Has the remaining events written, and the file closed."""
+        """Schedules writing the remaining events and closing the file."""
         self.flush()
-        write_later(self._file, self._file.close, self._give_up)
+        write_later(self._file, self._file.close, self._abort)
 
     def _write_batches(self) -> None:
         while self._batches:
@@ -81,17 +87,19 @@ class Recorder:
                     rest = rest[self._file.write(rest) :]
             except (OSError, ValueError) as error:
                 self.lost += len(lines) - 1
-                self._give_up(error)
+                self._abort(error)
                 return
 
-    def _give_up(self, why: Exception) -> None:
+    def _abort(self, error: Exception) -> None:
+        logger.debug("recording stopped: %s", type(error).__name__)
         self.lost += 1
-        self.failed = self.failed or f"recording to {self.path} ended: {why}"
+        self.failed = self.failed or f"recording to {self.path} ended: {error}"
 
 
-def _keep_earlier(path: Path) -> None:
+def _rotate(path: Path) -> None:
+    """Renames an existing recording to the first unused name of FILE.1, FILE.2 and so on."""
     if path.is_file() and path.stat().st_size:
         number = 1
-        while (kept := path.with_name(f"{path.name}.{number}")).exists():
+        while (rotated := path.with_name(f"{path.name}.{number}")).exists():
             number += 1
-        path.rename(kept)
+        path.rename(rotated)

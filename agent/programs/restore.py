@@ -1,13 +1,14 @@
-"""Restores operator settings that this node has lost, from the admin chain.
+"""Restores lost local state: operator settings from the admin chain, and the spec from a backup in the journal.
 
-A host that was set back to a snapshot of its disk, or that lost its journal, no longer knows that it was cordoned. But
-the operator got an answer for that op, and other members have its record: so the chain decides.
+A host that lost its journal, or was restored from a disk snapshot, may have no record that it was cordoned. The op was
+acknowledged and replicated to other members, so the admin chain is authoritative.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import logging
 from pathlib import Path
 
 from agent.chain.admin.admin_chain import AdminChain
@@ -23,8 +24,11 @@ from agent.programs.reconciler.maintenance import EXITED_FROM
 from agent.programs.reconciler.node_lifecycle import NodeLifecycle, refusal
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
+
+logger = logging.getLogger(__name__)
 
 SPEC = "spec"
 
@@ -32,14 +36,17 @@ SPEC = "spec"
 def missing_ops(
     desired: Desired, life: NodeLifecycle, node: int, now_ms: int, drain_deadline_ms: int
 ) -> list[AdminOp]:
-    """Returns the ops that bring a node to its desired state by the chain. `now_ms`: Unix time, as in the chain."""
+    """Returns the ops that bring a node's drain, cordon and maintenance in line with the admin chain.
+
+    `now_ms` is Unix time.
+    """
     if desired.changed is None:
         return []  # no op was ever about this node, or the chain is lost as well
     ops = []
     drain = desired.drain
     if drain is not None and life.drain is None:
-        whole_ms = drain_deadline_ms if drain.deadline_ms is None else drain.deadline_ms
-        left_ms = min(whole_ms, max(0, drain.at_ms + whole_ms - now_ms))
+        total_ms = drain_deadline_ms if drain.deadline_ms is None else drain.deadline_ms
+        left_ms = min(total_ms, max(0, drain.at_ms + total_ms - now_ms))
         ops.append(AdminOp("drain", node, left_ms, drain.by, drain.op_id))
     elif drain is None and life.drain is not None:
         ops.append(AdminOp("resume", node))
@@ -54,47 +61,58 @@ def missing_ops(
 
 
 class SpecBackup:
-    """Copy of the spec in force, in the journal. A host that lost its chains and is alone uses this copy, so its daemons
-    keep running when a crash emptied a file."""
+    """A backup of the active spec in the journal.
+
+    It keeps the daemons running on a host that has lost its chain database and has no peer to restore it from.
+    """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
 
     def save(self, text: str | None) -> None:
-        """Stores the spec in force by the chain; None if there is none."""
-        with contextlib.suppress(Refused):
+        """Stores the text of the active spec, or deletes the backup if `text` is None."""
+        with log_and_ignore(logger, "backing up the spec", Refused):
             self._journal.set(SPEC, None if text is None else {"text": text})
 
     def fallback(self, *, lost: bool) -> FleetSpec | None:
-        """Returns the stored spec, to use while the chain has none. Returns None unless the chain was `lost`, now or at an
-        earlier start."""
-        kept = self._journal.get(SPEC, {})
-        if not (lost or kept.get("alone")) or not isinstance(kept.get("text"), str):
+        """Returns the backup spec if the admin chain was lost at this start (`lost`) or an earlier one; otherwise
+        None.
+        """
+        backup = self._journal.get(SPEC, {})
+        if not (lost or backup.get("alone")) or not isinstance(backup.get("text"), str):
             return None
-        self._journal.set(SPEC, {**kept, "alone": True})
-        with contextlib.suppress(LocalError):
-            return read_spec(kept["text"], in_force=True)
+        # `alone` records the loss for later starts, until `save` replaces the backup.
+        self._journal.set(SPEC, {**backup, "alone": True})
+        with log_and_ignore(logger, "parsing the spec backup", LocalError):
+            return read_spec(backup["text"], in_force=True)
         return None
 
 
 def former_nodes(folder: Path) -> list[str]:
-    """Returns the operator settings of nodes that ran under another name in the same mesh and home, and don't run now."""
-    found = []
+    """Describes the stopped nodes next to `folder` that were cordoned, drained or in maintenance, as in `web
+    (drained)`.
+    """
+    descriptions = []
     for journal in sorted(folder.parent.glob("*/journal.db")):
         other = journal.parent
-        if other == folder or _runs(other):
+        if other == folder or _is_running(other):
             continue
         facts = read_facts(journal)
-        standing = facts.get(STANDING) or {}
-        words = ["cordoned"] if standing.get("cordoned") else []
-        words += ["drained"] if facts.get(OVERRIDE) else []
-        words += ["in maintenance"] if standing.get("maintenance", "active") != "active" else []
-        if words:
-            found.append(f"{other.name} ({', '.join(words)})")
-    return found
+        settings = facts.get(STANDING) or {}
+        states = []
+        if settings.get("cordoned"):
+            states.append("cordoned")
+        if facts.get(OVERRIDE):
+            states.append("drained")
+        if settings.get("maintenance", "active") != "active":
+            states.append("in maintenance")
+        if states:
+            descriptions.append(f"{other.name} ({', '.join(states)})")
+    return descriptions
 
 
-def _runs(folder: Path) -> bool:
+def _is_running(folder: Path) -> bool:
+    """Returns True if the node's lock can't be acquired, which normally means that an agent holds it."""
     with contextlib.suppress(OSError), (folder / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return False
@@ -102,45 +120,50 @@ def _runs(folder: Path) -> bool:
 
 
 class OperatorStateRestore:
-    """Restores lost operator settings of this node as soon as the chains show that some are lost."""
+    """Restores this node's drain, cordon and maintenance from the admin chain after local data loss."""
 
     def __init__(self, context: NodeContext, engine: Engine, store: FeedStore, admin: AdminChain) -> None:
         self._context = context
         self._engine = engine
         self._store = store
         self._admin = admin
-        self._seen = 0
-        """Count of own records that other members had returned at the last check; a lost journal counts as one."""
+        self._loss_count = 0
+        """Signs of data loss at the last check: own records recovered from peers, plus one for a lost journal."""
 
     async def report_former_nodes(self) -> None:
-        """Reports settings of this host's node under its former name: under a new name it is another node."""
-        me = self._context
-        if me.place.fresh and (others := await run_on_disk(former_nodes, me.place.path)):
-            why = (
-                f"{', '.join(others)} ran in this configuration folder before; {me.name} is a new node "
+        """Warns that a renamed node is a new node, and doesn't inherit its former drain, cordon or maintenance."""
+        context = self._context
+        if not context.place.fresh:
+            return
+        others = await run_on_disk(former_nodes, context.place.path)
+        if others:
+            problem = (
+                f"{', '.join(others)} ran in this configuration folder before; {context.name} is a new node "
                 f"without these settings"
             )
-            me.events.emit(
-                "node.renamed", reason=f"{why}: start it with the former --name, or set them again"
+            context.events.emit(
+                "node.renamed", reason=f"{problem}: start it with the former --name, or set them again"
             )
 
     async def apply(self) -> None:
-        """Applies lost settings. Call this when the admin chain is folded and the engine runs."""
-        me, loop = self._context, self._engine.loop
-        lost = me.journal.counters["journal_replaced"]
-        seen = self._store.counters["own_returned"] + lost
+        """Reapplies the settings after newly detected data loss. Requires a loaded admin chain and a running engine."""
+        context = self._context
+        loop = self._engine.loop
+        lost = context.journal.counters["journal_replaced"]
+        loss_count = self._store.counters["own_returned"] + lost
         life = loop.life
-        if seen == self._seen or not life.joined:
+        if loss_count == self._loss_count or not life.joined:
             return
-        self._seen = seen
-        desired = self._admin.state().desired(id_text(me.id))
-        done = []
-        for op in missing_ops(desired, life, me.id, wall_ms(), loop.config.drain_deadline_ms):
+        self._loss_count = loss_count
+        desired = self._admin.state().desired(id_text(context.id))
+        restored = []
+        for op in missing_ops(desired, life, context.id, wall_ms(), loop.config.drain_deadline_ms):
             if refusal(life.state, op.op, life.maintenance.state) is None:
                 await self._engine.apply_admin_op(op)
-                done.append(op.op.replace("_", " "))
-        if done:
-            why = "its journal was lost" if lost else "its disk was restored from an earlier state"
-            me.events.emit(
-                "node.taken_up", reason=f"{', '.join(done)}: restored from the admin chain, because {why}"
+                restored.append(op.op.replace("_", " "))
+        if restored:
+            cause = "its journal was lost" if lost else "its disk was restored from an earlier state"
+            context.events.emit(
+                "node.taken_up",
+                reason=f"{', '.join(restored)}: restored from the admin chain, because {cause}",
             )

@@ -1,13 +1,14 @@
-"""Brings the values of secrets and contacts to every host that may hold them.
+"""Replicates the values of secrets and contacts to every host that may store them.
 
-The admin chain says which values are in force. The host that took a new one gives it to a few others before it answers.
-Every other host, also one that joins later or was off, asks the members until it has all of them.
+The admin chain lists the current values. A host that accepts a new value pushes it to a few peers before it responds.
+All other hosts, including any that join or return later, poll their peers until they have every value.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import random
 
 from agent.chain.admin.admin_state import AdminState
@@ -23,6 +24,7 @@ from agent.core.api.copies import (
 from agent.mesh.federation.fanout import Fanout
 from agent.secrets.secret_store import may_hold_secrets
 from discovery.backoff import Backoff
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 from discovery.levels import SECRETS, supports
@@ -30,27 +32,29 @@ from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty
 
-GIVEN_TO = 8
-"""Number of hosts that get a new value at once."""
-ASKED = 3
-"""Number of hosts that are asked in one round."""
-CALL_S = 3.0
+logger = logging.getLogger(__name__)
+
+PUSH_FANOUT = 8
+"""Number of hosts to which a new value is pushed immediately."""
+FETCH_FANOUT = 3
+"""Number of hosts to request missing values from in one round."""
+CALL_TIMEOUT_S = 3.0
 RETRY_BACKOFF_S = Backoff(0.5, 30.0)
 
 
 class SecretSync:
-    """Keeps the store of one node in step with the admin chain."""
+    """Synchronises this node's secret store with the admin chain."""
 
     def __init__(self, context: NodeContext, fanout: Fanout) -> None:
         self._store = context.place.secrets
         self._own_id = id_text(context.id)
         self._changed = context.topics.secrets_changed
         self._fanout = fanout
-        self._news = asyncio.Event()
+        self._wake = asyncio.Event()
         self._pause_s = RETRY_BACKOFF_S.initial
 
     def admin_changed(self, state: AdminState) -> None:
-        """Deletes the values that are no longer in force, and has the new ones fetched."""
+        """Deletes the values that the admin chain no longer lists, and triggers a fetch of the new ones."""
         secrets = state.secrets
         contacts = state.contacts
         if state.is_locked_out(self._own_id):
@@ -62,67 +66,73 @@ class SecretSync:
             self._changed.publish()
 
     def members_changed(self) -> None:
-        """Asks for lacking values at once, because a host that has them may have come."""
+        """Retries fetching missing values immediately, because a host that has them may have joined."""
         if self._store.lacking():
             self._pause_s = RETRY_BACKOFF_S.initial
-            self._news.set()
+            self._wake.set()
 
     async def run(self) -> None:
-        """Fetches values whenever some are lacking."""
+        """Fetches missing values until cancelled, retrying with exponential backoff."""
         while True:
-            self._news.clear()
+            self._wake.clear()
             if self._store.lacking():
                 await self._fetch()
                 await asyncio.sleep(RETRY_BACKOFF_S.initial)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._pause_s if self._store.lacking() else None):
-                    await self._news.wait()
+                    await self._wake.wait()
             self._pause_s = RETRY_BACKOFF_S.next_delay(self._pause_s)
 
     async def _fetch(self) -> None:
-        for member in self._holders(ASKED):
-            if not (lacking := list(self._store.lacking())):
+        for member in self._holders(FETCH_FANOUT):
+            lacking = list(self._store.lacking())
+            if not lacking:
                 return
             request = SecretValuesRequest(digests=random.sample(lacking, min(len(lacking), VALUES_PER_CALL)))
-            responses = await self._fanout.ask([member], SECRET_VALUES, request, CALL_S, needs="envelopes")
+            responses = await self._fanout.ask(
+                [member], SECRET_VALUES, request, CALL_TIMEOUT_S, needs="envelopes"
+            )
             for _, response in responses.given:
                 for envelope in response["envelopes"][:VALUES_PER_CALL]:
-                    with contextlib.suppress(RemoteError, Refused):
+                    with log_and_ignore(logger, "storing a fetched secret", RemoteError, Refused):
                         self._store.put(envelope if isinstance(envelope, bytes) else b"")
             if len(self._store.lacking()) < len(lacking):
                 self._pause_s = RETRY_BACKOFF_S.initial
                 self._changed.publish()
 
     async def spread(self, digest: str) -> bool:
-        """Gives a value to some other hosts. Returns False if there are some, and none took it."""
+        """Pushes a value to a few other hosts. Returns False if eligible hosts exist, but none stored the value."""
 
         def request(member: Member) -> KeepSecretRequest:
             return {"envelope": self._store.envelope_for(digest, member.record.pub)}
 
-        others = self._holders(GIVEN_TO)
+        others = self._holders(PUSH_FANOUT)
         if not others:
             return True
-        responses = await self._fanout.ask(others, KEEP_SECRET, request, CALL_S, needs=None)
+        responses = await self._fanout.ask(others, KEEP_SECRET, request, CALL_TIMEOUT_S, needs=None)
         return bool(responses.given)
 
-    def _holders(self, most: int) -> list[Member]:
-        """Returns some of the other live nodes that may hold values, by chance."""
-        found = [
+    def _holders(self, limit: int) -> list[Member]:
+        """Returns a random sample of up to `limit` live peers that may store secrets."""
+        eligible = [
             member
             for member in self._fanout.live_members()
             if may_hold_secrets(member.record.kind, member.record.max_role)
             and supports(member.record, SECRETS)
         ]
-        return random.sample(found, min(most, len(found)))
+        return random.sample(eligible, min(limit, len(eligible)))
 
-    async def _serve(self, link: Link, request: SecretValuesRequest) -> SecretValuesResponse:
-        caller = next((m.record for m in self._fanout.live_members() if m.id == link.login.node), None)
+    async def _handle_fetch(self, link: Link, request: SecretValuesRequest) -> SecretValuesResponse:
+        caller = next(
+            (member.record for member in self._fanout.live_members() if member.id == link.login.node), None
+        )
         if caller is None or not may_hold_secrets(caller.kind, caller.max_role):
+            logger.debug("request for secrets refused: the caller is not a live host that may store them")
             raise Refused("max_role", "only hosts with max_role admin receive secrets and contacts")
-        found = (self._store.envelope_for(digest, caller.pub) for digest in request["digests"])
-        return {"envelopes": [envelope for envelope in found if envelope is not None]}
+        envelopes = (self._store.envelope_for(digest, caller.pub) for digest in request["digests"])
+        return {"envelopes": [envelope for envelope in envelopes if envelope is not None]}
 
-    async def _keep(self, link: Link, request: KeepSecretRequest) -> Empty:
+    async def _handle_push(self, link: Link, request: KeepSecretRequest) -> Empty:
         envelope = request["envelope"]
         if envelope is None:
             raise RemoteError("envelope: bytes expected")
@@ -135,4 +145,4 @@ class SecretSync:
         return {}
 
     def methods(self) -> dict[str, Handler]:
-        return {**SECRET_VALUES.serve(self._serve), **KEEP_SECRET.serve(self._keep)}
+        return {**SECRET_VALUES.serve(self._handle_fetch), **KEEP_SECRET.serve(self._handle_push)}

@@ -1,12 +1,13 @@
-"""Trial of a spec on one node: a spec that was applied with --confirm is in force until its time is over.
+"""Rolls back a spec that was applied with `--confirm` and isn't confirmed in time. The waiting period is its trial.
 
-Each node ends the trial by its own clock and goes back to the spec before, whether or not it has a network. The node that
-committed the spec then writes that down on the admin chain, for nodes that come later.
+Each node rolls back by its own clock, even without a network. The node that committed the spec then records the
+rollback on the admin chain, for nodes that join later.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -17,22 +18,26 @@ from agent.core.api.specs import UnconfirmedChange
 from agent.process.event_log import wall_ms
 from agent.process.system.deadline import Clocks, Deadline
 
+logger = logging.getLogger(__name__)
+
 TRIAL = "spec trial"
 CHECK_EVERY_S = 30.0
 
 
 class Trial(msgspec.Struct, frozen=True):
-    """A spec on trial, as it is stored for the next agent."""
+    """The deadline of an unconfirmed spec, stored so that it survives a restart of the agent."""
 
     op_id: str
     deadline: Deadline
     hosts: dict[str, str]
-    """Names of the hosts that were in view when it began, by id. All of them have to confirm."""
+    """Names of the hosts that were live when the spec was applied, by id. Confirmation needs a response from each."""
 
 
 class SpecTrial:
-    """The trial of one node. `hosts()` returns the names of the hosts in view by id, `on_end` gets the spec when its time is
-    over."""
+    """Tracks the deadline of an unconfirmed spec on this node.
+
+    `hosts()` returns the names of the live hosts by id. `on_end` is called with the spec when the deadline passes.
+    """
 
     def __init__(
         self, journal: Journal, hosts: Callable[[], Mapping[str, str]], on_end: Callable[[Spec], object]
@@ -42,12 +47,15 @@ class SpecTrial:
         self._on_end = on_end
         self._timer: asyncio.TimerHandle | None = None
         self._spec: Spec | None = None
-        """The spec on trial, also after the end of its time."""
+        """The unconfirmed spec, even after its deadline."""
         self._trial: Trial | None = journal.get(TRIAL, kind=Trial)
 
     def spec_in_force(self, spec: Spec | None) -> Spec | None:
-        """Returns the spec that counts here, for the one that is in force by the admin chain: that one, or the one before it
-        once its trial has ended."""
+        """Returns the spec to run: the admin chain's `spec`, or its predecessor if the confirmation deadline has
+        passed.
+
+        Starts the countdown when it first sees an unconfirmed spec.
+        """
         if spec is None or spec.confirm is None:
             self._spec = None
             self._store(None)
@@ -55,6 +63,7 @@ class SpecTrial:
             return spec
         self._spec = spec
         if self._trial is None or self._trial.op_id != spec.op_id:
+            logger.debug("spec %s: must be confirmed within %s ms", spec.op_id, spec.confirm.within_ms)
             deadline = Deadline.after(spec.confirm.within_ms, Clocks.read())
             self._store(Trial(spec.op_id, deadline, dict(self._hosts())))
         if not self.left_ms:
@@ -72,7 +81,7 @@ class SpecTrial:
 
     @property
     def running(self) -> Spec | None:
-        """The spec on trial, until its time is over."""
+        """The spec that is awaiting confirmation; None if there is none, or if its deadline has passed."""
         return self._spec if self.left_ms else None
 
     @property
@@ -81,8 +90,9 @@ class SpecTrial:
         return {} if self._trial is None else {**self._hosts(), **self._trial.hosts}
 
     def rows(self) -> list[UnconfirmedChange]:
-        """Returns the trial as a change that waits, see `UnconfirmedChanges.rows`."""
-        if (spec := self.running) is None or spec.confirm is None:
+        """Returns a row for the spec that is awaiting confirmation, if any, like `UnconfirmedChanges.rows`."""
+        spec = self.running
+        if spec is None or spec.confirm is None:
             return []
         return [
             {
