@@ -1,1 +1,1 @@
-"""Context that each part of a running node gets: its settings, its folder with key and journal, and its topics."""
+"""State that all components of a running node share: settings, the state folder and publish/subscribe topics."""

@@ -37,7 +37,10 @@ class HostSettings:
 
     @property
     def tolerated_disk_permille(self) -> int | None:
-        """The usage up to which `disk_full` keeps the node from being degraded. An explicit `disk_budget` wins."""
+        """The disk usage, in thousandths, up to which the node is not degraded.
+
+        None if `disk_full` is unset, or if an explicit `disk_budget` takes precedence.
+        """
         if self.current.disk_full is None or "disk_budget" in self.own.sources:
             return None
         return round(self.current.disk_full * 10)
@@ -45,7 +48,7 @@ class HostSettings:
     def update(self, entries: Sequence[HostSpec], node: SelectableNode) -> None:
         """Recomputes the settings after the spec or the node's tags have changed."""
         if self.own.max_role != ADMIN:
-            return  # the host's owner has withdrawn it from the spec
+            return  # the host's owner doesn't allow the spec to change settings
         matching = [entry for entry in entries if read_selector(entry.on).matches(node)]
         merged = _merge(self.own, matching)
         if merged != self.current:
@@ -55,14 +58,18 @@ class HostSettings:
 
 
 def _merge(own: Settings, entries: Sequence[HostSpec]) -> Settings:
+    """Returns the node's settings merged with the entries.
+
+    Lists are combined. For a single value, the node's own setting wins, and then the last entry.
+    """
     values: dict[str, object] = {}
     for key in LIST_KEYS:
         from_spec = [pattern for entry in entries for pattern in getattr(entry, key)]
         if from_spec:
             values[key] = tuple(dict.fromkeys([*getattr(own, key), *from_spec]))
     for key, parse in SINGLE_VALUE_PARSERS.items():
-        given = [getattr(entry, key) for entry in entries if getattr(entry, key) is not None]
-        if given and key not in own.sources:
-            values[key] = parse(given[-1])
+        spec_values = [getattr(entry, key) for entry in entries if getattr(entry, key) is not None]
+        if spec_values and key not in own.sources:
+            values[key] = parse(spec_values[-1])
     sources = dict.fromkeys(values, "spec") | own.sources
     return replace(own, **values, sources=sources)

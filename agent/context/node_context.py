@@ -1,4 +1,4 @@
-"""Context of a node: the values that stay the same from its start to its end, for all parts of the agent."""
+"""The settings and resources that are created when a node starts, and passed to each of its components."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ from discovery.member import Addr
 
 
 class NodeContext(msgspec.Struct, frozen=True):
-    """One node of one mesh, as it was started."""
+    """The identity, settings and shared resources of a running node."""
 
     settings: Settings
     host_settings: HostSettings
     """The settings after the spec's `[[host]]` entries, which can change while the node runs."""
     home: Home
     place: NodeFolder
-    """The node's own folder."""
+    """The node's state folder, which holds its key, journal and secrets."""
     events: EventLog
     build: str
     """Fingerprint of the running code."""
     start_ms: int
-    """Unix time of this start; later than that of every earlier start."""
+    """Unix time at which this process started. Always greater than that of the node's earlier processes."""
     local_addr: Addr
     """Address at which processes of this host reach the node."""
     topics: NodeTopics
     system_name: str
-    """Such as `Debian GNU/Linux 12`."""
+    """Name and version of the operating system, such as `Debian GNU/Linux 12`."""
     spare_folder: Path | None
-    """Folder in memory for the commands of a node whose disk is full."""
+    """A memory-backed folder that remote commands use while the state disk is full."""
     awaited_name: str | None
-    """The name in `bind`, if it was neither an interface nor a name of this host at the start. It may become either."""
+    """The value of `bind` if it matched no interface or name of this host at startup. It may match one later."""
     bind_scope: BindScope | None = None
-    """The interface or network of `bind`, or `awaited_name` as an interface. `settings.bind` is 127.0.0.1 then."""
+    """The interface or network that `bind` or `awaited_name` selects. If set, `settings.bind` is 127.0.0.1."""
 
     @property
     def id(self) -> int:
@@ -61,7 +61,7 @@ class NodeContext(msgspec.Struct, frozen=True):
         return self.settings.mesh
 
     def mesh_identity(self) -> Identity:
-        """Reads the mesh's own key from this home; raises LocalError if it can't be used."""
+        """Reads the mesh's private key. Raises LocalError if the key file is unusable."""
         return read_identity(self.home.mesh_identity_file(self.mesh), f"identity of mesh {self.mesh}")
 
     @property

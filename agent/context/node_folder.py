@@ -1,12 +1,15 @@
-"""Folder of a node, locked by one process at a time. It has what makes a node the same after a restart: its key, its
-journal, and the data that an update hands over to the next process."""
+"""The state folder of a node, which one process at a time can lock.
+
+The folder holds the data that survives a restart: the node's key, its journal, and the events that an update passes to
+the next process.
+"""
 
 from __future__ import annotations
 
 import base64
-import contextlib
 import errno
 import fcntl
+import logging
 import os
 from typing import IO, Any, cast
 
@@ -23,76 +26,94 @@ from agent.process.system.disk_threads import is_stalled, run_on_disk, write_in_
 from agent.process.system.file_flags import disable_access_times
 from agent.process.system.full_disk import is_full, open_lock, write_error
 from agent.secrets.secret_store import SecretStore, may_hold_secrets
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.identity import default_name, id_text, openssh_pub
 
+logger = logging.getLogger(__name__)
+
 CHANGES_MAX = 200
-"""Maximum of state changes that a new process takes over from the journal."""
+"""Maximum number of state changes that a new process restores from the journal."""
 FULL = "is full"
+HEADROOM_BYTES = 4 * PIECE_BYTES
+"""Free space below which the next write may fail."""
 REFUSED_COPY = "refused-copy"
-"""File in the folder of a node that was refused as a copy. `qd rekey` and `qd deploy` remove it."""
+"""Name of the marker file of a node that the mesh rejected as a clone. `qd rekey` and `qd deploy` remove it."""
 MAX_CONSOLES = 100
-"""Maximum of consoles without a name that one home may run in a mesh at once."""
+"""Limit on the number of unnamed console nodes that one home runs in a mesh at the same time."""
 
 
 class NodeFolder:
-    """Opens and locks the folder when constructed; raises LocalError if the node runs already or the folder is unusable."""
+    """Locks a node's state folder, and opens the key, secrets and journal in it.
+
+    The constructor raises LocalError if the node is already running or the folder is unusable.
+    """
 
     def __init__(self, settings: Settings, home: Home) -> None:
         self._lock: IO[str]
         self._mesh = settings.mesh
-        self._found_fault = ""
+        self._last_disk_fault = ""
         self.ran_before = self._lock_folder(settings, home)
-        """True if a node ran here before: then an empty or missing file was lost, not never written."""
+        """True if a node has used this folder before. An empty or missing file then means that data was lost."""
         disable_access_times(self.path)  # the event loop reads these files
         self._events_file = self.path / "events.json"
+
         identity_file = self.path / "identity_ed25519"
-        fresh = self.fresh = not identity_file.exists()
-        cure = f"restore it from a backup, or create a new key with `qd rekey {self.path.name}`"
-        self.identity = (
-            make_identity(identity_file, f"node of {settings.mesh}")
-            if fresh
-            else read_identity(identity_file, "node key", cure)
-        )
+        self.fresh = not identity_file.exists()
+        """True if this process generated the node's key."""
+        if self.fresh:
+            self.identity = make_identity(identity_file, f"node of {settings.mesh}")
+        else:
+            advice = f"restore it from a backup, or create a new key with `qd rekey {self.path.name}`"
+            self.identity = read_identity(identity_file, "node key", advice)
         self.name = settings.name or default_name(settings.mesh, settings.kind, self.identity.id)
         for entry in home.running():
             if entry.mesh == settings.mesh and entry.name == self.name and entry.pid != os.getpid():
                 raise _already_running(home, settings.mesh, self.name, entry)
+
         holder = may_hold_secrets(settings.kind, settings.max_role)
         self.secrets = SecretStore(self.path / "secrets", self.identity, holder=holder)
         # The logs of running daemons are read before the admin chain, and have to be masked.
-        with contextlib.suppress(OSError):  # `follow` tries again, and its error is reported
+        with log_and_ignore(
+            logger, "loading secrets", OSError
+        ):  # `follow` tries again, and its error is reported
             self.secrets.load()
-        journal = self.path / "journal.db"
-        former = read_facts(journal) if fresh else {}
+
+        journal_file = self.path / "journal.db"
+        previous_facts = read_facts(journal_file) if self.fresh else {}
         self._reserve = DiskReserve(self.path)
         self._reserve.prepare()
-        known = self.ran_before and not fresh and journal.exists() and (self.path / "chains.db").exists()
-        fault = self._disk_fault(PIECE_BYTES // 2) if known else ""
+        wrote_before = self.ran_before and not self.fresh
+        has_databases = wrote_before and journal_file.exists() and (self.path / "chains.db").exists()
+        fault = self._disk_fault(PIECE_BYTES // 2) if has_databases else ""
         self.read_only = bool(fault)
-        """True if the disk was full or read-only at the start. The node then writes nothing and refuses all ops, but it
-        joins its mesh and can say so there."""
-        self.journal = Journal(
-            journal, self.identity, wrote_before=self.ran_before and not fresh, read_only=fault
-        )
+        """True if the disk was full or read-only at startup.
+
+        The node then writes nothing and refuses all ops, but still joins its mesh to report the problem.
+        """
+        self.journal = Journal(journal_file, self.identity, wrote_before=wrote_before, read_only=fault)
         self.journal.disk_reserve = self._reserve
-        if former:  # only the key is lost; the settings of operators are restored
+
+        if previous_facts:
+            logger.debug("the node key was lost: restoring the operators' settings from the old journal")
             for fact in FACTS_KEPT_ON_REKEY:
-                self.journal.set(fact, former.get(fact))
+                self.journal.set(fact, previous_facts.get(fact))
             self.journal.problems.append(
                 f"node key {identity_file}: missing; {self.name} has a new key, so the mesh sees a "
                 f"new node; its settings were kept"
             )
 
     def _lock_folder(self, settings: Settings, home: Home) -> bool:
-        """Locks the folder for this process; a console without a name takes the first free one. Returns True if a node ran
-        here before."""
+        """Locks the state folder and sets `path`. Returns True if a node has used the folder before.
+
+        An unnamed console takes the first folder that no other console has locked.
+        """
         base = settings.name or settings.kind
-        seats = [base]
+        folder_names = [base]
         if settings.kind == "console" and settings.name is None:
-            seats += [f"{base}-{k}" for k in range(2, MAX_CONSOLES)]
-        for seat in seats:
-            path = home.node_dir(settings.mesh, seat)
+            folder_names += [f"{base}-{k}" for k in range(2, MAX_CONSOLES)]
+        for folder_name in folder_names:
+            path = home.node_dir(settings.mesh, folder_name)
             try:
                 path.mkdir(parents=True, exist_ok=True, mode=0o700)
                 ran_before = (path / "lock").exists()
@@ -104,14 +125,16 @@ class NodeFolder:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError:
+                logger.debug("can't lock state folder %s", folder_name)
                 lock.close()
                 continue
-            self.path, self._lock = path, lock
+            self.path = path
+            self._lock = lock
             return ran_before
-        raise _already_running(home, settings.mesh, seats[0])
+        raise _already_running(home, settings.mesh, folder_names[0])
 
     def _disk_fault(self, needed_bytes: int) -> str:
-        """Returns why the folder can't be written, if that is the fault of its disk; else an empty text."""
+        """Describes the disk fault that prevents writing to the folder. Returns "" if there is none."""
         error = write_error(self.path)
         if error in (errno.EROFS, errno.EIO):
             state = "is read-only" if error == errno.EROFS else "has I/O errors"
@@ -122,39 +145,47 @@ class NodeFolder:
         return f"the state disk {state}"
 
     def problem(self) -> str:
-        """Returns why the node is degraded by its folder, or an empty text. A disk that fills up under a running node is
-        left to `disk_budget`: the reserve still takes ops there."""
+        """Describes the state disk's problem that degrades the node. Returns "" if there is none.
+
+        A disk that fills up while the node runs is reported through `disk_budget` instead, because the disk reserve
+        still lets the node accept ops.
+        """
         if is_stalled():
             return f"the state disk doesn't respond, so commands are refused; check the disk that holds {self.path}"
         fault = self.journal.read_only
-        if not fault and self.journal.failing and not self._found_fault.endswith(FULL):
-            fault = self._found_fault
-        return fault and f"{fault}, so commands are refused; repair the disk that holds {self.path}"
+        if not fault and self.journal.failing and not self._last_disk_fault.endswith(FULL):
+            fault = self._last_disk_fault
+        if not fault:
+            return ""
+        return f"{fault}, so commands are refused; repair the disk that holds {self.path}"
 
     async def is_writable_again(self) -> bool:
-        """Returns True if the folder was opened read-only, and a new start could write."""
-        return self.read_only and not await run_on_disk(self._disk_fault, 4 * PIECE_BYTES)
+        """Returns True if the folder was opened read-only, but would be writable after a restart."""
+        return self.read_only and not await run_on_disk(self._disk_fault, HEADROOM_BYTES)
 
     async def is_short_of_room(self) -> bool:
         """Returns True if the next write may fail because the disk is full."""
-        return not self._reserve.has_room(4 * PIECE_BYTES) or await run_on_disk(is_full, self.path)
+        return not self._reserve.has_room(HEADROOM_BYTES) or await run_on_disk(is_full, self.path)
 
     async def look_after_disk(self) -> None:
-        """Finds out why the journal can't be written, for `problem`. Refills the reserve, if there is plenty of room."""
-        self._found_fault = await run_on_disk(self._disk_fault, 0) if self.journal.failing else ""
+        """Diagnoses the disk if journal writes are failing, and refills the disk reserve if there is enough space."""
+        self._last_disk_fault = await run_on_disk(self._disk_fault, 0) if self.journal.failing else ""
         if not self._reserve.is_complete():
             await write_in_order(self._reserve.reserve)
 
     def save_events(self, events: list[Event]) -> None:
-        """Saves the event log over an update, as far as the disk has room."""
-        with contextlib.suppress(OSError):
+        """Saves the events for the process that replaces this one in an update. Write errors are ignored."""
+        with log_and_ignore(logger, "saving events", OSError):
             write_private(self._events_file, msgspec.json.encode(events, enc_hook=str))
 
     def load_events(self) -> list[Event]:
-        """Returns the events of this node's earlier processes, oldest first: those that the last one saved, once, if
-        this start is an update; otherwise the state changes in the journal."""
+        """Returns the events of this node's earlier processes, oldest first.
+
+        After an update, they come from the file of `save_events`, which is then deleted. Otherwise they are the state
+        changes in the journal.
+        """
         events: list[dict[str, Any]] = []
-        with contextlib.suppress(OSError, msgspec.MsgspecError):
+        with log_and_ignore(logger, "loading saved events", OSError, msgspec.MsgspecError):
             if self.journal.handover() is not None:
                 events = msgspec.json.decode(self._events_file.read_bytes(), type=list[dict[str, Any]])
             self._events_file.unlink()
@@ -163,12 +194,12 @@ class NodeFolder:
 
     def _state_changes(self) -> list[dict[str, Any]]:
         """Returns the node's last state changes as events, from the journal."""
-        about = {"node": self.name, "id": id_text(self.identity.id), "mesh": self._mesh}
+        node_fields = {"node": self.name, "id": id_text(self.identity.id), "mesh": self._mesh}
         return [
             {
                 **dict.fromkeys(KEYS),
                 **(record.body or {}),
-                **about,
+                **node_fields,
                 "at_ms": record.emitted_at_ms,
                 "kind": record.kind,
             }
@@ -177,9 +208,9 @@ class NodeFolder:
 
 
 def _already_running(home: Home, mesh: str, node: str, entry: RunEntry | None = None) -> LocalError:
-    """Returns the error for a node that another process runs. Without `entry`, `node` is the name of its folder."""
+    """Builds the "already running" error. If `entry` is None, `node` must be the name of the state folder."""
     if entry is None:
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "finding the running node", OSError):
             pub = openssh_pub((home.node_dir(mesh, node) / "identity_ed25519.pub").read_text())
             entry = next((e for e in home.running() if pub and base64.b64decode(e.pub) == pub), None)
     if entry is None:

@@ -1,4 +1,4 @@
-"""News of one node that concerns several of its parts. Each part subscribes to what it needs, after all are made."""
+"""Publish/subscribe topics through which the components of a node notify each other."""
 
 from __future__ import annotations
 
@@ -16,38 +16,38 @@ if TYPE_CHECKING:
 
 
 class NodeTopics:
-    """Topics of one node. `agent.node.subscriptions` says who hears of which."""
+    """The publish/subscribe topics of one node. `agent.node.subscriptions` registers the subscribers."""
 
     def __init__(self) -> None:
         self.gossip_effect: Topic[[Effect]] = Topic()
-        """Effects of gossip: a member joined, changed or was evicted, a push/pull is due, …"""
+        """Each output of the gossip protocol, such as a joined or evicted member, or a push/pull that is due."""
         self.incompatible_peer: Topic[[Addr, int, int]] = Topic()
-        """Datagrams in another wire version: address, its version, this node's."""
+        """A peer uses another wire version. Arguments: the peer's address, its version, and this node's version."""
         self.synced: Topic[[]] = Topic()
-        """Gossip has got a full member list from another member for the first time."""
+        """The node received its first full member list from a peer."""
         self.members_changed: Topic[[]] = Topic()
-        """Another member of the mesh came, changed or went."""
+        """Another member of the mesh joined, changed or left."""
         self.own_record_changed: Topic[[]] = Topic()
-        """This node published another member record of its own."""
+        """This node published a new version of its member record."""
         self.addrs_changed: Topic[[list[Addr]]] = Topic()
-        """Addresses at which other hosts reach this node changed."""
+        """This node's advertised addresses changed. The argument is the new list."""
         self.alone: Topic[[str]] = Topic()
-        """Nobody answered who could be a member; with the reason. It may come after a member was found."""
+        """No potential member responded; the argument is the reason. May be published after a member was found."""
         self.lan_addrs_found: Topic[[list[Addr]]] = Topic()
-        """Nodes were found on this LAN, of whatever mesh."""
+        """Nodes of any mesh were discovered on the LAN. The argument lists their addresses."""
         self.admin_state_changed: Topic[[AdminState]] = Topic()
-        """Records of the admin chain were folded; there may be nothing new in the state."""
+        """Records of the admin chain were applied. The resulting state may be unchanged."""
         self.secrets_changed: Topic[[]] = Topic()
-        """Other secrets or contacts are in force, or a value of one has arrived."""
+        """The set of active secrets and contacts changed, or this node received the value of one."""
         self.spec_accepted: Topic[[FleetSpec]] = Topic()
-        """Another fleet spec is in force."""
+        """A new fleet spec became active."""
         self.replica_counts_changed: Topic[[Mapping[tuple[Literal["chain", "artifact"], str], int]]] = Topic()
-        """The spec wants another number of copies of artifacts or chains; with the number of each."""
+        """The desired replica counts changed. The argument maps each artifact and chain to its count."""
         self.alert_records_changed: Topic[[]] = Topic()
-        """The chain of alerts has other records."""
+        """The replicated alert records changed."""
         self.job_records_changed: Topic[[]] = Topic()
-        """The chain of jobs has other records."""
+        """The replicated job records changed."""
         self.view_changed: Topic[[Iterable[int]]] = Topic()
-        """Rows or events that consoles show changed; with the ids of the nodes of other meshes among them."""
+        """Data that consoles display changed. The argument has the ids of the affected nodes in other meshes."""
         self.write_refused: Topic[[Refused]] = Topic()
         """A record could not be made durable, for instance on a full disk."""

@@ -1,7 +1,7 @@
 """Runs a daemon class as a program: `python -P -m agent.daemons.class_main ENTRY_POINT [--requirements]`.
 
-The supervisor starts this module for every daemon whose spec has `entry_point`. With `--requirements` the program
-prints the class's requirements as JSON and ends, so that the supervisor knows them before the start.
+The supervisor starts this module for every daemon whose spec has `entry_point`. With `--requirements`, the program
+prints the class's resource requirements as JSON and exits. The supervisor reads them before it starts the daemon.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from agent.daemons.daemon_runner import DaemonRunner
 ENTRY_POINT_GROUP = "quarterdeck.daemons"
 CHECK_INTERVAL_S = 2.0
 CLOCK_TICK_NS = 10_000_000
-"""File times are those of the kernel's last clock tick: a file may be newer than its time by this much."""
+"""Resolution of file timestamps. A file may have been written this much later than its mtime says."""
 
 
 class EntryPointMissing(Exception):
@@ -32,52 +32,62 @@ class EntryPointMissing(Exception):
 
 
 class CodeFiles:
-    """The files of imported modules, compared with the disk."""
+    """Detects whether the source files of imported modules have changed on disk."""
 
     def __init__(self, modules: Iterable[str], import_began_ns: int) -> None:
         self._checked_at = time.monotonic()
         self._changed = False
         self._stamps: dict[str, tuple[int, int, int] | None] = {}
         for module in modules:
-            if path := getattr(sys.modules.get(module), "__file__", None):
-                stamp = _stamp(path)
-                if stamp is not None and stamp[2] > import_began_ns - CLOCK_TICK_NS:
-                    self._changed = True  # written during the import: which version was read is unknown
-                self._stamps[path] = stamp
+            path = getattr(sys.modules.get(module), "__file__", None)
+            if not path:
+                continue
+            stamp = _file_stamp(path)
+            self._stamps[path] = stamp
+            if stamp is None:
+                continue
+            _inode, _size, mtime_ns = stamp
+            if mtime_ns > import_began_ns - CLOCK_TICK_NS:
+                self._changed = True  # written during the import, so either version may have been loaded
 
     def changed(self) -> bool:
-        """Returns True once a file is no longer the one that was imported. Looks at the disk every 2 s at most."""
+        """Returns True if any file has changed since its import. Checks the disk at most every 2 s."""
         if not self._changed and time.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
-            self._changed = any(_stamp(path) != stamp for path, stamp in self._stamps.items())
+            self._changed = any(_file_stamp(path) != stamp for path, stamp in self._stamps.items())
             self._checked_at = time.monotonic()
         return self._changed
 
 
 def load_class(entry_point: str) -> tuple[Callable[[], Any], CodeFiles]:
-    """Imports the class (or factory) that an entry point names. Returns it, and the files that were imported for it.
+    """Imports an entry point. Returns its class or factory, and the source files that the import loaded.
 
-    Files of Python's own library and of packages that the SDK uses are left out: `qd update` looks after those.
-    Raises EntryPointMissing, and whatever the import raises."""
-    target = next(_targets(entry_point), None)
+    The files exclude the standard library and the SDK's dependencies, which `qd update` covers. Raises
+    EntryPointMissing, or any exception of the import.
+    """
+    target = next(_entry_point_targets(entry_point), None)
     if target is None:
         raise EntryPointMissing(f"not found in {ENTRY_POINT_GROUP}; install its package")
-    loaded, began_ns = set(sys.modules), time.time_ns()
+
+    loaded = set(sys.modules)
+    began_ns = time.time_ns()
     packages = {name.partition(".")[0] for name in loaded} | sys.stdlib_module_names
-    # Bytecode files know the source's time in whole seconds only: two changes within a second would be one.
-    write_bytecode, sys.dont_write_bytecode = sys.dont_write_bytecode, True
+    # Bytecode files store the source's mtime in whole seconds, so they would hide a second change within a second.
+    previous_setting = sys.dont_write_bytecode
+    sys.dont_write_bytecode = True
     try:
         daemon_class = resolve_name(target)
     finally:
-        sys.dont_write_bytecode = write_bytecode
-    new = [name for name in set(sys.modules) - loaded if name.partition(".")[0] not in packages]
-    return daemon_class, CodeFiles(new, began_ns)
+        sys.dont_write_bytecode = previous_setting
+    new_modules = [name for name in set(sys.modules) - loaded if name.partition(".")[0] not in packages]
+    return daemon_class, CodeFiles(new_modules, began_ns)
 
 
-def _targets(entry_point: str) -> Iterator[str]:
-    """Yields `module:class` of each entry point of that name.
+def _entry_point_targets(entry_point: str) -> Iterator[str]:
+    """Yields the `module:class` target of each installed entry point with this name.
 
-    Reads the files of installed packages itself, because `importlib.metadata` takes 2 MB of memory. That module is
-    asked only about packages that are no folders, such as zip files."""
+    Parses entry_points.txt directly, because `importlib.metadata` costs 2 MB of memory. That module is only the
+    fallback for packages that aren't folders, such as zip files.
+    """
     for folder in sys.path:
         for path in sorted(Path(folder or ".").glob("*.*-info/entry_points.txt")):
             try:
@@ -90,17 +100,17 @@ def _targets(entry_point: str) -> Iterator[str]:
                 if name.startswith("["):
                     section = name
                 elif equals and (section, name) == (f"[{ENTRY_POINT_GROUP}]", entry_point):
-                    yield target.partition("[")[
-                        0
-                    ].strip()  # in brackets: the extras of the package that it needs
+                    without_extras = target.partition("[")[0]
+                    yield without_extras.strip()
+
     import importlib.metadata
 
-    for found in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=entry_point):
-        yield f"{found.module}:{found.attr}"
+    for entry in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=entry_point):
+        yield f"{entry.module}:{entry.attr}"
 
 
-def _stamp(path: str) -> tuple[int, int, int] | None:
-    """Returns inode, size and time of change; None when the file is gone."""
+def _file_stamp(path: str) -> tuple[int, int, int] | None:
+    """Returns a file's (inode, size, mtime in nanoseconds), or None if the file is gone."""
     try:
         info = os.stat(path)  # noqa: PTH116
     except OSError:
@@ -109,7 +119,7 @@ def _stamp(path: str) -> tuple[int, int, int] | None:
 
 
 def main(entry_point: str, *options: str) -> int | str | None:
-    """Runs the class to its end and returns the exit status, in the forms that `sys.exit` takes."""
+    """Runs the daemon until it exits, and returns the argument for `sys.exit`."""
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # so the log shows each line at once
     try:
         make_daemon, files = load_class(entry_point)
@@ -132,14 +142,14 @@ def main(entry_point: str, *options: str) -> int | str | None:
 
 
 def _requirements(make_daemon: Callable[[], Any]) -> Any:
-    """Returns what the class requires of a node. A class without `requirements` of its own isn't instantiated."""
+    """Returns the daemon's resource requirements. A class is instantiated only if it overrides `requirements`."""
     if isinstance(make_daemon, type) and not overrides(make_daemon, "requirements"):
         return {}
     return getattr(make_daemon(), "requirements", dict)()
 
 
 def _print_error(entry_point: str, error: BaseException) -> int:
-    """Prints why the class can't run. The supervisor shows people the last line."""
+    """Prints why the daemon can't start, and returns exit status 1. The supervisor reports the last line."""
     text = " ".join(str(error).split())
     if not isinstance(error, EntryPointMissing):
         traceback.print_exception(error)

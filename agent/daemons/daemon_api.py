@@ -13,69 +13,75 @@ SNAPSHOT_MAX_BYTES = 16 << 20
 
 
 def degraded(reason: str) -> Health:
-    """Returns the health of a daemon that works, but not as it should."""
+    """Returns a result for `MeshDaemon.health` which says that the daemon works only partly."""
     return DaemonHealth.DEGRADED, reason
 
 
 def unhealthy(reason: str = "") -> Health:
-    """Returns the health of a daemon that does not work."""
+    """Returns a result for `MeshDaemon.health` which says that the daemon doesn't work."""
     return DaemonHealth.UNHEALTHY, reason
 
 
 class MeshDaemon:
-    """A daemon in Python. `process` does its work; the other methods tell its state and keep its data between runs.
+    """Base class for a daemon written in Python.
 
-    A daemon can't start or stop other daemons, read admin events or command the mesh."""
+    Implement `process` to do the work. The other methods report the daemon's state and preserve its data between runs.
+    A daemon can't start or stop other daemons, read admin events or command the mesh.
+    """
 
     name: str = ""
 
     def requirements(self) -> dict[str, Any]:
-        """Returns the resources that it needs, each optional: `{"cpu": 0.5, "memory": "512M"}`.
+        """Returns the resources that the daemon needs, such as `{"cpu": 0.5, "memory": "512M"}`.
 
-        The keys are those of `resources` in a spec. The agent asks a class (`entry_point`) before the start, where
-        the spec has no `resources`. For a program (`command`) only the spec counts."""
+        The keys are those of `resources` in a spec, and all are optional. The agent calls this before it starts an
+        `entry_point` daemon whose spec has no `resources`. For a `command` daemon, only the spec applies.
+        """
         return {}
 
     async def process(self) -> None:
-        """Runs until the work is done or the daemon is told to end.
+        """Does the daemon's work, until that is complete or the daemon is shut down.
 
-        To return is a clean exit, to raise is a crash."""
+        Returning is a clean exit. Raising an exception is a crash.
+        """
         raise NotImplementedError
 
     def snapshot(self) -> bytes:
-        """Returns the state for the next run, 16 MiB at most. Nothing keeps the one before.
+        """Returns the state to pass to the next run, at most 16 MiB. An empty result keeps the previous snapshot.
 
-        If the daemon runs on one host at a time, the next run may be on another one. Called every 10 s and at a clean
-        end, but not after a crash: the state may have caused it."""
+        If the daemon runs on one host at a time, the next run may be on another host. Called every 10 s and after a
+        clean exit, but not after a crash, which the state may have caused.
+        """
         return b""
 
     def restore(self, state: bytes) -> None:
-        """Takes the data that `snapshot` returned last in an earlier run. Called before `process`."""
+        """Restores the last state that `snapshot` returned in an earlier run. Called before `process`."""
 
     def health(self) -> Health:
-        """Returns the present health. Called about twice a second, so it has to return at once."""
+        """Returns the current health. Called about twice a second, so it must not block."""
         return HEALTHY
 
     def saturation(self) -> float | None:
-        """Returns the used part of the daemon's capacity, 0 to 1; None when that is unknown."""
+        """Returns the fraction of the daemon's capacity that is in use, from 0 to 1, or None if unknown."""
         return None
 
     def on_control(self, control: DaemonControl) -> None:
-        """Takes a control of the agent, such as a drain.
+        """Handles a control message from the agent, such as DrainStart.
 
-        A daemon that overrides this method has to let `process` return after a Shutdown. In a daemon that doesn't,
-        `process` is cancelled at once."""
+        A daemon that overrides this method must return from `process` after a Shutdown. Without an override, a Shutdown
+        cancels `process` immediately.
+        """
 
 
 def condition_of(health: Any) -> tuple[DaemonHealth, str]:
-    """Returns health and reason of a value that `health()` returned. ValueError when it is no health."""
+    """Converts a result of `MeshDaemon.health` to (health, reason). Raises ValueError if the result is invalid."""
     if isinstance(health, tuple):
         return DaemonHealth(health[0]), str(health[1]) if len(health) > 1 else ""
     return DaemonHealth(health), ""
 
 
 def overrides(daemon: object, method: str) -> bool:
-    """Returns True when a daemon, or its class, has its own version of a method of `MeshDaemon`."""
+    """Returns True if a daemon instance or class overrides the named method of `MeshDaemon`."""
     daemon_class = daemon if isinstance(daemon, type) else type(daemon)
-    own = getattr(daemon_class, method, None)
-    return own is not None and own is not getattr(MeshDaemon, method)
+    implementation = getattr(daemon_class, method, None)
+    return implementation is not None and implementation is not getattr(MeshDaemon, method)

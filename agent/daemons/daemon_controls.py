@@ -1,4 +1,7 @@
-"""Controls that a running daemon gets. Times are relative: past deadlines are 0, and no clocks have to agree."""
+"""Control messages that the agent sends to a running daemon.
+
+Deadlines are durations, so clocks needn't be synchronised. An expired deadline is 0.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +11,11 @@ import msgspec
 
 
 class Control(msgspec.Struct, frozen=True, tag_field="control"):
-    """Base of all controls."""
+    """Base class of the control messages that a daemon receives."""
 
 
 class Shutdown(Control, frozen=True, tag="shutdown"):
-    """End within the grace period; afterwards the process is killed."""
+    """Requests that the daemon exit within the grace period, after which its process is killed."""
 
     grace_period_ms: int
 
@@ -24,17 +27,17 @@ class DrainStart(Control, frozen=True, tag="drain_start"):
 
 
 class DrainFinish(Control, frozen=True, tag="drain_finish"):
-    """The drain is over, completed or cancelled."""
+    """The node's drain has completed or was cancelled."""
 
 
 class BackpressureOn(Control, frozen=True, tag="backpressure_on"):
-    """More work waits than can be done; `level` is 0 to 1."""
+    """Work is queuing up faster than it can be processed. `level` is the severity, from 0 to 1."""
 
     level: float
 
 
 class BackpressureOff(Control, frozen=True, tag="backpressure_off"):
-    """The waiting work has been done."""
+    """The backlog that caused BackpressureOn has cleared."""
 
 
 DaemonControl: TypeAlias = Shutdown | DrainStart | DrainFinish | BackpressureOn | BackpressureOff

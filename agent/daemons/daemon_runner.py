@@ -1,7 +1,7 @@
-"""Runs a `MeshDaemon` in its own process: notifications to its supervisor, controls, snapshots, and a clean end.
+"""Runs a `MeshDaemon` inside the daemon's process, and communicates with the supervisor.
 
-READY=1, health and saturation are sent by sd_notify. Controls arrive at the socket that the agent names, and the
-snapshot is kept in a file. Without an agent all three are left out, and the daemon just runs.
+Readiness, health and saturation are sent with sd_notify. Control messages arrive on a socket that the agent specifies,
+and the snapshot is stored in a file. Without an agent, the daemon runs without these three features.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from agent.process.system.small_files import write_file
 
 REPORT_INTERVAL_S = 0.5
 REPEAT_INTERVAL_S = 15.0
-"""Interval after which an unchanged report is sent again, for an agent that was restarted meanwhile."""
+"""Interval at which an unchanged health report is resent, in case the agent has restarted."""
 SNAPSHOT_INTERVAL_S = 10.0
 SNAPSHOT_MARGIN_S = 1.0
-"""Part of the grace period that is left for the snapshot after `process` had to be cancelled."""
+"""Time at the end of the grace period that is reserved for saving the snapshot after `process` is cancelled."""
 SNAPSHOT_SAVED = "X_QD_SNAPSHOT=saved"
 REASON_MAX = 200
 CONTROL_MAX_BYTES = 4096
 _CREDENTIALS = struct.Struct("3i")
-_controls = msgspec.json.Decoder(DaemonControl)
+_control_decoder = msgspec.json.Decoder(DaemonControl)
 
 
 class DaemonRunner:
-    """Runs one daemon to its end. `code_changed` returns True once the daemon's files on disk are newer."""
+    """Runs one daemon until it exits. `code_changed` returns True if the daemon's source files have changed."""
 
     def __init__(self, daemon: MeshDaemon, code_changed: Callable[[], bool] = lambda: False) -> None:
         self.system_exit: SystemExit | None = None
-        """The `sys.exit` that `process` has called. To be raised again after `run`."""
+        """The SystemExit that the daemon raised, if any. The caller should re-raise it after `run`."""
         self._daemon = daemon
         self._code_changed = code_changed
         self._notify_address = abstract_address(os.environ.get("NOTIFY_SOCKET", ""))
@@ -55,11 +55,11 @@ class DaemonRunner:
         self._health_error: type[Exception] | None = None
         self._last_snapshot: bytes | None = None
         self._snapshot_report = ""
-        """Notification line about the snapshots; empty for a daemon that has none."""
+        """The sd_notify line with the result of the last snapshot. Empty if the daemon takes no snapshots."""
         if self._snapshot_file is not None and overrides(daemon, "snapshot"):
             self._snapshot_report = SNAPSHOT_SAVED
         self._process: asyncio.Task[int] | None = None
-        self._shutdown = False
+        self._is_shutting_down = False
         self._control_socket: socket.socket | None = None
         self._cancel_timer: asyncio.TimerHandle | None = None
 
@@ -67,7 +67,7 @@ class DaemonRunner:
         """Restores the snapshot, runs `process`, and returns the exit status: 0, or 1 after an exception."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._terminate)
+            loop.add_signal_handler(number, self._handle_stop_signal)
         try:
             self._restore_snapshot()
             with self._bind_control_socket():
@@ -90,9 +90,11 @@ class DaemonRunner:
             signal.set_wakeup_fd(-1)
 
     async def _run_process(self) -> int:
-        """Runs `process` and returns the exit status. Keeps a `sys.exit` for the caller of `run`.
+        """Runs the daemon's `process` and returns the exit status.
 
-        Otherwise the exception would end the event loop before the snapshot is saved."""
+        A SystemExit is stored in `system_exit`, because it would otherwise stop the event loop before the snapshot is
+        saved.
+        """
         try:
             await self._daemon.process()
         except SystemExit as error:
@@ -104,26 +106,28 @@ class DaemonRunner:
         assert self._process is not None
         await asyncio.wait([self._process])
         if self._process.cancelled():
-            return 0 if self._shutdown else 1
+            return 0 if self._is_shutting_down else 1
         return self._process.result()
 
-    def _terminate(self) -> None:
-        """Handles a signal to end. A Shutdown that was sent before the signal counts, with its grace period."""
+    def _handle_stop_signal(self) -> None:
+        """Shuts the daemon down after SIGTERM or SIGINT."""
+        # Handle queued messages first, so that the grace period of an earlier Shutdown applies.
         if self._control_socket is not None:
             while self._receive_control(self._control_socket):
                 pass
-        if not self._shutdown:
+        if not self._is_shutting_down:
             self._handle_control(Shutdown(self._grace_ms))
 
     def _handle_control(self, control: DaemonControl) -> None:
-        """Passes a control to the daemon; an exception in `on_control` is printed, and the daemon runs on.
+        """Passes a control message to the daemon. An exception in `on_control` is printed and otherwise ignored.
 
-        A second Shutdown only changes the time that is left: an agent that ends itself gives less."""
+        A second Shutdown only changes the grace period, which the agent shortens when the agent itself is stopping.
+        """
         if isinstance(control, Shutdown):
-            if self._shutdown:
+            if self._is_shutting_down:
                 self._schedule_cancel(control)
                 return
-            self._shutdown = True
+            self._is_shutting_down = True
         try:
             self._daemon.on_control(control)
         except Exception:
@@ -132,7 +136,7 @@ class DaemonRunner:
             self._schedule_cancel(control)
 
     def _schedule_cancel(self, shutdown: Shutdown) -> None:
-        """Cancels `process` shortly before the grace period ends; at once in a daemon without `on_control`."""
+        """Cancels `process` shortly before the grace period ends, or immediately if the daemon has no `on_control`."""
         if self._process is None:
             return
         if self._cancel_timer is not None:
@@ -144,7 +148,7 @@ class DaemonRunner:
         self._cancel_timer = asyncio.get_running_loop().call_later(delay_s, self._process.cancel)
 
     def _notify(self, *lines: str) -> None:
-        """Sends lines to the supervisor without waiting. A supervisor that doesn't listen is no error."""
+        """Sends an sd_notify message without blocking. Errors are ignored, as the supervisor may not be listening."""
         if self._notify_address:
             with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                 sock.sendto("\n".join(lines).encode(), socket.MSG_DONTWAIT, self._notify_address)
@@ -155,10 +159,11 @@ class DaemonRunner:
         interval_s = min(REPORT_INTERVAL_S, self._watchdog_s / 2) if self._watchdog_s else REPORT_INTERVAL_S
         reported_at = saved_at = loop.time()
         while True:
-            report = self._report()
+            report = self._build_report()
             now = loop.time()
             if report != self._last_report or now - reported_at >= REPEAT_INTERVAL_S:
-                self._last_report, reported_at = report, now
+                self._last_report = report
+                reported_at = now
                 self._notify("READY=1", report, self._snapshot_report)
             if self._watchdog_s:
                 self._notify("WATCHDOG=1")
@@ -167,7 +172,7 @@ class DaemonRunner:
                 self._save_snapshot()
             await asyncio.sleep(interval_s)
 
-    def _report(self) -> str:
+    def _build_report(self) -> str:
         """Returns the notification lines about health, saturation and changed code."""
         try:
             health, reason = condition_of(self._daemon.health())
@@ -182,7 +187,11 @@ class DaemonRunner:
             self._health_error = type(error)
         else:
             self._health_error = None
-        lines = [f"X_QD_HEALTH={health.value}" + (f":{' '.join(reason.split())}" if reason else "")]
+
+        health_line = f"X_QD_HEALTH={health.value}"
+        if reason:
+            health_line += f":{' '.join(reason.split())}"
+        lines = [health_line]
         if saturation is not None:
             lines.append(f"X_QD_SATURATION={saturation:.3f}")
         if self._code_changed():
@@ -191,7 +200,7 @@ class DaemonRunner:
 
     @contextlib.contextmanager
     def _bind_control_socket(self) -> Iterator[None]:
-        """Receives controls inside the `with` block, where the environment names a control socket."""
+        """Receives control messages for the duration of the `with` block, if QD_CONTROL_SOCKET is set."""
         if not self._control_address:
             yield
             return
@@ -213,21 +222,24 @@ class DaemonRunner:
                 loop.remove_reader(sock)
 
     def _receive_control(self, sock: socket.socket) -> bool:
-        """Handles one datagram; returns False when none waits.
+        """Handles one datagram from the control socket. Returns False if none was queued.
 
-        Ignores datagrams of other users (but root), and those that are no control."""
+        Ignores malformed datagrams, and senders other than root and this process's user.
+        """
         try:
             data, ancillary, flags, _ = sock.recvmsg(CONTROL_MAX_BYTES, socket.CMSG_SPACE(_CREDENTIALS.size))
         except OSError:
             return False
-        uid = next(
-            (_CREDENTIALS.unpack_from(v)[1] for _, k, v in ancillary if k == socket.SCM_CREDENTIALS), -1
-        )
-        if uid in (0, os.geteuid()) and not flags & socket.MSG_TRUNC:
-            try:
-                self._handle_control(_controls.decode(data))
-            except msgspec.MsgspecError:
-                pass
+
+        sender_uid = None
+        for _level, kind, credentials in ancillary:
+            if kind == socket.SCM_CREDENTIALS:
+                _pid, sender_uid, _gid = _CREDENTIALS.unpack_from(credentials)
+                break
+        is_trusted = sender_uid in (0, os.geteuid())
+        if is_trusted and not flags & socket.MSG_TRUNC:
+            with contextlib.suppress(msgspec.MsgspecError):
+                self._handle_control(_control_decoder.decode(data))
         return True
 
     def _restore_snapshot(self) -> None:
@@ -241,7 +253,7 @@ class DaemonRunner:
         self._daemon.restore(state)
 
     def _save_snapshot(self) -> None:
-        """Writes the snapshot if it has changed, and tells the agent. An error is printed, and the file of before stays."""
+        """Writes the snapshot if it has changed, and notifies the agent. After an error, the previous file remains."""
         if self._snapshot_file is None:
             return
         try:

@@ -1,4 +1,4 @@
-"""Everything that a daemon in Python uses: the class `MeshDaemon`, its health and controls, and `daemon_main`."""
+"""The SDK for Python daemons: `MeshDaemon`, health values, control messages and `daemon_main`."""
 
 from __future__ import annotations
 
@@ -36,10 +36,11 @@ __all__ = [
 
 
 def daemon_main(daemon: MeshDaemon) -> int:
-    """Runs a daemon as this program, supervised by an agent or by systemd, and returns the exit status.
+    """Runs a daemon in this process, supervised by an agent or by systemd, and returns the exit status.
 
-    0: `process` returned, or ended as it was told to. 1: it raised; the traceback is on stderr.
-    Use it as `sys.exit(daemon_main(MyDaemon()))`."""
+    The status is 0 if `process` returned or was shut down. It is 1 if `process` raised an exception, whose traceback
+    goes to stderr. Usage: `sys.exit(daemon_main(MyDaemon()))`.
+    """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # so the log shows each line at once
     runner = DaemonRunner(daemon)

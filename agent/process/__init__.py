@@ -1,1 +1,1 @@
-"""Process of an agent: its start, signals, tasks and end, its home on disk, and its calls to the operating system."""
+"""Process-level infrastructure: startup, signals, background tasks, shutdown, directories and system calls."""

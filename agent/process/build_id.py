@@ -1,9 +1,8 @@
-"""Fingerprint of the code, to find out if a process runs the code that is on disk.
+"""Computes a fingerprint of the installed code, to detect that a process runs an outdated build.
 
-The fingerprint is 12 hex digits of a hash over the source files of the three packages, the version of the interpreter and
-the installed versions of the direct dependencies. A process computes it once at its start (`running_build`); `DiskWatch`
-computes it again when files have changed. Nodes are comparable however they were installed: paths are relative to their
-package, and file times don't count.
+The fingerprint is 12 hex digits of a hash over the source files of PACKAGES, the Python version, and the versions of
+the direct dependencies. `running_build` computes it once at startup, and `DiskWatch` again when files change. It
+ignores the installation path and file times, so the fingerprints of different nodes are comparable.
 """
 
 from __future__ import annotations
@@ -49,38 +48,49 @@ DEPENDENCIES = (
     "tzdata",
     "zeroconf",
 )
-"""The direct dependencies, for a bare checkout without the metadata of the distribution."""
+"""The direct dependencies. Used only in a source checkout, which has no package metadata that lists them."""
 DIGITS = 12
 CHECK_EVERY_S = 2.0
 FULL_CHECK_EVERY_S = 600.0
 """Interval at which all files are checked even without a notification: the kernel doesn't report changes that another
 host makes to a shared folder."""
 SAME_TICK_NS = 20_000_000
-"""Resolution of file times: file systems take them from a clock that stands still for some milliseconds."""
+"""Resolution of file timestamps. Two changes within this time may get the same mtime."""
 
 _DIST_INFO = re.compile(r"(.+?)-([0-9][^-]*)\.dist-info")
 _REQUIRES = re.compile(r"Requires-Dist: *([A-Za-z0-9._-]+)")
 
 Stamp = tuple[object, ...]
+"""A cheap summary of file metadata, which is compared to detect changes without reading the files."""
 
 
 def running_build() -> str:
-    """Returns the fingerprint of the running code. The first call finds it, so make that one at the start. From then on this
-    process imports modules from the archive of its build, if there is one."""
-    return _at_start()[1]
+    """Returns the fingerprint of the running code.
+
+    Call this at startup, because the first result is cached. The first call also opens the archive of precompiled
+    modules, if one exists.
+    """
+    _stamp, build = _startup_build()
+    return build
 
 
 @functools.cache
-def _at_start() -> tuple[Stamp, str]:
+def _startup_build() -> tuple[Stamp, str]:
+    """Returns (stamp, fingerprint) of the code at the time of the first call."""
     code_archive.open_archive()
     stamp = _SourceFiles().stamp()
     key, build = code_archive.label() or ("", "")
-    return stamp, build if key == _archive_key(stamp) else fingerprint()
+    if key != _archive_key(stamp):  # the fingerprint in the archive is missing or outdated
+        build = fingerprint()
+    return stamp, build
 
 
 def keep_code() -> None:
-    """Keeps the modules of this build, for imports after an upgrade and for the next start."""
-    stamp, build = _at_start()
+    """Writes this build's modules to the code archive, unless they are there already.
+
+    The archive keeps lazy imports working after an upgrade has replaced the files, and speeds up the next start.
+    """
+    stamp, build = _startup_build()
     label = _archive_key(stamp), build
 
     def is_current() -> bool:
@@ -96,13 +106,13 @@ def keep_code() -> None:
         for name, path in _sources()
         if not name.startswith("tui/")
     ]
-    # A full disk, or a source that was just replaced: this process then imports from the files on disk.
+    # If the disk is full or a source was just replaced, this process keeps importing from the source files.
     with contextlib.suppress(OSError, SyntaxError):
         code_archive.write_archive(label, modules, is_current)
 
 
 def _archive_key(stamp: Stamp) -> str:
-    """Returns a value that differs whenever the fingerprint may differ."""
+    """Returns the cache key of the code archive, which changes whenever the fingerprint may have changed."""
     return hashlib.sha256(repr((sys.version, _folders(), stamp[1:])).encode()).hexdigest()
 
 
@@ -111,8 +121,8 @@ def fingerprint() -> str:
     digest = hashlib.sha256()
     for name, path in _sources():
         try:
-            with open(path, "rb") as f:  # noqa: PTH123 - five hundred times at each start
-                content = f.read()
+            with open(path, "rb") as file:  # noqa: PTH123 - five hundred times at each start
+                content = file.read()
         except OSError:
             continue
         digest.update(f"{name}\0{len(content)}\0".encode())
@@ -124,8 +134,11 @@ def fingerprint() -> str:
 
 
 class DiskWatch:
-    """Watches the fingerprint of the code on disk. Files are checked (mtime and size) at most every `check_every_s` seconds,
-    and read only if something changed since `known`. `changes` avoids most checks of a process that runs for long."""
+    """Tracks the fingerprint of the code on disk.
+
+    File mtimes and sizes are checked at most every `check_every_s`, and contents are read only after a change. `known`
+    is the initial (stamp, fingerprint). With the inotify watcher `changes`, most checks are skipped.
+    """
 
     def __init__(
         self,
@@ -142,42 +155,52 @@ class DiskWatch:
         self._files = _SourceFiles()
         self._changes = changes
         self._watched: set[str] = set()
-        """Folders that `changes` has watched since before their files were last checked."""
-        self._due_at = 0.0
-        self._has_news = True
+        """Folders whose inotify watch was added before the last check, so that no change can have been missed."""
+        self._full_check_at = 0.0
+        self._has_pending_change = True
 
     def current(self) -> str:
-        """Returns the fingerprint of the disk, at most `check_every_s` old."""
+        """Returns the fingerprint of the code on disk. The result is cached for `check_every_s`."""
         now = self._clock()
-        if self._checked_at is None or now - self._checked_at >= self._check_every_s:
-            self._checked_at = now
-            if not self.may_have_changed():
-                return self.last
-            if self._changes is not None:
-                self._has_news, self._due_at = False, now + FULL_CHECK_EVERY_S
-                folders = self._files.folders
-                self._watched = folders if self._changes.watch(folders) else set()
-            stamp = self._files.stamp()
-            if stamp[1:] != self._stamp[1:] or not self.last:
-                self.last = fingerprint()
-            self._stamp = stamp
+        if self._checked_at is not None and now - self._checked_at < self._check_every_s:
+            return self.last
+        self._checked_at = now
+        if not self.may_have_changed():
+            return self.last
+
+        if self._changes is not None:
+            self._has_pending_change = False
+            self._full_check_at = now + FULL_CHECK_EVERY_S
+            folders = self._files.folders
+            self._watched = folders if self._changes.watch(folders) else set()
+
+        stamp = self._files.stamp()
+        # The first item is skipped, because it also changes when an unrelated package is installed.
+        if stamp[1:] != self._stamp[1:] or not self.last:
+            self.last = fingerprint()
+        self._stamp = stamp
         return self.last
 
     def may_have_changed(self) -> bool:
-        """Returns True unless nothing can have changed since all files were checked. Reads no file."""
+        """Returns True if the code may have changed since the last check. Doesn't read any file."""
         if self._changes is None:
             return True
         folders = self._files.folders
-        self._has_news |= self._changes.has_changed() or not folders or folders != self._watched
-        return self._has_news or self._clock() >= self._due_at or self._stamp[0] != _package_folders()
+        is_fully_watched = bool(folders) and folders == self._watched
+        self._has_pending_change |= self._changes.has_changed() or not is_fully_watched
+        return (
+            self._has_pending_change
+            or self._clock() >= self._full_check_at
+            or self._stamp[0] != _package_folders()
+        )
 
     def is_current(self, build: str) -> bool | None:
-        """Returns True if `build` is the code on disk; None if the build is unknown."""
+        """Returns True if `build` is the fingerprint of the code on disk, or None if `build` is empty."""
         return build == self.current() if build else None
 
 
 class CodeWatch:
-    """Watches if a node and its daemons run the code on disk. `old_daemons()`: the daemons that don't."""
+    """Detects that a node or its daemons run outdated code. `old_daemons` returns the outdated daemons' names."""
 
     def __init__(self, node: str, build: str, old_daemons: Callable[[], Sequence[str]]) -> None:
         from agent.process.system.inotify import FileWatcher  # late: `qd --version` needs no ctypes
@@ -185,11 +208,13 @@ class CodeWatch:
         self._node = node
         self._build = build
         self._old_daemons = old_daemons
-        self._disk = DiskWatch(known=_at_start(), changes=FileWatcher())
+        self._disk = DiskWatch(known=_startup_build(), changes=FileWatcher())
 
     async def check(self) -> None:
-        """Checks the disk if something may have changed, in a thread: hundreds of files that were not read for a while take
-        a slow disk a good part of a second."""
+        """Refreshes the fingerprint of the code on disk, if files may have changed.
+
+        Uses a thread, because checking hundreds of uncached files can take most of a second on a slow disk.
+        """
 
         from agent.process.system.disk_threads import run_on_disk  # late: it loads asyncio
 
@@ -198,71 +223,77 @@ class CodeWatch:
 
     @property
     def stale(self) -> str:
-        """Differences between the running code and the disk, with the command to run; "" if there are none."""
-        if (on_disk := self._disk.last) != self._build:
+        """A message that says which code is outdated and how to update it. Empty if all code is current."""
+        on_disk = self._disk.last
+        if on_disk != self._build:
             return f"build {on_disk} is installed; run `qd update {self._node}`"
-        if old := self._old_daemons():
+        old = self._old_daemons()
+        if old:
             return f"newer code of {', '.join(old)} is installed; run `qd restart-daemons {self._node}`"
         return ""
 
 
 @functools.cache
 def _folders() -> tuple[tuple[str, str], ...]:
-    """Returns (package, folder) of the three packages, as this process's import system finds them."""
-    found = []
+    """Returns (package, folder) for each of PACKAGES, as located by the import system."""
+    folders = []
     for package in PACKAGES:
         try:
             spec = importlib.util.find_spec(package)
         except (ImportError, ValueError):
             continue
-        found += [(package, folder) for folder in (spec.submodule_search_locations or ())] if spec else []
-    return tuple(found)
+        if spec is not None:
+            folders += [(package, folder) for folder in spec.submodule_search_locations or ()]
+    return tuple(folders)
 
 
-def _walk(name: str, folder: str, walked: dict[str, int]) -> list[tuple[str, str]]:
-    """Returns (name, path) of the sources in a folder and below it. Adds the mtime of each folder to `walked`."""
-    found: list[tuple[str, str]] = []
+def _find_sources(name: str, folder: str, folder_mtimes: dict[str, int]) -> list[tuple[str, str]]:
+    """Returns (relative name, path) of each Python file under a folder, and fills in `folder_mtimes`."""
+    sources: list[tuple[str, str]] = []
     try:
-        walked[folder] = _changed_ns(folder)
+        folder_mtimes[folder] = _mtime_ns(folder)
         entries = sorted(os.scandir(folder), key=lambda entry: entry.name)
     except OSError:
-        return found
+        return sources
     for entry in entries:
         if entry.name.endswith(".py"):
-            found.append((f"{name}/{entry.name}", entry.path))
+            sources.append((f"{name}/{entry.name}", entry.path))
         elif entry.name.isidentifier() and entry.name != "__pycache__" and entry.is_dir():
-            found += _walk(f"{name}/{entry.name}", entry.path, walked)
-    return found
+            sources += _find_sources(f"{name}/{entry.name}", entry.path, folder_mtimes)
+    return sources
 
 
-def _sources(walked: dict[str, int] | None = None) -> list[tuple[str, str]]:
-    walked = {} if walked is None else walked
-    return [found for package, folder in _folders() for found in _walk(package, folder, walked)]
+def _sources(folder_mtimes: dict[str, int] | None = None) -> list[tuple[str, str]]:
+    """Returns (relative name, path) of each Python file of PACKAGES."""
+    folder_mtimes = {} if folder_mtimes is None else folder_mtimes
+    return [
+        source for package, folder in _folders() for source in _find_sources(package, folder, folder_mtimes)
+    ]
 
 
-def _changed_ns(folder: str) -> int:
+def _mtime_ns(folder: str) -> int:
     return os.stat(folder).st_mtime_ns  # noqa: PTH116 - hundreds of times a minute
 
 
 def _package_folders() -> Stamp:
     """Returns the folders of installed packages with their mtimes, which change with every installation."""
-    places = []
+    package_folders = []
     for folder in sys.path:
-        try:
-            places.append((folder, _changed_ns(folder)) if folder else None)
-        except OSError:
-            continue
-    return tuple(place for place in places if place)
+        if folder:
+            with contextlib.suppress(OSError):
+                package_folders.append((folder, _mtime_ns(folder)))
+    return tuple(package_folders)
 
 
 @functools.lru_cache(maxsize=4)
-def _versions(places: Stamp) -> tuple[tuple[str, str], ...]:
-    """Returns (name, version) of each direct dependency, `-` for a missing one. Cached until `places` changes.
+def _versions(package_folders: Stamp) -> tuple[tuple[str, str], ...]:
+    """Returns (name, version) of each direct dependency, with the version `-` if it isn't installed.
 
-    The versions come from the folder names that installers leave. importlib.metadata returns the same but costs an agent
-    10 ms and several modules, so it is used only if those names are not enough."""
-    installed = _installed()
-    required = _required(installed[DISTRIBUTION][1]) if DISTRIBUTION in installed else []
+    `package_folders` is only the cache key. Versions are parsed from the names of the .dist-info folders.
+    importlib.metadata is the fallback, because it costs 10 ms and loads several modules.
+    """
+    installed = _installed_distributions()
+    required = _read_dependencies(installed[DISTRIBUTION][1]) if DISTRIBUTION in installed else []
     return tuple(
         (name, installed[name][0] if name in installed else _metadata_version(name))
         for name in sorted(required or DEPENDENCIES)
@@ -270,9 +301,9 @@ def _versions(places: Stamp) -> tuple[tuple[str, str], ...]:
 
 
 def own_version() -> str | None:
-    """Returns the installed version of Quarterdeck; None in a bare checkout."""
-    found = _installed().get(DISTRIBUTION)
-    version = found[0] if found else _metadata_version(DISTRIBUTION)
+    """Returns the installed version of Quarterdeck, or None in a source checkout that isn't installed."""
+    distribution = _installed_distributions().get(DISTRIBUTION)
+    version = distribution[0] if distribution else _metadata_version(DISTRIBUTION)
     return None if version == "-" else version
 
 
@@ -281,36 +312,39 @@ def version_line() -> str:
     return f"quarterdeck {own_version() or '0+unpackaged'} (build {fingerprint()})"
 
 
-def _installed() -> dict[str, tuple[str, str]]:
+def _installed_distributions() -> dict[str, tuple[str, str]]:
     """Returns the version and the METADATA file of each installed distribution."""
     installed: dict[str, tuple[str, str]] = {}
     for folder in sys.path:
-        for name in _names(folder):
-            if found := _DIST_INFO.fullmatch(name):
-                installed.setdefault(_normal(found[1]), (found[2], f"{folder}/{name}/METADATA"))
+        for name in _list_folder(folder):
+            match = _DIST_INFO.fullmatch(name)
+            if match:
+                distribution, version = match.groups()
+                installed.setdefault(_normalize_name(distribution), (version, f"{folder}/{name}/METADATA"))
     return installed
 
 
-def _names(folder: str) -> list[str]:
+def _list_folder(folder: str) -> list[str]:
     try:
         return sorted(path.name for path in Path(folder).iterdir()) if folder else []
     except OSError:
         return []
 
 
-def _normal(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return re.sub(r"[-_.]+", "-", name).lower()
 
 
-def _required(metadata: str) -> list[str]:
+def _read_dependencies(metadata: str) -> list[str]:
     """Returns the direct dependencies in a distribution's METADATA, without those of its extras."""
     try:
         lines = Path(metadata).read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
         return []
-    lines = lines[: lines.index("")] if "" in lines else lines
-    found = [_REQUIRES.match(line) for line in lines if "extra ==" not in line]
-    return [_normal(match[1]) for match in found if match]
+    if "" in lines:  # a blank line ends the headers
+        lines = lines[: lines.index("")]
+    matches = [_REQUIRES.match(line) for line in lines if "extra ==" not in line]
+    return [_normalize_name(match[1]) for match in matches if match]
 
 
 def _metadata_version(name: str) -> str:
@@ -323,7 +357,7 @@ def _metadata_version(name: str) -> str:
 
 
 class _SourceFiles:
-    """The source files. Each is checked, and folders are listed again only if they changed: listing takes longer."""
+    """A cached list of the source files. Listing is slow, so it is repeated only after a folder has changed."""
 
     def __init__(self) -> None:
         self._folders: dict[str, int] = {}
@@ -336,27 +370,33 @@ class _SourceFiles:
         return set(self._folders)
 
     def stamp(self) -> Stamp:
-        """Returns a value that changes whenever the fingerprint may have changed: `_package_folders`, and a hash of the
-        versions of the dependencies and of path, mtime and size of every source. The first one alone changes with other
-        packages, too."""
-        if not self._folders or any(self._changed(*folder) for folder in self._folders.items()):
-            self._folders, self._listed_ns = {}, time.time_ns()
+        """Returns (package folders, digest), which changes whenever the fingerprint may have changed.
+
+        The digest covers the dependencies' versions, and the path, mtime and size of every source file. The package
+        folders also change when an unrelated package is installed.
+        """
+        if not self._folders or any(self._has_folder_changed(*folder) for folder in self._folders.items()):
+            self._folders = {}
+            self._listed_ns = time.time_ns()
             # Interning shares each path with the code archive and the loaded module.
             self._paths = [sys.intern(path) for _, path in _sources(self._folders)]
-        places = _package_folders()
-        seen = hashlib.sha256(repr(_versions(places)).encode())
+        package_folders = _package_folders()
+        digest = hashlib.sha256(repr(_versions(package_folders)).encode())
         for path in self._paths:
             try:
                 stat = os.stat(path)  # noqa: PTH116
             except OSError:
                 continue
-            seen.update(f"{path} {stat.st_mtime_ns} {stat.st_size}\n".encode(errors="surrogateescape"))
-        return places, seen.digest()
+            digest.update(f"{path} {stat.st_mtime_ns} {stat.st_size}\n".encode(errors="surrogateescape"))
+        return package_folders, digest.digest()
 
-    def _changed(self, folder: str, changed_ns: int) -> bool:
-        """Returns True if a folder changed. That includes folders that had just changed when they were listed: a file that
-        came within the same tick of the clock has the same time."""
+    def _has_folder_changed(self, folder: str, mtime_ns: int) -> bool:
+        """Returns True if a folder may have changed since it was listed.
+
+        A folder that was modified just before the listing counts as changed, because a second change within the same
+        clock tick leaves the same mtime.
+        """
         try:
-            return _changed_ns(folder) != changed_ns or changed_ns > self._listed_ns - SAME_TICK_NS
+            return _mtime_ns(folder) != mtime_ns or mtime_ns > self._listed_ns - SAME_TICK_NS
         except OSError:
             return True

@@ -1,15 +1,15 @@
-"""Compiled modules of one build in one file. An agent opens the file at its start and imports from it from then on.
+"""Stores the compiled modules of one build in a single file, and imports from that file.
 
-An agent imports many modules only when they are first needed. An upgrade may have replaced the files on disk by then, and
-modules of two builds don't fit together; the open file stays as it was. It also makes a start faster, because hundreds of
-files needn't be searched and opened. So it also has the libraries that every agent loads, and `qd`, readers and messages
-import from it too.
+An agent imports many modules lazily. By then an upgrade may have replaced the sources, and modules of two builds are
+incompatible. The archive is opened at startup, so an upgrade doesn't affect it. It also speeds up the start, which
+would otherwise open hundreds of files. For that reason it includes the libraries that every agent loads, and `qd` and
+the helper processes use it too.
 
-The code is as the process that writes the archive compiles it. `qd deploy` runs that one with `-OO` and without the columns
-of tracebacks, which makes an agent 3 MB smaller. Only that archive is compressed: decompressing takes an eighth of the
-time of a short command, which matters more than disk space on an operator's machine.
+Modules are compiled with the flags of the process that writes the archive. `qd deploy` uses `-OO` and omits the column
+numbers of tracebacks, which saves 3 MB per agent. Only such an archive is compressed: decompression takes an eighth of
+a short command's time, which matters more than disk space on an operator's machine.
 
-This module is imported before those libraries, so it imports only what Python has loaded already.
+This module is imported before the archived libraries, so it imports only modules that Python has already loaded.
 """
 
 # ruff: noqa: PTH120
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from typing import IO
 
 FILE = f"{os.path.dirname(__file__)}/__pycache__/modules.{sys.implementation.cache_tag}"
-"""The place of the archive: beside Python's own compiled files."""
+"""Path of the archive, next to Python's own bytecode files."""
 _PACKAGES = (
     "asyncssh",
     "click",
@@ -43,16 +43,18 @@ _PACKAGES = (
     "zeroconf",
 )
 LIBRARIES = sys.stdlib_module_names.union(_PACKAGES)
-_WRITER = (sys.version, __file__, "optional zlib")
-"""Python, installation and format for which an archive is valid."""
+_COMPATIBILITY_TAG = (sys.version, __file__, "optional zlib")
+"""The Python version, installation path and file format. An archive with a different tag is ignored."""
 _LENGTH_BYTES = 4
-_COMPRESSION = 6
-"""Leaves two fifths, on the disk and in the page cache, which systemd counts as memory of the agent."""
+_COMPRESSION_LEVEL = 6
+"""Shrinks the archive to 40 %. That also saves page cache, which systemd counts as the agent's memory."""
 
 
 class _Archive:
-    """Finds and loads the modules of the archive; Python's own finders look for all others. The lines of a traceback still
-    come from the sources."""
+    """An import finder and loader for the archived modules.
+
+    Other modules are left to Python's default finders. Tracebacks still read their lines from the source files.
+    """
 
     def __init__(
         self, fd: int, label: tuple[str, str], modules: dict[str, tuple[str, int, int]], is_compressed: bool
@@ -61,28 +63,30 @@ class _Archive:
         self._is_compressed = is_compressed
         self.label = label
         self._modules = modules
-        """Path of the source, offset and size of the code, by the name of the module."""
+        """Maps each module name to (source path, offset in the archive, size of the code)."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if (found := self._modules.get(name)) is None:
+        if name not in self._modules:
             return None
-        source = found[0]
-        # This process may have another `sys.path` than the one that wrote the archive.
+        source, _offset, _size = self._modules[name]
+        # This process may have a different `sys.path` from the process that wrote the archive.
         if path is None:
-            if (usual := PathFinder.find_spec(name)) is None or usual.origin != source:
+            default_spec = PathFinder.find_spec(name)
+            if default_spec is None or default_spec.origin != source:
                 return None
         elif not any(source.startswith(f"{folder}/") for folder in path):
             return None
         spec = ModuleSpec(name, self, origin=source)  # type: ignore[arg-type]
         if source.endswith("/__init__.py"):
             spec.submodule_search_locations = [os.path.dirname(source)]
-        spec.has_location, spec.cached = True, FILE
+        spec.has_location = True
+        spec.cached = FILE
         return spec
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Leaves that to Python."""
+        """Returns None, which selects Python's default module creation."""
 
     def get_code(self, name: str) -> CodeType:
         _, offset, size = self._modules[name]
@@ -97,31 +101,36 @@ class _Archive:
 
 
 def open_archive(file: str = FILE, wanted: tuple[str, str] | None = None) -> None:
-    """Has this process import from the archive, unless there is none, one of its sources has changed, or it has another
-    label than `wanted`. Does nothing if such an archive is open."""
+    """Makes this process import modules from the archive.
+
+    Does nothing if a matching archive is already open, or if the archive is missing, is outdated, or has a label other
+    than `wanted`.
+    """
     if label() is not None and wanted in (None, label()):
         return
     try:
         fd = os.open(file, os.O_RDONLY)
     except OSError:
         return
-    if not _import_from(fd, wanted):
+    if not _install_finder(fd, wanted):
         os.close(fd)
 
 
 def label() -> tuple[str, str] | None:
-    """Returns the label of the archive from which this process imports; None if there is none."""
+    """Returns the open archive's (cache key, build fingerprint), or None if no archive is open."""
     return next((finder.label for finder in sys.meta_path if isinstance(finder, _Archive)), None)
 
 
-def _import_from(fd: int, wanted: tuple[str, str] | None = None) -> bool:
+def _install_finder(fd: int, wanted: tuple[str, str] | None = None) -> bool:
+    """Adds the archive to `sys.meta_path`. Returns False if it is damaged, outdated or has the wrong label."""
     try:
+        # The file holds the modules, then the index, and then the length of the index.
         end = os.fstat(fd).st_size - _LENGTH_BYTES
         length = int.from_bytes(os.pread(fd, _LENGTH_BYTES, end), "big")
-        writer, stored_label, stamps, modules, is_compressed = marshal.loads(
+        compatibility_tag, stored_label, stamps, modules, is_compressed = marshal.loads(
             os.pread(fd, length, end - length)
         )
-        if writer != _WRITER or wanted not in (None, stored_label):
+        if compatibility_tag != _COMPATIBILITY_TAG or wanted not in (None, stored_label):
             return False
         if stamps != _stamps(path for path, _, _ in modules.values()):
             return False
@@ -136,7 +145,7 @@ def _stamps(paths: Iterable[str]) -> bytes:
 
 
 def loaded_libraries() -> list[tuple[str, str]]:
-    """Returns name and source of the modules of LIBRARIES that this process has imported."""
+    """Returns (name, source path) of each module of LIBRARIES that this process has imported."""
     specs = [getattr(module, "__dict__", {}).get("__spec__") for module in list(sys.modules.values())]
     return [
         (spec.name, str(spec.origin))
@@ -153,10 +162,11 @@ def write_archive(
     is_current: Callable[[], bool],
     file: str = FILE,
 ) -> None:
-    """Writes an archive of modules, each given as (name, path of its source), and has this process import from it. Where
-    `file` can't be written, the archive is for this process alone, and has no libraries.
+    """Writes an archive of `sources`, which are (module name, path), and makes this process import from it.
 
-    Writes none if `is_current` returns False after the modules were read. Raises OSError or SyntaxError if that fails."""
+    If `file` can't be created, a private temporary archive without the libraries is used. The archive is discarded if
+    `is_current` returns False after the modules were read. Raises OSError or SyntaxError if a module can't be archived.
+    """
     import tempfile
     from pathlib import Path
 
@@ -169,28 +179,30 @@ def write_archive(
             code = SourceFileLoader(name, path).get_code(name)
             data = marshal.dumps(code)
             if is_compressed:
-                data = zlib.compress(data, _COMPRESSION)
+                data = zlib.compress(data, _COMPRESSION_LEVEL)
+            offset = out.tell()
+            size = out.write(data)
             # Interning lets the index share these strings with the loaded modules.
-            modules[sys.intern(name)] = (sys.intern(path), out.tell(), out.write(data))
-        index = marshal.dumps((_WRITER, label, stamps, modules, is_compressed))
+            modules[sys.intern(name)] = (sys.intern(path), offset, size)
+        index = marshal.dumps((_COMPATIBILITY_TAG, label, stamps, modules, is_compressed))
         out.write(index + len(index).to_bytes(_LENGTH_BYTES, "big"))
         out.flush()
-        return is_current() and _import_from(os.dup(out.fileno()))
+        return is_current() and _install_finder(os.dup(out.fileno()))
 
     folder, name = os.path.split(file)
     try:
         if sys.pycache_prefix:  # then Python has not made the folder
             Path(folder).mkdir(exist_ok=True)
-        new = tempfile.NamedTemporaryFile(dir=folder, prefix=name, delete=False)  # noqa: SIM115
+        new_file = tempfile.NamedTemporaryFile(dir=folder, prefix=name, delete=False)  # noqa: SIM115
     except OSError:
-        with tempfile.TemporaryFile(dir="/var/tmp") as private:  # /tmp is memory on many hosts
-            write(private, dict(sources))
+        with tempfile.TemporaryFile(dir="/var/tmp") as private_file:  # /tmp is memory on many hosts
+            write(private_file, dict(sources))
         return
-    with new:
+    with new_file:
         try:
-            if write(new, dict([*sources, *loaded_libraries()])):
-                os.fsync(new.fileno())
-                Path(new.name).chmod(0o644)
-                Path(new.name).replace(file)
+            if write(new_file, dict([*sources, *loaded_libraries()])):
+                os.fsync(new_file.fileno())
+                Path(new_file.name).chmod(0o644)
+                Path(new_file.name).replace(file)
         finally:
-            Path(new.name).unlink(missing_ok=True)
+            Path(new_file.name).unlink(missing_ok=True)

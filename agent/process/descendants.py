@@ -20,23 +20,25 @@ SCANS_MAX = 5
 
 
 def kill_descendants(leader: int, mark: str | None = None) -> set[ProcessId]:
-    """Kills a session's processes, those whose MARK is `mark`, and the descendants of both. Returns them. Blocks.
+    """Kills a session's processes, the processes whose MARK variable is `mark`, and all their descendants.
 
-    `leader` leads the session. The caller must not have reaped that process, so that its pid can't have been reused."""
+    Blocks, and returns the killed processes. `leader` is the pid of the session leader. The caller must not have reaped
+    the leader, or its pid could have been reused.
+    """
     killed: set[ProcessId] = set()
     for _ in range(SCANS_MAX):
-        found = _find_descendants(leader, mark) - killed
-        if not found:
+        remaining = _find_descendants(leader, mark) - killed
+        if not remaining:
             break
-        logger.debug("killing %d processes of the program with pid %d", len(found), leader)
-        for process in found:
+        logger.debug("killing %d processes of the program with pid %d", len(remaining), leader)
+        for process in remaining:
             _kill(process)
-        killed |= found
+        killed |= remaining
     return killed
 
 
 def is_running(process: ProcessId) -> bool:
-    """Returns True if a process exists and is no zombie."""
+    """Returns True if a process exists and is not a zombie."""
     stat = stat_of(process.pid)
     return stat is not None and stat.start == process.start and stat.state != "Z"
 
@@ -46,7 +48,7 @@ def _find_descendants(leader: int, mark: str | None) -> set[ProcessId]:
     if leader_stat is None:
         return set()
     children: dict[int, list[ProcessId]] = {}
-    waiting = []
+    to_visit = []
     for pid in pids():
         stat = stat_of(pid)
         # An older process is no descendant, so its environment needn't be read.
@@ -55,13 +57,13 @@ def _find_descendants(leader: int, mark: str | None) -> set[ProcessId]:
         process = ProcessId(pid, stat.start, boot_id())
         children.setdefault(stat.parent, []).append(process)
         if stat.session == leader or (mark is not None and environment_of(pid).get(MARK) == mark):
-            waiting.append(process)
-    found = set()
-    while waiting:
-        process = waiting.pop()
-        found.add(process)
-        waiting += children.pop(process.pid, ())
-    return found
+            to_visit.append(process)
+    descendants = set()
+    while to_visit:
+        process = to_visit.pop()
+        descendants.add(process)
+        to_visit += children.pop(process.pid, ())
+    return descendants
 
 
 def _kill(process: ProcessId) -> None:

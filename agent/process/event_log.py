@@ -1,8 +1,8 @@
-"""Event log of a node: the events that `qd events`, the console and the log show.
+"""The event log of a node, which `qd events` and the console display.
 
-Every event is one object, the same for all readers: it is kept in a ring, passed to subscribers, and written to stderr. All
-documented keys are always present, null if they don't apply. A slow subscriber or a stalled reader of stderr never blocks
-the node: the events they miss are counted and reported.
+Each event is stored in a ring buffer, passed to subscribers, and written to stderr. All documented keys are always
+present, and null if they don't apply. A slow subscriber or a stalled reader of stderr never blocks the node: the events
+that they miss are counted and reported.
 """
 
 from __future__ import annotations
@@ -37,8 +37,10 @@ def wall_ms() -> int:
 
 
 def without_controls(text: str) -> str:
-    """Returns `text` without characters that could control a terminal or reverse a line: control and format characters, line
-    separators. A byte that is not UTF-8 becomes `\\xe9`."""
+    """Removes control characters, format characters and line separators, which could manipulate a terminal.
+
+    A byte that is not UTF-8 becomes an escape such as `\\xe9`.
+    """
     if text.isascii() and text.isprintable():
         return text
     return "".join(c for c in host_text(text) if unicodedata.category(c) not in ("Cc", "Cf", "Zl", "Zp"))
@@ -46,24 +48,27 @@ def without_controls(text: str) -> str:
 
 def text_line(event: Event) -> str:
     """Formats an event as one line: time, kind, node, change, operator, other fields, and reason."""
-    at = event["at_ms"]
-    clock = time.strftime("%H:%M:%S", time.localtime(at / 1000))
-    words = [f"{clock}.{at % 1000:03d}", event["kind"], event["node"]]
+    at_ms = event["at_ms"]
+    clock = time.strftime("%H:%M:%S", time.localtime(at_ms / 1000))
+    pieces = [f"{clock}.{at_ms % 1000:03d}", event["kind"], event["node"]]
     if event["to"] is not None:
-        words.append(f"{event['from'] or '–'} → {event['to']}")
+        pieces.append(f"{event['from'] or '–'} → {event['to']}")
     elif event["from"] is not None:
-        words.append(f"was {event['from']}")
+        pieces.append(f"was {event['from']}")
     origin = {"source": event["source"], "op_id": event["op_id"], "by": event["by"]}
-    words += [f"{key}={value}" for key, value in origin.items() if value not in (None, [], ())]
-    words += [f"{key}={value}" for key, value in event.items() if key not in KEYS and value is not None]
+    pieces += [f"{key}={value}" for key, value in origin.items() if value not in (None, [], ())]
+    pieces += [f"{key}={value}" for key, value in event.items() if key not in KEYS and value is not None]
     if event["reason"]:
-        words.append(f"({event['reason']})")
-    return without_controls(" ".join(str(word) for word in words))
+        pieces.append(f"({event['reason']})")
+    return without_controls(" ".join(str(word) for word in pieces))
 
 
 class EventLog:
-    """Events of one node, oldest first. `writer` gets each event as a line of bytes; `form` is json or text.
-    `mask` removes secrets from the copy of an event that `writer` gets."""
+    """Stores a node's recent events, and passes new events to subscribers and to the log.
+
+    `writer` receives each event as one line in the format `form`, which is `json` or `text`. `mask` returns a copy of
+    the event without secrets for that line.
+    """
 
     def __init__(
         self,
@@ -79,7 +84,9 @@ class EventLog:
     ) -> None:
         from discovery.identity import id_text  # loads cryptography, which the SDK doesn't need
 
-        self._name, self._id, self._mesh = name, id_text(node), mesh
+        self._name = name
+        self._id = id_text(node)
+        self._mesh = mesh
         self._clock_ms = clock_ms
         self._form = form
         self._writer = writer
@@ -90,23 +97,25 @@ class EventLog:
         """Count of all events since the start."""
 
     def emit(self, kind: str, **fields: object) -> Event:
-        """Records an event now and returns it. Use `from_` for the key `from`. `node`, `id` and `mesh` are those of this
-        node unless given; other keys are kept as they are."""
-        event = self._event(kind, fields)
+        """Records an event with the current time, and returns it.
+
+        Pass `from_` for the key `from`. `node`, `id` and `mesh` default to this node's values.
+        """
+        event = self._build_event(kind, fields)
         self._ring.add([event])
         self.total += 1
         for subscriber in self._subscribers:
             subscriber.offer(event)
         if self._writer is not None:
-            self._writer(self._line(event))
+            self._writer(self._format_line(event))
         return event
 
     def log(self, kind: str, **fields: object) -> None:
         """Writes a line to the local log only. Any thread may call this. `stack` holds the lines of a stack trace."""
         if self._writer is not None:
-            self._writer(self._line(self._event(kind, fields)))
+            self._writer(self._format_line(self._build_event(kind, fields)))
 
-    def _event(self, kind: str, fields: dict[str, object]) -> Event:
+    def _build_event(self, kind: str, fields: dict[str, object]) -> Event:
         event = blank_event(self._clock_ms(), kind)
         event.update({"node": self._name, "id": self._id, "mesh": self._mesh})
         if "from_" in fields:
@@ -115,34 +124,36 @@ class EventLog:
         return cast(Event, {**event, **fields})
 
     def restore(self, events: list[Event]) -> None:
-        """Puts the events of this node's last process first. They are not published again."""
+        """Inserts the previous process's events before the current events, without notifying subscribers."""
         self._ring.add_earlier(events)
 
     def recent(self, limit: int | None = None) -> Iterator[Event]:
-        """Yields the last `limit` events of the ring, oldest first; all of them without a limit."""
+        """Yields the last `limit` events, or all stored events if `limit` is None, oldest first."""
         return self._ring.last(limit)
 
     def about(
         self, node_id: str, limit: int, only: tuple[str, ...] = ("",), exclude: tuple[str, ...] = ()
     ) -> list[Event]:
-        """Returns the last `limit` events about the node with this id (16 hex digits), oldest first. Their kinds start with
-        one of `only`, and with none of `exclude`."""
-        found = (
+        """Returns the last `limit` events about a node, oldest first.
+
+        `node_id` is 16 hex digits. An event's kind must start with a prefix in `only`, and with no prefix in `exclude`.
+        """
+        matching = (
             event
             for event in self._ring.about(node_id)
             if event["kind"].startswith(only) and not event["kind"].startswith(exclude)
         )
-        return list(islice(found, max(0, limit)))[::-1]
+        return list(islice(matching, max(0, limit)))[::-1]
 
     def subscribe(self, recent: int = 0, backlog: int = BACKLOG_EVENTS) -> Subscription:
-        """Subscribes to the last `recent` events and all later ones: none comes twice, and lost ones are reported."""
+        """Returns a subscription that delivers the last `recent` events and then each new event, without duplicates."""
         subscription = Subscription(self, backlog)
         for event in self.recent(recent):
             subscription.offer(event)
         self._subscribers.append(subscription)
         return subscription
 
-    def _line(self, event: Event) -> bytes:
+    def _format_line(self, event: Event) -> bytes:
         event = self._mask(event)
         if self._form == "json":
             return msgspec.json.encode(event, enc_hook=str) + b"\n"
@@ -151,51 +162,53 @@ class EventLog:
         return (text + "\n").encode("utf-8", "replace")
 
     def lost_event(self, count: int) -> Event:
-        """Returns the event that a subscription gets in place of lost ones; it is not stored."""
+        """Builds the `events.lost` event that reports dropped events to a slow subscriber. It is not stored."""
         reason = f"{count} events not shown: this reader was too slow"
-        return self._event("events.lost", {"reason": reason, "count": count})
+        return self._build_event("events.lost", {"reason": reason, "count": count})
 
     def forget(self, subscription: Subscription) -> None:
-        """Removes a subscription; call `Subscription.close` instead."""
+        """Unregisters a subscription. Only `Subscription.close` should call this."""
         if subscription in self._subscribers:
             self._subscribers.remove(subscription)
 
 
 class Subscription:
-    """One reader of an event log: iterate over it, and `close()` it (or leave its `with` block) at the end.
+    """An async iterator over new events. Close it after use, or use it as a context manager.
 
-    At most `backlog` events wait; beyond that the oldest are dropped, and an event `events.lost` reports their number."""
+    At most `backlog` events are queued. Beyond that the oldest are dropped, and an `events.lost` event reports how
+    many.
+    """
 
     def __init__(self, log: EventLog, backlog: int) -> None:
         self._log = log
-        self._waiting: deque[Event] = deque()
+        self._queue: deque[Event] = deque()
         self._backlog = backlog
-        self._lost = 0
+        self._lost_count = 0
         self._wake: asyncio.Future[None] | None = None
-        self._closed = False
+        self._is_closed = False
 
     def offer(self, event: Event) -> None:
-        """Queues an event of the log; never blocks."""
-        if len(self._waiting) >= self._backlog:
-            self._waiting.popleft()
-            self._lost += 1
-        self._waiting.append(event)
+        """Queues an event without blocking. Drops the oldest event if the queue is full."""
+        if len(self._queue) >= self._backlog:
+            self._queue.popleft()
+            self._lost_count += 1
+        self._queue.append(event)
         self._wake_reader()
 
     def take(self) -> list[Event]:
-        """Returns the waiting events, oldest first, after an event about lost ones if there are any."""
-        events = [self._log.lost_event(self._lost)] if self._lost else []
-        events += self._waiting
-        self._waiting.clear()
-        self._lost = 0
+        """Removes and returns the queued events, oldest first. An `events.lost` event comes first if any were dropped."""
+        events = [self._log.lost_event(self._lost_count)] if self._lost_count else []
+        events += self._queue
+        self._queue.clear()
+        self._lost_count = 0
         return events
 
     async def ready(self) -> bool:
-        """Waits until `take` returns something; returns False if the subscription is closed."""
-        while not self._waiting and not self._closed:
+        """Waits until an event is queued. Returns False if the subscription is closed and empty."""
+        while not self._queue and not self._is_closed:
             self._wake = asyncio.get_running_loop().create_future()
             await self._wake
-        return bool(self._waiting)
+        return bool(self._queue)
 
     async def __aiter__(self) -> AsyncIterator[Event]:
         try:
@@ -206,8 +219,8 @@ class Subscription:
             self.close()
 
     def close(self) -> None:
-        """Ends the subscription, and its reader if it waits. May be called twice."""
-        self._closed = True
+        """Unsubscribes, and wakes a waiting reader. Safe to call more than once."""
+        self._is_closed = True
         self._log.forget(self)
         self._wake_reader()
 
@@ -223,45 +236,48 @@ class Subscription:
 
 
 class LineWriter:
-    """Writes lines to a stream in its own thread, so that a full pipe blocks the log and not the node.
+    """Writes lines to a stream from a background thread, so that a full pipe can't block the node.
 
-    At most `backlog` lines wait; further ones are dropped and counted in `dropped`. A broken stream is not used again."""
+    At most `backlog` lines are queued. Further lines are dropped and counted in `dropped`, as are all lines after a
+    write error.
+    """
 
     def __init__(self, stream: BinaryIO | None = None, backlog: int = BACKLOG_LINES) -> None:
         self._stream = stream
         self._backlog = backlog
         self._lines: deque[bytes] = deque()
-        self._filled = threading.Condition()
+        self._condition = threading.Condition()
         self._thread: threading.Thread | None = None
-        self._closed = self._broken = False
+        self._is_closed = False
+        self._is_broken = False
         self.dropped = 0
 
     def __call__(self, line: bytes) -> None:
         """Queues one line, with its newline."""
-        with self._filled:
-            if self._closed or self._broken or len(self._lines) >= self._backlog:
+        with self._condition:
+            if self._is_closed or self._is_broken or len(self._lines) >= self._backlog:
                 self.dropped += 1
                 return
             self._lines.append(line)
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="log", daemon=True)
                 self._thread.start()
-            self._filled.notify()
+            self._condition.notify()
 
     def close(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
-        """Writes the queued lines, for at most `timeout_s`."""
-        with self._filled:
-            self._closed = True
-            self._filled.notify()
+        """Stops accepting lines, and waits up to `timeout_s` for the queued lines to be written."""
+        with self._condition:
+            self._is_closed = True
+            self._condition.notify()
         if self._thread is not None:
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
         stream = self._stream or sys.stderr.buffer
         while True:
-            with self._filled:
-                while not self._lines and not self._closed:
-                    self._filled.wait()
+            with self._condition:
+                while not self._lines and not self._is_closed:
+                    self._condition.wait()
                 if not self._lines:
                     return
                 chunk = b"".join(self._lines)
@@ -270,7 +286,7 @@ class LineWriter:
                 stream.write(chunk)
                 stream.flush()
             except (OSError, ValueError):
-                with self._filled:
-                    self._broken = True
+                with self._condition:
+                    self._is_broken = True
                     self._lines.clear()
                 return

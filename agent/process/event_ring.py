@@ -1,5 +1,8 @@
-"""The newest events, kept in compressed blocks. Single ones would be strewn over the heap for weeks, and each would keep the
-free room around it from going back to the system."""
+"""A ring buffer that stores recent events in compressed blocks.
+
+Separate event objects would stay scattered over the heap for weeks, and prevent the free memory around them from being
+returned to the operating system.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,13 @@ import msgspec
 from agent.process.event import Event
 
 Packed = bytes | Event
-"""An event as MessagePack; the event itself if it has a value that MessagePack lacks, such as a name that is not UTF-8."""
+"""An event encoded as MessagePack, or the plain event if it can't be encoded, as with text that is not UTF-8."""
 BLOCK_EVENTS = 64
 
 
 class _Block(NamedTuple):
     ids: str
-    """The `id` of each node that an event is about, joined."""
+    """The node ids of the block's events, joined by spaces. Lets a search skip the block without decompressing it."""
     content: bytes | list[Packed]
 
     @classmethod
@@ -38,12 +41,12 @@ class _Block(NamedTuple):
 
 
 class EventRing:
-    """Keeps the last `most` events. Readers get copies, as they would from another node."""
+    """A ring buffer of the last `capacity` events. Reading returns copies."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._blocks = deque[_Block](maxlen=most // BLOCK_EVENTS + 1)
-        """Newest first."""
+    def __init__(self, capacity: int) -> None:
+        self._capacity = capacity
+        self._blocks = deque[_Block](maxlen=capacity // BLOCK_EVENTS + 1)
+        """The full blocks, newest first."""
         self._newest: list[Packed] = []
         """Events that don't fill a block yet, oldest first."""
 
@@ -55,6 +58,7 @@ class EventRing:
                 self._newest = []
 
     def add_earlier(self, events: Iterable[Event]) -> None:
+        """Inserts events before all stored events."""
         later = self.last()
         self._blocks.clear()
         self._newest = []
@@ -62,25 +66,31 @@ class EventRing:
         self.add(later)
 
     def last(self, count: int | None = None) -> Iterator[Event]:
-        """Yields the last `count` events as of now, or all, oldest first. Each is decoded when its turn comes."""
-        return map(
-            _unpack, list(islice(self._newest_first(), None if count is None else max(0, count)))[::-1]
-        )
+        """Returns the last `count` events, or all, oldest first. The events are selected now and decoded lazily."""
+        limit = None if count is None else max(0, count)
+        newest_first = list(islice(self._newest_first(), limit))
+        return map(_unpack, reversed(newest_first))
 
     def about(self, node_id: str) -> Iterator[Event]:
-        """Yields the events whose `id` is this one, newest first."""
-        mark = node_id.encode(errors="replace")
-        likely = (kept for kept in self._newest_first(node_id) if not isinstance(kept, bytes) or mark in kept)
-        return (event for event in map(_unpack, likely) if event["id"] == node_id)
+        """Yields the events about a node, newest first."""
+        encoded_id = node_id.encode(errors="replace")
+        # Searching the bytes avoids decoding most other events.
+        candidates = (
+            packed
+            for packed in self._newest_first(node_id)
+            if not isinstance(packed, bytes) or encoded_id in packed
+        )
+        return (event for event in map(_unpack, candidates) if event["id"] == node_id)
 
     def _newest_first(self, node_id: str = "") -> Iterator[Packed]:
-        """Leaves out the blocks that have no event about this node."""
-        blocks, room = list(self._blocks), self._most - len(self._newest)
-        yield from self._newest[::-1][: self._most]
+        """Yields the packed events, newest first. With `node_id`, skips blocks that have no event about that node."""
+        blocks = list(self._blocks)
+        remaining = self._capacity - len(self._newest)
+        yield from self._newest[::-1][: self._capacity]
         for block in blocks:
-            if room > 0 and node_id in block.ids:
-                yield from block.events()[::-1][:room]
-            room -= BLOCK_EVENTS
+            if remaining > 0 and node_id in block.ids:
+                yield from block.events()[::-1][:remaining]
+            remaining -= BLOCK_EVENTS
 
 
 def _pack(event: Event) -> Packed:
@@ -91,9 +101,9 @@ def _pack(event: Event) -> Packed:
         return event
 
 
-def _unpack(kept: Packed) -> Event:
-    if not isinstance(kept, bytes):
-        return kept
+def _unpack(packed: Packed) -> Event:
+    if not isinstance(packed, bytes):
+        return packed
     # Decoding with `type=Event` would drop the undeclared keys.
-    event: Event = msgspec.msgpack.decode(kept)
+    event: Event = msgspec.msgpack.decode(packed)
     return event

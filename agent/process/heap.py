@@ -1,4 +1,4 @@
-"""Heap of this process. Only glibc has the functions for it; with another C library they are left out."""
+"""Keeps this process's memory use low. The allocator calls need glibc, and are skipped with other C libraries."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import time
 from pathlib import Path
 
 GROWTH_BYTES = 1 << 20
-"""Growth of the memory after which garbage is searched. That takes tens of milliseconds."""
+"""Memory growth that triggers a full garbage collection, which takes tens of milliseconds."""
 SEARCH_EVERY_S = 3600.0
-"""Longest time between two searches. Little garbage keeps many pages, because it is strewn over them."""
+"""Maximum time between full garbage collections. Even a little garbage pins many pages, as it is scattered."""
 _M_ARENA_MAX = -8
 _MADV_NOHUGEPAGE = 15
 
-_least_bytes = 0
-_searched_at = 0.0
+_baseline_bytes = 0
+_collected_at = 0.0
 
 
 def use_one_heap() -> None:
-    """Has all threads share one heap. Else each gets its own, whose free end `trim` can't give back."""
+    """Makes all threads share one malloc arena, because `trim` can't release the end of a per-thread arena."""
     with contextlib.suppress(AttributeError):
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
@@ -42,22 +42,24 @@ def avoid_huge_pages() -> None:
 
 
 def trim() -> None:
-    """Gives freed memory back to the system. Python by itself hardly ever searches old objects for garbage here, because
-    its collector runs rarely, and the C library keeps what was once needed. The search also empties Python's lists of
-    free objects, each of which may hold on to a megabyte around it."""
-    global _least_bytes, _searched_at
+    """Returns freed memory to the operating system, after a full garbage collection if one is due.
+
+    With the agent's thresholds, Python hardly ever collects old objects, and the C library retains freed memory. A full
+    collection also clears Python's free lists, in which each object can pin a megabyte.
+    """
+    global _baseline_bytes, _collected_at
     now = time.monotonic()
-    is_due = _own_bytes() > _least_bytes + GROWTH_BYTES or now > _searched_at + SEARCH_EVERY_S
+    is_due = _anonymous_bytes() > _baseline_bytes + GROWTH_BYTES or now > _collected_at + SEARCH_EVERY_S
     if is_due:
-        _searched_at = now
+        _collected_at = now
         gc.collect()
         avoid_huge_pages()
     with contextlib.suppress(AttributeError):
         ctypes.CDLL(None).malloc_trim(0)
-    _least_bytes = _own_bytes() if is_due else min(_least_bytes, _own_bytes())
+    _baseline_bytes = _anonymous_bytes() if is_due else min(_baseline_bytes, _anonymous_bytes())
 
 
-def _own_bytes() -> int:
-    """Returns the resident memory that is not from files."""
-    resident, of_files = map(int, Path("/proc/self/statm").read_bytes().split()[1:3])
-    return (resident - of_files) * os.sysconf("SC_PAGESIZE")
+def _anonymous_bytes() -> int:
+    """Returns the size of the resident memory that is not backed by files."""
+    resident, file_backed = map(int, Path("/proc/self/statm").read_bytes().split()[1:3])
+    return (resident - file_backed) * os.sysconf("SC_PAGESIZE")

@@ -1,7 +1,7 @@
-"""Text from bytes of the host, which needn't be UTF-8: names of files, mounts, users and processes, and lines of logs. Pure.
+"""Converts file names, user names, log lines and other bytes from the host to valid Unicode. Pure.
 
-A byte that is not UTF-8 is shown as `\\xe9`. Python gives such a byte in a name as a lone surrogate, which msgspec, SQLite
-and terminals refuse. So a name keeps that form only on its way back to the operating system.
+Python represents a byte that is not UTF-8 as a lone surrogate, which msgspec, SQLite and terminals reject. This module
+replaces it with an escape such as `\\xe9`. Keep the surrogate form only to pass a name back to the operating system.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ _JSON_SURROGATE = re.compile(r"\\u[dD][89a-fA-F]|[\udc80-\udcff]")
 
 
 def host_text(value: bytes | str | os.PathLike[str]) -> str:
-    """Returns bytes, or a name as Python has it from the operating system, as text that can be stored, sent and shown."""
+    """Converts bytes or a name from the operating system to valid Unicode, escaping bytes that are not UTF-8."""
     if isinstance(value, bytes):
         return value.decode("utf-8", HOST_ERRORS)
     text = os.fspath(value)
     return text if text.isascii() else _SURROGATE.sub(_escape, text)
 
 
-def _escape(found: re.Match[str]) -> str:
-    code = ord(found[0])
-    return f"\\x{code - _BYTE_BASE:02x}" if _BYTE.match(found[0]) else f"\\u{code:04x}"
+def _escape(match: re.Match[str]) -> str:
+    code = ord(match[0])
+    return f"\\x{code - _BYTE_BASE:02x}" if _BYTE.match(match[0]) else f"\\u{code:04x}"
 
 
 def error_text(message: str) -> str:
-    """Returns `host_text` of a message that may quote a name by `repr`, which writes such a byte as `\\udce9`."""
+    """Like `host_text`, but also converts surrogates that `repr` has escaped: `\\udce9` becomes `\\xe9`."""
     return _QUOTED_BYTE.sub(r"\\x\1", host_text(message))
 
 
@@ -46,7 +46,7 @@ def is_text(name: str) -> bool:
 
 
 def with_host_text(value: Any) -> Any:
-    """Returns a value as JSON has them, with `host_text` applied to each string and key in it."""
+    """Applies `host_text` recursively to every string and key of a JSON-like value."""
     if isinstance(value, str):
         return host_text(value)
     if isinstance(value, dict):
@@ -57,27 +57,31 @@ def with_host_text(value: Any) -> Any:
 
 
 def host_json(data: bytes) -> Any:
-    """Parses JSON from a program of the host. NaN and Infinity become None. Raises ValueError for what is not JSON."""
+    """Parses a program's JSON output. NaN and Infinity become None. Raises ValueError for invalid JSON."""
     text = data.decode("utf-8", "surrogateescape")
     try:
-        value = json.loads(text, parse_float=_finite, parse_constant=_finite)
+        value = json.loads(text, parse_float=_parse_finite_float, parse_constant=_parse_finite_float)
         return with_host_text(value) if _JSON_SURROGATE.search(text) else value
     except RecursionError as error:
         raise ValueError("nested too deeply") from error
 
 
-def _finite(text: str) -> float | None:
-    return number if math.isfinite(number := float(text)) else None
+def _parse_finite_float(text: str) -> float | None:
+    number = float(text)
+    return number if math.isfinite(number) else None
 
 
 def stored_path(path: str) -> str:
-    """Returns a normalised path as text from which `restored_path` gets it back. `host_text` can't do that, because the
-    names of systemd's units have `\\xe9` themselves. A byte is stored as `///e9`, which no normalised path has."""
-    return path if path.isascii() else _BYTE.sub(lambda found: f"///{ord(found[0]) - _BYTE_BASE:02x}", path)
+    """Encodes a normalised path as valid Unicode, in a form that can be decoded exactly.
+
+    A byte that is not UTF-8 becomes `///e9`, which can't occur in a normalised path. The escapes of `host_text` would
+    be ambiguous, because systemd unit names can contain a literal `\\xe9`.
+    """
+    return path if path.isascii() else _BYTE.sub(lambda match: f"///{ord(match[0]) - _BYTE_BASE:02x}", path)
 
 
 def restored_path(stored: str) -> str:
-    """Returns the path that `stored_path` was given."""
+    """Decodes a path that `stored_path` has encoded."""
     if "///" not in stored:
         return stored
-    return _STORED_BYTE.sub(lambda found: chr(_BYTE_BASE + int(found[1], 16)), stored)
+    return _STORED_BYTE.sub(lambda match: chr(_BYTE_BASE + int(match[1], 16)), stored)

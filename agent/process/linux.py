@@ -1,4 +1,4 @@
-"""Tells whether this system can run an agent. Commands, deploy and an attached console run on others, too."""
+"""Detects Linux, which agents require. The CLI and an attached console also run on other systems."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from discovery.errors import LocalError
 IS_LINUX = sys.platform == "linux" and hasattr(time, "CLOCK_BOOTTIME")
 
 
-def require_linux(what: str) -> None:
-    """Raises LocalError on another system, where `what` would start an agent."""
+def require_linux(command: str) -> None:
+    """Raises LocalError if this system is not Linux. The message starts with `command`."""
     if not IS_LINUX:
         raise LocalError(
-            f"{what}: agents run only on Linux; `qd deploy USER@HOST` sets one up on a Linux host"
+            f"{command}: agents run only on Linux; `qd deploy USER@HOST` sets one up on a Linux host"
         )

@@ -30,8 +30,10 @@ class MaskingFormatter(logging.Formatter):
 
 
 def message_of(record: logging.LogRecord) -> str:
-    """Returns a record's message, or its bare template if the arguments don't fit. `logging` would print those
-    arguments unmasked."""
+    """Returns a record's message, or only its format string if the arguments don't match.
+
+    In that case `logging` itself would print the arguments unmasked.
+    """
     try:
         return record.getMessage()
     except (TypeError, ValueError, KeyError):

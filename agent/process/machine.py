@@ -1,7 +1,7 @@
-"""The machine that this agent watches and controls. By default that is the real one.
+"""Hooks through which the demo replaces the real host with a simulated one.
 
-`qd demo` runs many agents on a visitor's machine, which they must leave alone. Its hidden option `--machine` installs a
-subclass for the whole process, before any part of the node exists.
+`qd demo` runs many agents on a user's machine, which they must not change. The hidden option `--machine` installs a
+subclass of `Machine` for the whole process, before any component is created.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 
 class Machine:
-    """The real machine: every method leaves the agent's own behaviour unchanged."""
+    """Hooks for simulating a host. This base class represents the real host, so its methods override nothing."""
 
     is_isolated = False
-    """True hides systemd, container engines, the package database, the kernel's log and changes of files."""
+    """If True, the agent ignores systemd, container engines, packages, the kernel log and file changes."""
     is_simulated = False
-    """True if the node counts as a host of its own, which has neither files to copy to nor an sshd."""
+    """True if the node is presented as a separate, simulated host, which supports neither file copies nor sshd."""
     sample_interval_s: float | None = None
     """Interval at which the load is measured and requested from other nodes; None for the default."""
     root = Path("/")
@@ -34,7 +34,7 @@ class Machine:
         return requested
 
     def read(self, function: str, request: object) -> object | None:
-        """Returns the response of a `Reader`, or None to run the reader."""
+        """Returns a simulated response for a `Reader` function, or None to run the real function."""
         return None
 
     def package_stamp(self) -> str | None:
@@ -70,7 +70,7 @@ _current = Machine()
 
 
 def machine() -> Machine:
-    """Returns the machine of this process."""
+    """Returns the active `Machine`, which is the real host unless the demo has installed a simulation."""
     return _current
 
 

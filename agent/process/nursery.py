@@ -1,7 +1,7 @@
-"""Nursery of processes: loads a program once and forks it for each start, so that many starts are fast.
+"""A fork server that imports the agent once, and then forks a process for each start.
 
-An agent takes longer to load than to start, and a fleet on one host starts many. A forked agent has its own command line in
-the process table, like one that was started alone, and restarts in the same way.
+Imports take most of an agent's start time, and a local fleet starts many agents. A forked agent shows its own command
+line in the process table, and restarts like an agent that was started directly.
 """
 
 from __future__ import annotations
@@ -25,41 +25,47 @@ from typing import IO
 STATUS = struct.Struct("i")
 REQUEST_BYTES = 128 * 1024
 SHOWN_BYTES = 4096
-"""Space for the command line that a process shows: the system reads only the memory of the first program's arguments."""
+"""Padding that reserves space for a child's command line, which must fit into the fork server's argv memory."""
+_STAT_ARG_START = 45
+_STAT_ARG_END = 46
+"""Indexes of the argv memory's bounds among the fields of /proc/PID/stat that follow the process name."""
 AGENT = "agent.cli"
 LOADED = ("agent.node.command", "agent.node.node", "agent.views.glyphs", "agent.views.table")
 
 
 class ForkedProcess:
-    """A child of the nursery, with the used part of the interface of `subprocess.Popen`."""
+    """A process that the fork server started. Implements a subset of `subprocess.Popen`."""
 
     def __init__(self, args: Sequence[str], status_fd: int, stdin: IO[bytes] | None) -> None:
-        self.args, self.stdin, self._status_fd = list(args), stdin, status_fd
+        self.args = list(args)
+        self.stdin = stdin
+        self._status_fd = status_fd
         self.returncode: int | None = None
-        first = os.read(status_fd, STATUS.size)
-        if not first:
+        # The fork server writes the pid to the pipe, and later the wait status.
+        pid_bytes = os.read(status_fd, STATUS.size)
+        if not pid_bytes:
             raise OSError("the agent's process that starts programs has stopped")
-        (self.pid,) = STATUS.unpack(first)
+        (self.pid,) = STATUS.unpack(pid_bytes)
 
     def __del__(self) -> None:
         os.close(self._status_fd)
 
     def poll(self) -> int | None:
         if self.returncode is None and select.select([self._status_fd], [], [], 0)[0]:
-            last = os.read(self._status_fd, STATUS.size)
-            if last:
-                self.returncode = os.waitstatus_to_exitcode(STATUS.unpack(last)[0])
+            status_bytes = os.read(self._status_fd, STATUS.size)
+            if status_bytes:
+                self.returncode = os.waitstatus_to_exitcode(STATUS.unpack(status_bytes)[0])
             elif not Path(f"/proc/{self.pid}").exists():
                 self.returncode = 0  # the nursery ended first, so the status is unknown
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        end = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else time.monotonic() + timeout
         while (status := self.poll()) is None:
-            left = None if end is None else end - time.monotonic()
-            if left is not None and left <= 0:
+            remaining_s = None if deadline is None else deadline - time.monotonic()
+            if remaining_s is not None and remaining_s <= 0:
                 raise subprocess.TimeoutExpired(self.args, timeout or 0)
-            if select.select([self._status_fd], [], [], left)[0]:
+            if select.select([self._status_fd], [], [], remaining_s)[0]:
                 time.sleep(0.001)
         return status
 
@@ -73,14 +79,17 @@ class ForkedProcess:
 
 
 class Nursery:
-    """Starts processes by forking. `command` starts the one that forks: it must call `serve` with the given descriptor."""
+    """Starts a fork server and requests processes from it.
+
+    `command` runs the server, which must call `serve` with the socket whose descriptor is appended to the command.
+    """
 
     def __init__(self, command: Sequence[str], env: Mapping[str, str], folder: Path | None = None) -> None:
-        self._ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+        self._socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with server_socket:
             self._process = subprocess.Popen(
-                [*command, str(theirs.fileno()), " " * SHOWN_BYTES],
-                pass_fds=(theirs.fileno(),),
+                [*command, str(server_socket.fileno()), " " * SHOWN_BYTES],
+                pass_fds=(server_socket.fileno(),),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 env=dict(env),
@@ -97,62 +106,70 @@ class Nursery:
         stderr: int,
         stdin: int | None = None,
     ) -> ForkedProcess:
-        """Starts a process for the command line `args` in the current folder. Without `stdin` its input is a pipe that
-        closes when the caller ends. Raises OSError if the start fails."""
-        # msgspec refuses arguments, variables and folders that are not UTF-8
+        """Forks a process with the command line `args` in the current directory. Raises OSError on failure.
+
+        If `stdin` is None, the process reads from a pipe that closes when the caller exits.
+        """
+        # Uses json, because msgspec rejects text that is not UTF-8.
         request = json.dumps([list(args), dict(env), str(Path.cwd())]).encode()
         if len(request) > REQUEST_BYTES:
             raise OSError("too long for one message")
         status_read, status_write = os.pipe()
-        stdin_read, stdin_write = (stdin, None) if stdin is not None else os.pipe()
+        stdin_write = None
+        if stdin is None:
+            stdin_read, stdin_write = os.pipe()
+        else:
+            stdin_read = stdin
         try:
-            socket.send_fds(self._ours, [request], [stdin_read, stdout, stderr, status_write])
+            socket.send_fds(self._socket, [request], [stdin_read, stdout, stderr, status_write])
         finally:
             os.close(status_write)
             if stdin_write is not None:
                 os.close(stdin_read)
-        return ForkedProcess(
-            args, status_read, None if stdin_write is None else os.fdopen(stdin_write, "wb", buffering=0)
-        )
+        stdin_pipe = None if stdin_write is None else os.fdopen(stdin_write, "wb", buffering=0)
+        return ForkedProcess(args, status_read, stdin_pipe)
 
     def close(self) -> None:
-        """Ends the nursery. Processes that it started keep running."""
-        self._ours.close()
+        """Stops the fork server. The processes that it started keep running."""
+        self._socket.close()
         self._process.wait()
 
 
-def serve(requests: socket.socket, begin: Callable[[list[str]], object]) -> None:
-    """Forks for each request and calls `begin` there with its command line, until all callers have ended."""
+def serve(requests: socket.socket, child_main: Callable[[list[str]], object]) -> None:
+    """Forks a child that calls `child_main(argv)` for each request, until the client closes the socket."""
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
-    children: dict[int, int] = {}
+    children: dict[int, int] = {}  # the status pipe of each pid
     gc.freeze()
     while True:
-        if wake_read in select.select([requests.fileno(), wake_read], [], [])[0]:
+        readable, _, _ = select.select([requests.fileno(), wake_read], [], [])
+        if wake_read in readable:
             os.read(wake_read, 512)
-            _report_ended(children)
+            _report_exited_children(children)
             continue
+
         request, fds, _, _ = socket.recv_fds(requests, REQUEST_BYTES, 4)
         if not request:
             return
         *streams, status_write = fds
         pid = os.fork()
-        if not pid:
+        if pid == 0:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             for fd in (wake_read, wake_write, requests.detach(), status_write, *children.values()):
                 os.close(fd)
             _apply_request(streams, *json.loads(request))
-            sys.exit(begin(list(sys.orig_argv)))  # type: ignore[arg-type]
+            sys.exit(child_main(list(sys.orig_argv)))  # type: ignore[arg-type]
+
         for fd in streams:
             os.close(fd)
         children[pid] = status_write
         _send_status(status_write, pid)
 
 
-def _report_ended(children: dict[int, int]) -> None:
+def _report_exited_children(children: dict[int, int]) -> None:
     while children:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
@@ -181,16 +198,17 @@ def _apply_request(streams: list[int], args: list[str], env: dict[str, str], fol
 
 
 def show_command_line(args: Sequence[str]) -> None:
-    """Writes the command line that the process table shows for this process, as far as there is space."""
+    """Sets the command line that `ps` shows for this process, truncated to the size of the original."""
     import ctypes
 
     fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
-    start, end = int(fields[45]), int(fields[46])
-    text = b"\0".join(os.fsencode(word) for word in args)[: end - start - 1]
+    start = int(fields[_STAT_ARG_START])
+    end = int(fields[_STAT_ARG_END])
+    text = b"\0".join(os.fsencode(argument) for argument in args)[: end - start - 1]
     ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)
 
 
-def _begin_agent(args: list[str]) -> object:
+def _run_agent(args: list[str]) -> object:
     """Starts an agent. `args` is the command line `python -P -m agent.cli …`."""
     program = importlib.import_module(AGENT)
     sys.argv = [str(program.__file__), *args[args.index(AGENT) + 1 :]]
@@ -204,4 +222,4 @@ if __name__ == "__main__":
     for name in (AGENT, *LOADED, *preload):
         importlib.import_module(name)
     importlib.import_module("agent.process.build_id").running_build()
-    serve(socket.socket(fileno=int(descriptor)), _begin_agent)
+    serve(socket.socket(fileno=int(descriptor)), _run_agent)

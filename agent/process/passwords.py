@@ -10,8 +10,8 @@ WORDS = r"pass(?:word|wd|phrase)?|pwd|secret|token|api[-_]?key|access[-_]?key|pr
 _VALUE = r"""("[^"]*"|'[^']*'|[^\s,;&]+)"""
 _REST = r"""([^\s"']+)"""
 FORMS = tuple(
-    re.compile(form)
-    for form in (
+    re.compile(pattern)
+    for pattern in (
         # postgres://me:PASSWORD@db, but not http://host:80/@me
         r"""(?:https?://[^\s/:@\[]*:(?!\d+/)|(?<!http)(?<!https)://[^\s/:@\[]*:)([^\s"']+)@""",
         r"://([\w.~-]{20,})@",
@@ -35,34 +35,36 @@ FORMS = tuple(
         r"\b((?:gh[pousr]_|github_pat_|glpat-|xox[a-z]-|sk_live_|AKIA)[\w-]{16,}|eyJ[\w-]{8,}\.[\w-]+\.[\w-]+)",
     )
 )
-"""Ways to write a secret in a text. The only group of each is the secret."""
+"""Patterns that match a secret in a text. The only capture group of each pattern is the secret."""
 _URL_KEY = re.compile(r"(?i)[?&;](?:[\w-]*(?:key|auth)|appid|code|jwt|pw)=([^&#]+)")
 _BEFORE_PROSE = re.compile(r"(?::|Bearer|Basic)\s+\Z")
 _PROSE = re.compile(r"[A-Za-z][a-z']*[.:]?|\d{1,3}")
 
 
-def hide(found: re.Match[str]) -> str:
-    """Returns a match without its first group."""
-    text = found.string
-    return text[found.start() : found.start(1)] + HIDDEN + text[found.end(1) : found.end()]
+def hide(match: re.Match[str]) -> str:
+    """Returns the matched text, with the first capture group replaced by HIDDEN."""
+    text = match.string
+    return text[match.start() : match.start(1)] + HIDDEN + text[match.end(1) : match.end()]
 
 
 def without_passwords(line: str) -> str:
-    """Returns a line of output without what looks like a password. A plain word stays where it may tell the cause of a
-    failure, as in `invalid token: expired`."""
+    """Masks everything in a line that looks like a password.
 
-    def hide_unless_prose(found: re.Match[str]) -> str:
-        is_prose = _PROSE.fullmatch(found[1]) and _BEFORE_PROSE.search(
-            found.string, found.start(), found.start(1)
+    An ordinary word is kept where it may explain a failure, as in `invalid token: expired`.
+    """
+
+    def hide_unless_prose(match: re.Match[str]) -> str:
+        is_prose = _PROSE.fullmatch(match[1]) and _BEFORE_PROSE.search(
+            match.string, match.start(), match.start(1)
         )
-        return found[0] if is_prose else hide(found)
+        return match[0] if is_prose else hide(match)
 
-    for form in FORMS:
-        line = form.sub(hide_unless_prose, line)
+    for pattern in FORMS:
+        line = pattern.sub(hide_unless_prose, line)
     return line
 
 
 @lru_cache(1024)
 def without_url_keys(url: str) -> str:
-    """Returns a URL without the keys and tokens in its path and query. Cached, because each list of checks needs it."""
+    """Masks the keys and tokens in a URL. Cached, because every listing of checks masks the same URLs."""
     return _URL_KEY.sub(hide, without_passwords(url))

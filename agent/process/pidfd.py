@@ -1,7 +1,7 @@
-"""Pidfds for Pythons and kernels that lack them.
+"""Provides process file descriptors (pidfds) on Python builds and kernels that lack them.
 
-Builds of Python that run on every host are made with old headers, and some leave the functions out. Linux before 5.4, as of
-RHEL 8, lacks the system calls: there a pipe takes the place of the pidfd, and a thread closes it when the process ends.
+Portable Python builds are compiled against old headers, and some omit the functions. Linux before 5.4, as in RHEL 8,
+lacks the system calls. There a pipe replaces the pidfd, and a thread closes the pipe when the process exits.
 """
 
 from __future__ import annotations
@@ -14,15 +14,16 @@ import threading
 from pathlib import Path
 from typing import Any
 
-PIDFD_SEND_SIGNAL, PIDFD_OPEN = 424, 434
-"""Numbers of the system calls, the same on every processor."""
+# These system call numbers are the same on every architecture.
+PIDFD_SEND_SIGNAL = 424
+PIDFD_OPEN = 434
 P_PIDFD = 3
 CHECK_MS = 500
-"""Interval at which a process that is no child is looked at."""
+"""Interval for polling a process that is not a child, and so can't be waited for."""
 
 
 def add_missing() -> None:
-    """Adds what is missing to `os` and `signal`."""
+    """Adds the pidfd functions to the modules `os` and `signal` if they are missing or don't work."""
     if not (hasattr(os, "pidfd_open") and hasattr(os, "P_PIDFD") and hasattr(signal, "pidfd_send_signal")):
         _add_system_calls()
     if not _works():
@@ -63,64 +64,70 @@ def _add_system_calls() -> None:
     def pidfd_send_signal(fd: int, number: int, siginfo: None = None, flags: int = 0) -> None:
         call(PIDFD_SEND_SIGNAL, fd, number, 0, flags)
 
-    _add(pidfd_open, pidfd_send_signal)
+    _install(pidfd_open, pidfd_send_signal)
 
 
-def _add(pidfd_open: Any, pidfd_send_signal: Any) -> None:
+def _install(pidfd_open: Any, pidfd_send_signal: Any) -> None:
     os.__dict__.update(pidfd_open=pidfd_open, P_PIDFD=P_PIDFD)
     signal.__dict__.update(pidfd_send_signal=pidfd_send_signal)
 
 
-# --- without the kernel
-
-
 def emulate() -> None:
-    """Replaces the functions by others that need no pidfds."""
+    """Replaces the pidfd functions with an emulation that uses pipes and threads."""
     processes: dict[int, tuple[int, bytes]] = {}
-    """Pid and start time by the descriptor that stands for the process."""
+    """Maps each emulated pidfd to (pid, start time)."""
     waitid = os.waitid
 
     def pidfd_open(pid: int, flags: int = 0) -> int:
-        start = _start(pid)
+        start = _start_time(pid)
         if not start:
             raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
-        reading, writing = os.pipe()
-        processes[reading] = pid, start
-        threading.Thread(target=_close_at_end, args=(pid, start, writing), daemon=True).start()
-        return reading
+        read_fd, write_fd = os.pipe()
+        processes[read_fd] = pid, start
+        threading.Thread(target=_close_on_exit, args=(pid, start, write_fd), daemon=True).start()
+        return read_fd
 
     def pidfd_send_signal(fd: int, number: int, siginfo: None = None, flags: int = 0) -> None:
         pid, start = processes[fd]
-        if _start(pid) != start:  # its group may live on, which nobody can tell from another one then
-            why = errno.EINVAL if flags else errno.ESRCH
-            raise OSError(why, os.strerror(why))
-        (os.killpg if flags else os.kill)(pid, number)
+        is_for_group = bool(flags)
+        if _start_time(pid) != start:
+            # The group may outlive its leader, but can't be distinguished from a new group with the same id.
+            code = errno.EINVAL if is_for_group else errno.ESRCH
+            raise OSError(code, os.strerror(code))
+        if is_for_group:
+            os.killpg(pid, number)
+        else:
+            os.kill(pid, number)
 
     def wait(idtype: int, number: int, options: int) -> Any:
         if idtype == P_PIDFD:
-            idtype, number = os.P_PID, processes[number][0]
+            pid, _ = processes[number]
+            return waitid(os.P_PID, pid, options)
         return waitid(idtype, number, options)
 
-    _add(pidfd_open, pidfd_send_signal)
+    _install(pidfd_open, pidfd_send_signal)
     os.__dict__.update(waitid=wait)
 
 
-def _start(pid: int, zombies: bool = True) -> bytes:
-    """Returns the start time of a process; empty if there is none."""
+def _start_time(pid: int, zombies: bool = True) -> bytes:
+    """Returns the start time field of /proc/PID/stat, or b"" if the process doesn't exist."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:
         return b""
-    return fields[19] if zombies or fields[0] != b"Z" else b""
+    is_zombie = fields[0] == b"Z"
+    if is_zombie and not zombies:
+        return b""
+    return fields[19]
 
 
-def _close_at_end(pid: int, start: bytes, writing: int) -> None:
+def _close_on_exit(pid: int, start: bytes, write_fd: int) -> None:
     """Closes the writing end of a pipe when the process ends, which makes the reading end readable."""
     try:
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     except ChildProcessError:
         poll = select.poll()
-        poll.register(writing, 0)  # tells when the reading end was closed
-        while _start(pid, zombies=False) == start and not poll.poll(CHECK_MS):
+        poll.register(write_fd, 0)  # reports only that the read end was closed
+        while _start_time(pid, zombies=False) == start and not poll.poll(CHECK_MS):
             pass
-    os.close(writing)
+    os.close(write_fd)

@@ -1,8 +1,8 @@
-"""Identity of processes: a pid alone is reused, but a pid with its start time and its boot is unique.
+"""Identifies and signals processes safely. A pid can be reused, but (pid, start time, boot id) is unique.
 
-Signals are sent through a pidfd that is opened first and checked afterwards, so none reaches a process that reused a pid.
-The whole process table is read only as a last resort: when an earlier agent has left no readable note of a daemon's
-process, and for the process groups of such daemons on kernels before 6.9.
+A pidfd is opened first and verified afterwards, so a signal never reaches a process that reused the pid. Scanning the
+process table is the last resort: when an earlier agent left no readable record of a daemon's process, and for the
+process groups of such daemons on kernels before 6.9.
 """
 
 from __future__ import annotations
@@ -26,18 +26,19 @@ if IS_LINUX:
     pidfd.add_missing()
 
 RUN_MARK = "QD_DAEMON_RUN"
-"""Environment variable that marks the processes of a daemon's run."""
-_GROUP = 4
-"""PIDFD_SIGNAL_PROCESS_GROUP, Linux 6.9: signals the whole group that the process leads or led, even if it has ended."""
+"""Environment variable with the run id, which identifies all processes from one start of a daemon."""
+_SIGNAL_PROCESS_GROUP = 4
+"""Flag of pidfd_send_signal (Linux 6.9) that signals the process's whole group, even after the leader exited."""
 _ENVIRON_MAX_BYTES = 4 << 20
-_EXEC_TRIES, _EXEC_PAUSE_S = 40, 0.0005
+_EXEC_TRIES = 40
+_EXEC_PAUSE_S = 0.0005
 _KERNEL_THREAD = 0x00200000
 
 TICKS_A_S = os.sysconf("SC_CLK_TCK")
 
 
 class ProcessId(msgspec.Struct, frozen=True):
-    """A process of one boot. `start` is field 22 of /proc/PID/stat, in clock ticks since the boot."""
+    """Uniquely identifies a process. `start` is field 22 of /proc/PID/stat, in clock ticks since boot."""
 
     pid: int
     start: int
@@ -45,7 +46,7 @@ class ProcessId(msgspec.Struct, frozen=True):
 
 
 class Stat(NamedTuple):
-    """Used fields of /proc/PID/stat."""
+    """Selected fields of /proc/PID/stat."""
 
     state: str
     parent: int
@@ -55,13 +56,14 @@ class Stat(NamedTuple):
 
 
 class ProcessEnd(NamedTuple):
-    """End of a process: its exit status, or the signal that killed it; neither if that is unknown."""
+    """The exit status of a process, or the signal that killed it. Both are None if the outcome is unknown."""
 
     status: int | None
     signal: int | None
     core: bool = False
 
     def words(self) -> str:
+        """Returns a description for users, such as `killed by SIGTERM`."""
         if self.signal is not None:
             return f"killed by {signal_name(self.signal)}" + (" (core dumped)" if self.core else "")
         return "exited, status unknown (adopted)" if self.status is None else f"exit status {self.status}"
@@ -84,9 +86,9 @@ def signal_name(number: int) -> str:
 
 
 def stat_of(pid: int) -> Stat | None:
-    """Returns the stat fields, or None if there is no such process. The process name may have any character, so the fields
-    are read after the last `)`."""
+    """Reads /proc/PID/stat. Returns None if the process doesn't exist."""
     try:
+        # The process name may contain any character, so the fields are counted from the last `)`.
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         return Stat(fields[0].decode(), int(fields[1]), int(fields[2]), int(fields[3]), int(fields[19]))
     except (OSError, IndexError, ValueError):
@@ -102,40 +104,42 @@ def name_of(pid: int) -> str:
 
 
 def identify(pid: int) -> ProcessId | None:
-    """Returns the process with this pid, even a zombie, or None."""
+    """Returns the ProcessId for a pid, even that of a zombie, or None if the process doesn't exist."""
     stat = stat_of(pid)
     return None if stat is None else ProcessId(pid, stat.start, boot_id())
 
 
-def age_s(who: ProcessId) -> float:
-    """Returns the seconds since a process of this boot started, by a clock that nobody can set."""
-    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - who.start / TICKS_A_S)
+def age_s(process: ProcessId) -> float:
+    """Returns the seconds since a process started, unaffected by changes of the wall clock."""
+    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - process.start / TICKS_A_S)
 
 
 def own_start() -> float:
-    """Returns the start of this process in Unix seconds, as psutil computes it for those who check a run file."""
+    """Returns this process's start time in Unix seconds. It matches psutil's value, with which clients compare it."""
     boot = Path("/proc/stat").read_bytes().partition(b"\nbtime ")[2].split(None, 1)[0]
     stat = stat_of(os.getpid())
     return time.time() if stat is None else int(boot) + stat.start / TICKS_A_S
 
 
-def pidfd_of(who: ProcessId) -> int | None:
-    """Opens a pidfd of exactly that process; returns None if it is gone. A zombie that was not reaped yet is not gone."""
-    if who.boot != boot_id():
+def pidfd_of(process: ProcessId) -> int | None:
+    """Opens a pidfd for a process, even a zombie. Returns None if the process is gone or its pid was reused."""
+    if process.boot != boot_id():
         return None
     try:
-        fd = os.pidfd_open(who.pid)
+        fd = os.pidfd_open(process.pid)
     except OSError:
         return None
-    if identify(who.pid) == who:
+    if identify(process.pid) == process:
         return fd
     os.close(fd)
     return None
 
 
 def end_of(fd: int, *, reap: bool) -> ProcessEnd | None:
-    """Returns how the process of a readable pidfd ended: UNKNOWN_END if it is no child of this process, None if it runs.
-    `reap`: also reaps the process, so its pid may be reused."""
+    """Returns the exit status of a pidfd's process: None if it is running, and UNKNOWN_END if it is not our child.
+
+    With `reap`, the process is also reaped, after which its pid may be reused.
+    """
     flags = os.WEXITED | os.WNOHANG | (0 if reap else os.WNOWAIT)
     try:
         result = os.waitid(os.P_PIDFD, fd, flags)
@@ -158,14 +162,17 @@ def signal_one(fd: int, number: int) -> bool:
 
 
 def signal_group(leader_fd: int | None, leader: int, run: str, number: int) -> None:
-    """Signals every process of the group that `leader` leads or led. Where the kernel can't select them and the leader
-    is gone, this signals the processes in a group of that number that have the mark of the run."""
+    """Sends a signal to the process group whose leader is, or was, the pid `leader`.
+
+    If the leader is gone and the group can't be signalled through the pidfd, the group id may have been reused. Only
+    members whose run id is `run` are signalled then.
+    """
     if leader_fd is not None:
         try:
-            signal.pidfd_send_signal(leader_fd, number, None, _GROUP)
+            signal.pidfd_send_signal(leader_fd, number, None, _SIGNAL_PROCESS_GROUP)
         except ProcessLookupError:
             return
-        except OSError:
+        except OSError:  # kernels before 6.9 reject the flag
             if signal_one(leader_fd, 0):  # while the leader exists, no other group can have its number
                 with contextlib.suppress(OSError):
                     os.killpg(leader, number)
@@ -175,22 +182,22 @@ def signal_group(leader_fd: int | None, leader: int, run: str, number: int) -> N
     for pid in pids():
         stat = stat_of(pid)
         if stat is not None and stat.group == leader and stat.state != "Z":
-            _signal_marked(pid, run, number)
+            _signal_if_in_run(pid, run, number)
 
 
 def any_of_groups(groups: Collection[int]) -> bool:
-    """Returns True if a process of these groups runs; zombies don't count."""
+    """Returns True if any of the process groups has a member that is not a zombie."""
     stats = map(stat_of, pids())
     return any(stat is not None and stat.group in groups and stat.state != "Z" for stat in stats)
 
 
 def kill_run(pids_of_run: Collection[int], run: str | None) -> None:
-    """Kills those of these processes that have the mark of the run; for None, those without a mark."""
+    """Kills each listed process whose run id is `run`. If `run` is None, kills the processes without a run id."""
     for pid in pids_of_run:
-        _signal_marked(pid, run, signal.SIGKILL)
+        _signal_if_in_run(pid, run, signal.SIGKILL)
 
 
-def _signal_marked(pid: int, run: str | None, number: int) -> None:
+def _signal_if_in_run(pid: int, run: str | None, number: int) -> None:
     with contextlib.suppress(OSError):
         fd = os.pidfd_open(pid)
         try:
@@ -208,50 +215,59 @@ def pids() -> Iterator[int]:
 
 
 def run_id_of(pid: int) -> str | None:
-    """Returns the run whose mark a process has; None if it has none or can't be read."""
+    """Returns the daemon run id in a process's environment, or None if it is absent or unreadable."""
     return environment_of(pid).get(RUN_MARK)
 
 
 def environment_of(pid: int) -> dict[str, str]:
-    """Returns the variables that begin with `QD_` among those that a process was started with."""
-    entries = (host_text(entry) for entry in _environ(pid).split(b"\0") if entry.startswith(b"QD_"))
+    """Returns the `QD_*` variables of a process's initial environment."""
+    entries = (host_text(entry) for entry in _read_environ(pid).split(b"\0") if entry.startswith(b"QD_"))
     return {name: value for name, _, value in (entry.partition("=") for entry in entries)}
 
 
-def _environ(pid: int) -> bytes:
-    """Returns the initial environment of a process. It is empty for a moment during exec, so this tries again."""
-    before = 0
+def _read_environ(pid: int) -> bytes:
+    """Reads /proc/PID/environ. Retries if the file is empty, as it briefly is during exec."""
+    previous_end = 0
     for _ in range(_EXEC_TRIES):
         try:
-            with open(f"/proc/{pid}/environ", "rb") as f:  # noqa: PTH123
-                text = f.read(_ENVIRON_MAX_BYTES)
+            with open(f"/proc/{pid}/environ", "rb") as file:  # noqa: PTH123
+                text = file.read(_ENVIRON_MAX_BYTES)
             if text:
                 return text
-            with open(f"/proc/{pid}/stat", "rb") as f:  # noqa: PTH123
-                fields = f.read().rpartition(b")")[2].split()
-            flags, begin, end = int(fields[6]), int(fields[47]), int(fields[48])
+            with open(f"/proc/{pid}/stat", "rb") as file:  # noqa: PTH123
+                fields = file.read().rpartition(b")")[2].split()
+            flags = int(fields[6])
+            env_start = int(fields[47])
+            env_end = int(fields[48])
         except (OSError, IndexError, ValueError):
             return b""
-        if fields[0] in b"ZX" or flags & _KERNEL_THREAD or 0 < begin == end == before:
+
+        is_dead = fields[0] in b"ZX"
+        # The same empty range twice in a row means that no exec is in progress.
+        is_really_empty = 0 < env_start == env_end == previous_end
+        if is_dead or flags & _KERNEL_THREAD or is_really_empty:
             return b""
-        if begin == end:
+        if env_start == env_end:
             time.sleep(_EXEC_PAUSE_S)
-        before = end
+        previous_end = env_end
     return b""
 
 
 def processes_of_run(runs: Collection[str]) -> dict[str, list[int]]:
-    """Returns the processes with the marks of these runs, after reading the process table once."""
-    found: dict[str, list[int]] = {}
-    own = os.getpid()
+    """Maps the given daemon run ids to the pids of their processes, in one scan of the process table."""
+    pids_by_run: dict[str, list[int]] = {}
+    own_pid = os.getpid()
     for pid in pids():
-        if pid != own and (run := run_id_of(pid)) in runs and run is not None:
-            found.setdefault(run, []).append(pid)
-    return found
+        if pid == own_pid:
+            continue
+        run = run_id_of(pid)
+        if run is not None and run in runs:
+            pids_by_run.setdefault(run, []).append(pid)
+    return pids_by_run
 
 
 def leader_among(candidates: Collection[int]) -> ProcessId | None:
-    """Returns the process that leads its session: the one that the agent started, among those with its mark."""
+    """Returns the first live session leader among a daemon's pids, which is the process that the agent started."""
     for pid in candidates:
         stat = stat_of(pid)
         if stat is not None and stat.session == pid and stat.state != "Z":

@@ -23,7 +23,7 @@ class Account(NamedTuple):
 
 
 class Program(NamedTuple):
-    """A program with its arguments. Without `env`, `cwd` or `account` it has those of the agent."""
+    """A program to start. If `env`, `cwd` or `account` is None, the program inherits the agent's."""
 
     words: Sequence[str]
     env: Mapping[str, str] | None = None
@@ -32,19 +32,24 @@ class Program(NamedTuple):
     pass_fds: tuple[int, ...] = ()
 
     def look_up(self) -> None:
-        """Touches the directory and the program, so that a path that hangs is known by its name. Blocks."""
+        """Accesses the working directory, executable and interpreter, so that a hanging mount is reported by path.
+
+        Blocks, so call this through `call_on_path`.
+        """
         if self.cwd is not None:
             announce_path(self.cwd)
             with contextlib.suppress(OSError):  # unlike a stat, this is never answered from a cache
                 os.close(os.open(self.cwd, os.O_RDONLY | os.O_DIRECTORY))
-        found = which(self.words[0], os.get_exec_path(self.env), self.cwd or "")
-        announce_path(f"{found or self.words[0]} or its interpreter")
-        # A child that hangs in its exec keeps the pipes of the starts beside it open, and these would fail with it.
+        executable = which(self.words[0], os.get_exec_path(self.env), self.cwd or "")
+        announce_path(f"{executable or self.words[0]} or its interpreter")
+        # A child that hangs in exec keeps the pipes of concurrent starts open, which would make them fail too.
         with contextlib.suppress(OSError, ValueError):
-            if found and Path(found).is_file() and (script := SHEBANG.match(_head(found))):
-                _head(script[1])
+            if executable and Path(executable).is_file():
+                shebang = SHEBANG.match(_read_first_bytes(executable))
+                if shebang:
+                    _read_first_bytes(shebang[1])
 
 
-def _head(path: str | bytes) -> bytes:
+def _read_first_bytes(path: str | bytes) -> bytes:
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
         return file.read(256) or b""

@@ -1,6 +1,7 @@
-"""Runs a function of this package in a short-lived process, for readings that are heavy or can hang.
+"""Runs a function in a short-lived subprocess, to collect data that is expensive to read or may hang.
 
-The agent never imports the function's module. `reader_main` is the other end."""
+The agent never imports the function's module. `reader_main` is the entry point of the subprocess.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +26,9 @@ from agent.process.run_program import START_ERRORS, run_to_end
 logger = logging.getLogger(__name__)
 
 Request = TypeVar("Request")
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 Cause = Literal["start", "timeout", "error", "killed", "answer"]
-Ended = tuple[ProcessEnd, str]
+RunResult = tuple[ProcessEnd, str]
 
 ANSWER_MAX_BYTES = 8 << 20
 SCOPE_WAIT_S = 3.0
@@ -35,7 +36,7 @@ _REASON_MAX_CHARS = 200
 
 
 class ReaderFailed(Exception):
-    """Raised for a reader that gave no answer. Its text is one line for people."""
+    """Raised if a reader subprocess returns no valid response. The message is one line for users."""
 
     def __init__(self, cause: Cause, reason: str) -> None:
         super().__init__(reason[:_REASON_MAX_CHARS])
@@ -43,35 +44,41 @@ class ReaderFailed(Exception):
 
 
 @dataclass(frozen=True)
-class Reader(Generic[Request, Answer]):
-    """A blocking function that takes a `request` and returns an `answer`; both travel as JSON."""
+class Reader(Generic[Request, Response]):
+    """Declares a blocking function that runs in a subprocess. Its request and response are passed as JSON."""
 
     function: str
-    """`module:name`."""
+    """The function to call, as `module:name`."""
     request: type[Request]
-    answer: type[Answer]
+    answer: type[Response]
+    """The function's return type."""
     is_heavy: bool = True
-    """True if it runs at idle priority. A light one doesn't, so that it keeps its time limits on a busy host."""
+    """True to run at idle priority. Cheap readers use False, so that they meet their timeouts on a busy host."""
 
-    async def run(self, request: Request, timeout_s: float, scope: Sequence[str] = ()) -> Answer:
-        """Returns the function's answer. Raises ReaderFailed. None of its processes stays. `scope`: words before its command
-        that move it to a scope of systemd. If that fails or takes long, it runs without them."""
+    async def run(self, request: Request, timeout_s: float, scope: Sequence[str] = ()) -> Response:
+        """Runs the function and returns its result, leaving no process behind. Raises ReaderFailed on any failure.
+
+        `scope` is an argv prefix that starts the subprocess in a systemd scope. If that start fails or is slow, the
+        subprocess is run without the prefix.
+        """
         response = machine().read(self.function, request)
         if response is not None:
-            return cast(Answer, response)
-        words = [sys.executable, "-P", "-m", "agent.process.reader_main", self.function, str(timeout_s)]
-        words.append("idle" if self.is_heavy else "")
-        given = msgspec.json.encode(request)
+            return cast(Response, response)
+
+        argv = [sys.executable, "-P", "-m", "agent.process.reader_main", self.function, str(timeout_s)]
+        argv.append("idle" if self.is_heavy else "")
+        request_json = msgspec.json.encode(request)
         run = partial(
-            run_to_end, timeout_s=timeout_s, given=given, end_group=True, keep_bytes=ANSWER_MAX_BYTES
+            run_to_end, timeout_s=timeout_s, given=request_json, end_group=True, keep_bytes=ANSWER_MAX_BYTES
         )
         try:
-            ended = await _if_it_starts(run, [*scope, *words]) if scope else None
-            end, output = ended or await run(Program(words))
+            result = await _run_in_scope(run, [*scope, *argv]) if scope else None
+            end, output = result or await run(Program(argv))
         except START_ERRORS as error:
             if type(error) is TimeoutError:
                 raise ReaderFailed("timeout", f"no response within {timeout_s:g} s") from None
             raise ReaderFailed("start", f"the reader can't be started: {error_text(str(error))}") from error
+
         last_line = output.rstrip("\n").rpartition("\n")[2]
         if end.signal is not None:
             raise ReaderFailed("killed", f"the reader was killed by signal {end.signal}")
@@ -98,21 +105,22 @@ def _log_if_bug(function: str, failure: ReaderFailed, output: str) -> None:
     logger.error("reader %s failed", function, exc_info=failure, extra={"part": function})
 
 
-async def _if_it_starts(
-    run: Callable[[Program], Coroutine[None, None, Ended]], words: Sequence[str]
-) -> Ended | None:
-    """Runs a reader to its end. Returns None unless it has reported its start within SCOPE_WAIT_S."""
-    reading, writing = os.pipe()
-    os.set_blocking(reading, False)
-    task = asyncio.create_task(run(Program([*words, str(writing)], pass_fds=(writing,))))
+async def _run_in_scope(
+    run: Callable[[Program], Coroutine[None, None, RunResult]], argv: Sequence[str]
+) -> RunResult | None:
+    """Runs a reader to completion. Returns None if the reader doesn't confirm its start within SCOPE_WAIT_S."""
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(read_fd, False)
+    task = asyncio.create_task(run(Program([*argv, str(write_fd)], pass_fds=(write_fd,))))
     try:
         await asyncio.wait([task], timeout=SCOPE_WAIT_S)
         try:
-            os.read(reading, 1)
+            os.read(read_fd, 1)
         except BlockingIOError:
+            logger.debug("a reader didn't start in its systemd scope: retrying without the scope")
             return None
         return await task
     finally:
         task.cancel()
-        os.close(reading)
-        os.close(writing)
+        os.close(read_fd)
+        os.close(write_fd)

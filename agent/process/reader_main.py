@@ -1,7 +1,8 @@
-"""The process of a `Reader`: `python -m agent.process.reader_main MODULE:FUNCTION SECONDS [idle] [FD]`.
+"""Entry point of a `Reader` subprocess: `python -m agent.process.reader_main MODULE:FUNCTION SECONDS [idle] [FD]`.
 
-Reads the request from stdin. Its last line is the answer, or the error if its exit status isn't 0. It reports
-its start with a byte on the descriptor FD."""
+The request is read from stdin. The last line of output is the response, or the error if the exit status isn't 0. One
+byte is written to the descriptor FD to confirm the start.
+"""
 
 from __future__ import annotations
 
@@ -26,45 +27,48 @@ from agent.process.host_text import error_text
 _BUGS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
 """Exceptions that no reader raises on purpose. Their stack frames are printed before the error."""
 _GRACE_S = 5.0
-"""Time after its limit at which a reader ends itself, because the agent that would have done so is gone."""
+"""Time after the timeout at which a reader kills itself, in case the agent is no longer there to kill it."""
 
 
-def main(function: str, limit_s: str, priority: str = "", started_fd: str = "") -> int:
-    """Calls the function, and prints its answer or its error."""
+def main(function: str, timeout_s: str, priority: str = "", started_fd: str = "") -> int:
+    """Calls the function, prints its response or error, and returns the exit status."""
     if started_fd:
         os.write(int(started_fd), b".")
-    timer = threading.Timer(float(limit_s) + _GRACE_S, os.killpg, (os.getpid(), signal.SIGKILL))
+    timer = threading.Timer(float(timeout_s) + _GRACE_S, os.killpg, (os.getpid(), signal.SIGKILL))
     timer.daemon = True
     timer.start()
-    with os.fdopen(os.dup(1), "wb") as output, Path(os.devnull).open("wb") as nowhere:
-        for stream in (1, 2):  # nothing that the function or its programs print gets into the answer
-            os.dup2(nowhere.fileno(), stream)
+    with os.fdopen(os.dup(1), "wb") as output, Path(os.devnull).open("wb") as devnull:
+        for stream in (1, 2):  # keeps the output of the function and its children out of the response
+            os.dup2(devnull.fileno(), stream)
         try:
-            line, status = _answer(function, priority == "idle"), 0
+            line = _call_function(function, priority == "idle")
+            status = 0
         except Exception as error:
             if isinstance(error, _BUGS):
                 from agent.process.stack_trace import frame_lines  # late: most readers don't fail
 
                 output.write("\n".join(["", *frame_lines(error)]).encode(errors="replace"))
-            line, status = " ".join(error_text(f"{type(error).__name__}: {error}").split()).encode(), 1
+            message = error_text(f"{type(error).__name__}: {error}")
+            line = " ".join(message.split()).encode()
+            status = 1
         output.write(b"\n" + line + b"\n")
     return status
 
 
-def _answer(function: str, is_idle: bool) -> bytes:
+def _call_function(function: str, is_idle: bool) -> bytes:
     module, _, name = function.partition(":")
     read = getattr(importlib.import_module(module), name)
-    request = msgspec.json.decode(
-        sys.stdin.buffer.read(), type=next(iter(typing.get_type_hints(read).values()))
-    )
+    request_json = sys.stdin.buffer.read()
+    request_type = next(iter(typing.get_type_hints(read).values()))  # the type of the first parameter
+    request = msgspec.json.decode(request_json, type=request_type)
     if is_idle:
         _lower_priority()
     return msgspec.json.encode(read(request))
 
 
 def _lower_priority() -> None:
-    """Puts this process last for processor and disk, and first for the kernel's choice when memory runs out."""
-    import psutil  # late: a light reader does without
+    """Gives this process the lowest CPU and I/O priority, and makes it a preferred victim of the OOM killer."""
+    import psutil  # imported lazily, because only heavy readers need it
 
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, 19)

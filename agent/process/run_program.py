@@ -1,6 +1,8 @@
-"""Starts programs, and runs short ones within a time limit.
+"""Starts child processes, and runs short programs with a timeout.
 
-A start lasts until the child has entered its directory and executed its program, so it is a call on those paths."""
+A start blocks until the child has changed its directory and executed the program. Either path can be on a hanging
+mount, so every start goes through `call_on_path`.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +27,9 @@ from agent.process.system.path_calls import call_on_path
 logger = logging.getLogger(__name__)
 
 OUTPUT_MAX_BYTES = 64 * 1024
-"""Bytes that are kept of the end of a program's output."""
+"""Default limit on a program's captured output. The end of the output is kept."""
 START_ERRORS = (OSError, ValueError, subprocess.SubprocessError)
-"""Errors of a program that can't be started. PathHangs is one of them."""
+"""The exceptions raised when a program can't be started. OSError includes PathHangs."""
 
 if sys.version_info < (3, 11, 5):
     # These versions keep the interpreter's lock during vfork, so a child that hangs would stop all threads.
@@ -35,13 +37,13 @@ if sys.version_info < (3, 11, 5):
 
 
 class Child(NamedTuple):
-    """A process that leads a session of its own. Its owner reaps it by `release_process`."""
+    """A child process that leads its own session. The owner must reap it with `release_process`."""
 
     pid: int
     pidfd: int
 
     def kill(self) -> None:
-        """Kills the process with its whole group, and releases it."""
+        """Kills the child's process group, reaps the child and closes the pidfd."""
         signal_group(self.pidfd, self.pid, "", signal.SIGKILL)
         release_process(asyncio.get_running_loop(), self.pidfd)
 
@@ -56,15 +58,18 @@ class Child(NamedTuple):
 async def start_program(
     program: Program, *, stdin: int | None, stdout: int | None, stderr: int | None, close_fds: bool = True
 ) -> Child:
-    """Starts a program with no signal blocked. A stream that is None is /dev/null. Raises one of START_ERRORS;
-    no process stays then, nor after a cancellation."""
+    """Starts a program with no signals blocked. A stream that is None is connected to /dev/null.
+
+    Raises one of START_ERRORS. No process is left behind after an error or a cancellation.
+    """
     program = machine().program(program)
     with contextlib.ExitStack() as stack:
         copies = {}
         for fd in {stdin, stdout, stderr} - {None}:
             copies[fd] = os.dup(fd or 0)
             stack.callback(os.close, copies[fd])
-        unclaimed = [stack.pop_all()]  # the thread may outlive this call; who takes the copies closes them
+        # The thread may outlive this call. Whichever of the two pops the stack closes the duplicated descriptors.
+        unclaimed = [stack.pop_all()]
 
     def start() -> Child:
         program.look_up()
@@ -88,11 +93,12 @@ def _discard(child: Child) -> None:
 def _start(program: Program, streams: Sequence[int], close_fds: bool) -> Child:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     user, group, groups = program.account or (None, None, None)
+    stdin, stdout, stderr = streams
     process = subprocess.Popen(
         list(program.words),
-        stdin=streams[0],
-        stdout=streams[1],
-        stderr=streams[2],
+        stdin=stdin,
+        stdout=stdout,
+        stderr=stderr,
         cwd=program.cwd,
         env=program.env,
         start_new_session=True,
@@ -113,8 +119,10 @@ def _start(program: Program, streams: Sequence[int], close_fds: bool) -> Child:
 
 
 def release_process(loop: asyncio.AbstractEventLoop, pidfd: int) -> ProcessEnd | None:
-    """Reaps a child and closes its pidfd. Returns None for a child that still runs; it is reaped when it has
-    ended."""
+    """Reaps a child, closes its pidfd, and returns its exit status.
+
+    If the child is still running, returns None and does this cleanup when the child exits.
+    """
     end = end_of(pidfd, reap=True)
     loop.remove_reader(pidfd)
     if end is None:
@@ -124,9 +132,9 @@ def release_process(loop: asyncio.AbstractEventLoop, pidfd: int) -> ProcessEnd |
     return end
 
 
-async def run_program(words: Sequence[str], timeout_s: float) -> tuple[int, str]:
-    """Returns the exit status and the output of `run_to_end`. The status of a killed program is minus its signal."""
-    end, output = await run_to_end(Program(words), timeout_s)
+async def run_program(argv: Sequence[str], timeout_s: float) -> tuple[int, str]:
+    """Runs a program, and returns (exit status, output). A negative status is the signal that killed the program."""
+    end, output = await run_to_end(Program(argv), timeout_s)
     return status_of(end), output
 
 
@@ -144,29 +152,31 @@ async def run_to_end(
     end_group: bool = False,
     keep_bytes: int = OUTPUT_MAX_BYTES,
 ) -> tuple[ProcessEnd, str]:
-    """Runs a program with the input `given`. Returns its end, and the last `keep_bytes` of its output with its errors.
+    """Runs a program with `given` on stdin. Returns (exit status, the last `keep_bytes` of stdout and stderr).
 
-    Raises one of START_ERRORS, or TimeoutError. A timeout kills the program with its descendants. A cancellation
-    kills its process group; with `end_group` so does its normal end."""
+    `errors_only` discards stdout. A timeout kills the program and its descendants. A cancellation kills its process
+    group, as does a normal exit with `end_group`. Raises TimeoutError or one of START_ERRORS.
+    """
     loop = asyncio.get_running_loop()
     output = bytearray()
-    with contextlib.ExitStack() as ours:
-        with contextlib.ExitStack() as theirs:
-            reading, stderr = os.pipe()
-            ours.callback(_close, loop, reading)
-            theirs.callback(os.close, stderr)
-            os.set_blocking(reading, False)
-            stdin = _input_pipe(loop, given, ours) if given else None
+    with contextlib.ExitStack() as parent_cleanup:
+        with contextlib.ExitStack() as child_fds:
+            read_fd, stderr = os.pipe()
+            parent_cleanup.callback(_close, loop, read_fd)
+            child_fds.callback(os.close, stderr)
+            os.set_blocking(read_fd, False)
+            stdin = _input_pipe(loop, given, parent_cleanup) if given else None
             if stdin is not None:
-                theirs.callback(os.close, stdin)
+                child_fds.callback(os.close, stdin)
             stdout = None if errors_only else stderr
             child = await start_program(program, stdin=stdin, stdout=stdout, stderr=stderr)
-        ended = asyncio.Event()
-        loop.add_reader(child.pidfd, ended.set)
-        loop.add_reader(reading, _read_output, loop, reading, output, keep_bytes)
+
+        exited = asyncio.Event()
+        loop.add_reader(child.pidfd, exited.set)
+        loop.add_reader(read_fd, _read_output, loop, read_fd, output, keep_bytes)
         try:
             async with asyncio.timeout(timeout_s):
-                await ended.wait()
+                await exited.wait()
         except TimeoutError:
             logger.debug("killing program %s after its timeout", program.words[0])
             await child.kill_with_descendants()
@@ -175,53 +185,57 @@ async def run_to_end(
             logger.debug("killing program %s after %s", program.words[0], type(error).__name__)
             child.kill()
             raise
+
         if end_group:
             signal_group(child.pidfd, child.pid, "", signal.SIGKILL)
         end = release_process(loop, child.pidfd)
         assert end is not None
-        _read_output(loop, reading, output, keep_bytes)
+        _read_output(loop, read_fd, output, keep_bytes)
     logger.debug("program %s ended with status %d", program.words[0], status_of(end))
     return end, host_text(bytes(output))
 
 
 @contextlib.asynccontextmanager
-async def open_output(words: Sequence[str], line_max_bytes: int) -> AsyncIterator[list[asyncio.StreamReader]]:
-    """Runs a program until the end of the context, and yields its output and its errors. Raises one of START_ERRORS."""
-    loop, ends = asyncio.get_running_loop(), []
+async def open_output(argv: Sequence[str], line_max_bytes: int) -> AsyncIterator[list[asyncio.StreamReader]]:
+    """Runs a program until the `with` block ends, and yields [stdout, stderr]. Raises one of START_ERRORS."""
+    loop = asyncio.get_running_loop()
+    write_fds = []
     readers = [asyncio.StreamReader(line_max_bytes) for _ in range(2)]
-    with contextlib.ExitStack() as ours:
-        with contextlib.ExitStack() as theirs:
+    with contextlib.ExitStack() as parent_cleanup:
+        with contextlib.ExitStack() as child_fds:
             for reader in readers:
-                reading, writing = os.pipe()
-                theirs.callback(os.close, writing)
-                ends.append(writing)
+                read_fd, write_fd = os.pipe()
+                child_fds.callback(os.close, write_fd)
+                write_fds.append(write_fd)
                 protocol = partial(asyncio.StreamReaderProtocol, reader)
-                transport, _ = await loop.connect_read_pipe(protocol, os.fdopen(reading, "rb", 0))
-                ours.callback(transport.close)
-            child = await start_program(Program(words), stdin=None, stdout=ends[0], stderr=ends[1])
-        ours.callback(child.kill)
+                transport, _ = await loop.connect_read_pipe(protocol, os.fdopen(read_fd, "rb", 0))
+                parent_cleanup.callback(transport.close)
+            child = await start_program(Program(argv), stdin=None, stdout=write_fds[0], stderr=write_fds[1])
+        parent_cleanup.callback(child.kill)
         yield readers
 
 
-def _input_pipe(loop: asyncio.AbstractEventLoop, given: bytes, stack: contextlib.ExitStack) -> int:
-    """Returns the reading end of a pipe that delivers these bytes until the stack is closed."""
-    reading, writing = os.pipe()
-    os.set_blocking(writing, False)
-    pipe, left = stack.enter_context(contextlib.ExitStack()), bytearray(given)
-    pipe.callback(_close, loop, writing)
+def _input_pipe(loop: asyncio.AbstractEventLoop, data: bytes, stack: contextlib.ExitStack) -> int:
+    """Returns the read end of a pipe to which the event loop writes `data`. Closing `stack` stops the writing."""
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(write_fd, False)
+    pipe = stack.enter_context(contextlib.ExitStack())
+    unwritten = bytearray(data)
+    pipe.callback(_close, loop, write_fd)
 
     def write() -> None:
         try:
-            del left[: os.write(writing, left)]
+            written = os.write(write_fd, unwritten)
+            del unwritten[:written]
         except BlockingIOError:
             return
         except OSError:  # the program doesn't read it
-            left.clear()
-        if not left:
+            unwritten.clear()
+        if not unwritten:
             pipe.close()
 
-    loop.add_writer(writing, write)
-    return reading
+    loop.add_writer(write_fd, write)
+    return read_fd
 
 
 def _close(loop: asyncio.AbstractEventLoop, fd: int) -> None:

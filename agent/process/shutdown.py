@@ -1,4 +1,4 @@
-"""Shutdown of a node: requested once by any part of the agent, with or without a successor process."""
+"""Lets any component request that the node shut down, or restart for an update."""
 
 from __future__ import annotations
 
@@ -7,25 +7,25 @@ from typing import NamedTuple
 
 
 class ShutdownRequest(NamedTuple):
-    """Request to end a node. `reason`: `control_op`, `signal`, `console_exit`, `update` or `error`. `by` and `op_id`: the
-    operator and the op, if there was one."""
+    """A request to stop the node. `by` and `op_id` identify the operator and the op that caused it, if any."""
 
     reason: str
+    """One of `control_op`, `signal`, `console_exit`, `update` and `error`."""
     by: str | None
     op_id: str | None
 
 
 class Shutdown:
-    """Shutdown state of one node. Any part of the agent may request it; the node carries it out."""
+    """Records that a component has requested a shutdown. The node waits for the request and carries it out."""
 
     def __init__(self) -> None:
         self._requested = asyncio.Event()
         self._request: ShutdownRequest | None = None
         self.goodbye_sent = asyncio.Event()
-        """Set when the goodbye message has been sent."""
+        """Set once the node has announced to its peers that it is leaving."""
 
     def request_stop(self, reason: str, by: str | None = None, op_id: str | None = None) -> None:
-        """Requests the end of the node. Only the first request counts."""
+        """Requests a shutdown. Requests after the first are ignored."""
         if self._request is None:
             self._request = ShutdownRequest(reason, by, op_id)
             self._requested.set()
@@ -36,11 +36,11 @@ class Shutdown:
 
     @property
     def replacing(self) -> bool:
-        """True for an update: there is no goodbye, and the code on disk replaces this process."""
+        """True if the node is restarting for an update, in which case it doesn't leave the mesh."""
         return self._request is not None and self._request.reason == "update"
 
     async def wait(self) -> ShutdownRequest:
-        """Waits until the end is requested; returns the request."""
+        """Waits until a shutdown is requested, and returns the request."""
         await self._requested.wait()
         assert self._request is not None
         return self._request

@@ -1,7 +1,7 @@
-"""Signals that end an agent, and signals that it inherited as ignored (from nohup, or from `&` in a shell script).
+"""Handles the signals that stop an agent, and the signals that it inherited as ignored, as under nohup.
 
-Children inherit ignored signals, too, and a daemon would never get its stop signal. So the agent catches and drops such a
-signal instead: a caught signal has its default effect again in every program that is executed.
+Children would inherit an ignored signal too, so a daemon might never receive its stop signal. The agent installs a
+no-op handler instead, because exec resets a handled signal to its default action.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ RESTORED_BY_POPEN = frozenset({signal.SIGPIPE, signal.SIGXFSZ})
 """Signals that Python itself ignores, and resets for children."""
 
 
-def install_handlers(goodbye: Callable[[signal.Signals], object]) -> frozenset[int]:
-    """Calls `goodbye` for every signal that ends this process; returns the signals that stay ignored."""
+def install_handlers(on_exit_signal: Callable[[signal.Signals], object]) -> frozenset[int]:
+    """Installs `on_exit_signal` for the signals that stop the agent. Returns the signals that remain ignored."""
     loop = asyncio.get_running_loop()
     inherited = {number for number in signal.valid_signals() if signal.getsignal(number) is signal.SIG_IGN}
     ignored = frozenset(inherited - NEVER_IGNORED - RESTORED_BY_POPEN)
@@ -26,11 +26,11 @@ def install_handlers(goodbye: Callable[[signal.Signals], object]) -> frozenset[i
         loop.add_signal_handler(number, lambda: None)
     for number in EXIT_SIGNALS:
         if number not in ignored:
-            loop.add_signal_handler(number, goodbye, number)
+            loop.add_signal_handler(number, on_exit_signal, number)
     return ignored
 
 
 def restore_handlers(numbers: frozenset[int]) -> None:
-    """Ignores these signals again, for the program that replaces this process."""
+    """Sets these signals back to ignored before an exec, so that the new process inherits that state."""
     for number in numbers:
         signal.signal(number, signal.SIG_IGN)

@@ -1,12 +1,11 @@
-"""Ctrl+C during the start of a program: ends the process at once and silently. There is nothing to clean up yet, and a
-traceback from an import helps nobody.
+"""Makes Ctrl+C exit silently during startup, and pauses the garbage collector while modules load.
 
-This also turns the garbage collector off while modules load, and freezes their objects: they stay until the process ends.
-Collecting them took a third of the time of a command. Afterwards it runs rarely, because more modules follow, and few other
-objects outlive a packet or a key.
+Nothing needs cleaning up yet, and a traceback from an import is useless. The objects of modules live until the process
+exits, and scanning them took a third of a command's time, so they are frozen. Afterwards the collector runs rarely,
+because most other objects are short-lived.
 
-This module is imported first, so it imports only what Python has loaded already: `signal` would also import `enum`, and
-take as long as Python's own start.
+This module is imported first, so it imports only modules that Python has already loaded. `signal` would import `enum`,
+which takes as long as Python's own startup.
 """
 
 import _signal as signal  # type: ignore[import-not-found]
@@ -19,9 +18,12 @@ atexit.register(gc.freeze)
 
 
 class StartupInterrupt:
-    """Context for the first imports: `with StartupInterrupt(): import …`. Keeps a SIGINT that is ignored or handled."""
+    """A context manager for a program's first imports, during which Ctrl+C exits silently and the GC is off.
 
-    _ours = False
+    SIGINT is left alone if it is ignored or has a custom handler.
+    """
+
+    _has_replaced_handler = False
 
     def __enter__(self) -> None:
         gc.disable()
@@ -30,11 +32,11 @@ class StartupInterrupt:
                 signal.signal(signal.SIGINT, signal.SIG_DFL)
             except ValueError:
                 return  # imported in another thread: only the main thread may change signals
-            self._ours = True
+            self._has_replaced_handler = True
 
     def __exit__(self, *_: object) -> None:
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
-        if self._ours:
+        if self._has_replaced_handler:
             signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,7 +1,7 @@
-"""Service unit of the agent for systemd; docs/guides/manual-setup.md shows the same text.
+"""Generates the agent's systemd unit. docs/guides/manual-setup.md shows the same text.
 
-Restrictions of a service also apply to its children, and here these are the daemons. So the unit restricts nothing: it has
-no ProtectSystem, no PrivateTmp and no NoNewPrivileges.
+The unit has no sandboxing (ProtectSystem, PrivateTmp, NoNewPrivileges), because the daemons that the agent starts would
+inherit the restrictions.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ NAME = "quarterdeck.service"
 CODE = "/opt/quarterdeck"
 HOME = "/var/lib/quarterdeck"
 
-_SYSTEM = """\
+_UNIT_TEMPLATE = """\
 [Unit]
 Description=Quarterdeck agent
 Wants=network-online.target
@@ -37,39 +37,40 @@ TimeoutStopSec=60
 [Install]
 WantedBy=multi-user.target
 """
-_OF_ROOT = ("Wants=", "After=", "StateDirectory")
-"""Prefixes of lines that only the unit of the system manager has, not that of a user."""
+_SYSTEM_ONLY_PREFIXES = ("Wants=", "After=", "StateDirectory")
+"""Prefixes of the lines that are omitted from a user unit."""
 
 
 class UnitPaths(msgspec.Struct, frozen=True):
-    """Installation paths of an agent. `code` has the versions and `current`; `home` is its QD_HOME."""
+    """Installation paths of an agent. `code` holds the installed versions and the `current` link; `home` is QD_HOME."""
 
     code: str = CODE
     home: str = HOME
     user: bool = False
-    """True for a service of the user who logs in, not of the system."""
+    """True for a systemd user service, and False for a system service."""
 
 
 SYSTEM = UnitPaths()
 
 
-def unit_text(arguments: Sequence[str], place: UnitPaths = SYSTEM) -> str:
+def unit_text(arguments: Sequence[str], paths: UnitPaths = SYSTEM) -> str:
     """Returns the unit of an agent that is started with these arguments."""
-    program = f"{place.code}/current/bin/qd-agent"
-    words = [word.replace("$", "$$") for word in arguments]
+    program = f"{paths.code}/current/bin/qd-agent"
+    argv = [argument.replace("$", "$$") for argument in arguments]
     if any(c in "\"'\\" for c in program):  # systemd allows these in arguments only
-        words, program = [program.replace("$", "$$"), *words], "/usr/bin/env"
-    command = " ".join(map(quoted, (program, *words)))
-    text = _SYSTEM.format(home=quoted(f"QD_HOME={place.home}"), command=command)
-    if not place.user:
+        argv.insert(0, program.replace("$", "$$"))
+        program = "/usr/bin/env"
+    command = " ".join(map(quoted, (program, *argv)))
+    text = _UNIT_TEMPLATE.format(home=quoted(f"QD_HOME={paths.home}"), command=command)
+    if not paths.user:
         return text
-    lines = [line for line in text.splitlines() if not line.startswith(_OF_ROOT)]
+    lines = [line for line in text.splitlines() if not line.startswith(_SYSTEM_ONLY_PREFIXES)]
     return "\n".join(lines).replace("multi-user.target", "default.target") + "\n"
 
 
-def quoted(word: str) -> str:
-    """Quotes a word for a unit file."""
-    word = word.replace("%", "%%").replace("\\", "\\\\")
-    if word and not any(c.isspace() or c in "\"';" for c in word):
-        return word
-    return '"' + word.replace('"', '\\"') + '"'
+def quoted(argument: str) -> str:
+    """Escapes and quotes one argument for a systemd unit file."""
+    argument = argument.replace("%", "%%").replace("\\", "\\\\")
+    if argument and not any(c.isspace() or c in "\"';" for c in argument):
+        return argument
+    return '"' + argument.replace('"', '\\"') + '"'

@@ -1,7 +1,6 @@
-"""Ticker for periodic work: all parts of a process wake up at the same moments, because waking up costs an idle process more
-than the work itself.
+"""Aligns the periodic work of all components to shared ticks, because a wake-up costs more than most idle work.
 
-Each process has its own moments, so processes on the same host don't wake up together.
+Ticks are counted from the start of each process, so processes on the same host don't wake up together.
 """
 
 from __future__ import annotations
@@ -14,45 +13,46 @@ from math import ceil
 _BEGAN = time.monotonic()
 os.register_at_fork(after_in_child=lambda: globals().update(_BEGAN=time.monotonic()))
 _SOONEST = 0.9
-"""Minimum distance to the next tick, as a share of the period: work that is late delays the next time."""
+"""Minimum time until the next tick, as a fraction of the interval. Work that ran late therefore skips a tick."""
 CALM_MULT = 3
-_is_calm = False
+_is_idle = False
 
 
-def set_idle(is_calm: bool) -> None:
-    global _is_calm  # the pace belongs to the process, as its moments do
-    _is_calm = is_calm
+def set_idle(is_idle: bool) -> None:
+    global _is_idle  # like the ticks, the idle state is shared by the whole process
+    _is_idle = is_idle
 
 
 def is_node_idle() -> bool:
-    return _is_calm
+    return _is_idle
 
 
 def longer_when_idle(every_s: float) -> float:
-    """Returns the period of work that only catches up on what nobody has told: longer while the node is calm."""
-    return every_s * CALM_MULT if _is_calm else every_s
+    """Returns the interval for a fallback poll: `every_s`, or a multiple of it while the node is idle."""
+    return every_s * CALM_MULT if _is_idle else every_s
 
 
 def due(now: float, every_s: float, soonest: float = _SOONEST) -> float:
-    """Returns the next time for work that was done now and has the period `every_s`; by the monotonic clock. It is at least
-    `soonest` periods away, and less than one period more."""
+    """Returns the monotonic time of the first tick that is at least `soonest` intervals after `now`."""
     return _BEGAN + ceil((now - _BEGAN) / every_s + soonest) * every_s
 
 
 async def tick(every_s: float) -> None:
-    """Sleeps until the next time for work with this period."""
+    """Sleeps until the next tick of the interval `every_s`."""
     now = asyncio.get_running_loop().time()
     await asyncio.sleep(due(now, every_s) - now)
 
 
 async def tick_or_event(every_s: float, event: asyncio.Event) -> bool:
-    """Sleeps until the next time for work with this period, or until the event is set. Returns True if the event came
-    first. Afterwards the event is set in both cases, which costs less than a timeout."""
+    """Sleeps until the next tick or until the event is set. Returns True if the event came first.
+
+    The tick also sets the event, which is cheaper than a timeout, so the event is always set on return.
+    """
     loop = asyncio.get_running_loop()
-    at = due(loop.time(), every_s)
-    timer = loop.call_at(at, event.set)
+    tick_at = due(loop.time(), every_s)
+    timer = loop.call_at(tick_at, event.set)
     try:
         await event.wait()
     finally:
         timer.cancel()
-    return loop.time() < at
+    return loop.time() < tick_at

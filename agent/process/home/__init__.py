@@ -1,4 +1,4 @@
-"""Home of one user on this host: its folders, keys and running nodes."""
+"""A user's Quarterdeck home: the directories that hold configuration, keys and the state of local nodes."""
 
 from agent.process.home.home import (
     Boot,

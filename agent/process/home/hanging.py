@@ -1,8 +1,8 @@
-"""Nodes of a home whose process hangs: it runs, but answers nobody. Finds them and ends them."""
+"""Detects and restarts local nodes whose process is running but doesn't respond."""
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import os
 import shlex
 import socket
@@ -13,20 +13,23 @@ from typing import TYPE_CHECKING
 from agent.process.home.home import Home, RunEntry
 from agent.process.home.spawn import open_log
 from agent.process.process_id import stat_of
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Unreachable
 
 if TYPE_CHECKING:
     import psutil
 
+logger = logging.getLogger(__name__)
+
 ANSWER_LIMIT_S = 5.0
-"""An agent greets a new connection within this time, also on a busy host."""
+"""Time within which an agent sends its SSH banner on a new connection, even on a busy host."""
 END_LIMIT_S = 5.0
 STOPPED = frozenset("Tt")
 """States of a process that was stopped by a signal or a debugger."""
 
 
 class Hanging(Unreachable):
-    """Raised when a node of this home hangs, so that its user can be asked."""
+    """Raised when a local node is unresponsive. The caller can then offer to restart the node."""
 
     def __init__(self, home: Home, entry: RunEntry) -> None:
         super().__init__(hanging_text(entry))
@@ -34,34 +37,36 @@ class Hanging(Unreachable):
         self.entry = entry
 
 
-def is_hanging(entry: RunEntry, limit_s: float = ANSWER_LIMIT_S) -> bool:
-    """Returns True if the node's process runs, but doesn't greet a new connection. Waits up to `limit_s`."""
+def is_hanging(entry: RunEntry, timeout_s: float = ANSWER_LIMIT_S) -> bool:
+    """Returns True if the node's process exists, but is stopped or sends no SSH banner within `timeout_s`."""
     if is_stopped(entry) or not entry.alive():
         return entry.alive()
     try:
-        with socket.create_connection(entry.host_port, limit_s) as connection:
+        with socket.create_connection(entry.host_port, timeout_s) as connection:
             connection.recv(1)
     except TimeoutError:
+        logger.debug("node %s sent no banner in time", entry.name)
         return True
-    except OSError:
+    except OSError as error:
+        logger.debug("can't connect to node %s: %s", entry.name, type(error).__name__)
         return False
     return False
 
 
 def is_stopped(entry: RunEntry) -> bool:
     """Returns True if the node's process was stopped, as by SIGSTOP or Ctrl+Z."""
-    found = stat_of(entry.pid)
-    return found is not None and found.state in STOPPED
+    stat = stat_of(entry.pid)
+    return stat is not None and stat.state in STOPPED
 
 
 def hanging_text(entry: RunEntry) -> str:
-    """Returns the error text for a node that hangs, with the command that helps."""
+    """Returns the error message for an unresponsive node, including how to restart it."""
     import psutil  # late: slow to import, and needed only when an agent hangs
 
     remedy = f"`qd spawn --mesh {entry.mesh} --name {entry.name}` kills and restarts it"
     if entry.ends_with_console:
         remedy = "close the console that started it"
-    with contextlib.suppress(psutil.Error):
+    with log_and_ignore(logger, "inspecting an unresponsive agent", psutil.Error):
         process = psutil.Process(entry.pid)
         if _is_managed(process, process.environ()):
             remedy = f"`kill -9 {entry.pid}` stops it, and its service restarts it"
@@ -71,10 +76,11 @@ def hanging_text(entry: RunEntry) -> str:
 def end_and_start(
     entry: RunEntry, log: Path, *, goodbye_pipe: bool = False
 ) -> subprocess.Popen[bytes] | None:
-    """Ends the process of a node that hangs, and starts the same command again. Its programs keep running meanwhile.
+    """Kills an unresponsive node, and starts it again with the same command line. Its daemons keep running.
 
-    Returns None where a service manager starts the agent again. LocalError if the process can't be ended, or
-    belongs to a console. With `goodbye_pipe`, a node that had such a pipe gets a new one, and ends with the caller.
+    Returns the new process, or None if a service manager will restart the agent. With `goodbye_pipe`, a node that ran
+    with `--stdin-goodbye` gets a new stdin pipe, and so exits with the caller. Raises LocalError if the process can't
+    be killed or belongs to a console.
     """
     import psutil  # late: slow to import, and needed only when an agent hangs
 
@@ -85,10 +91,12 @@ def end_and_start(
         raise LocalError(hanging_text(entry))
     try:
         process = psutil.Process(entry.pid)
-        words, env, folder = process.cmdline(), process.environ(), process.cwd()
-        if not entry.alive() or not is_agent(words):
+        argv = process.cmdline()
+        env = process.environ()
+        folder = process.cwd()
+        if not entry.alive() or not is_agent(argv):
             raise LocalError(f"{entry.name}: process {entry.pid} is no longer an agent; try again")
-        managed = _is_managed(process, env)
+        is_managed = _is_managed(process, env)
         process.kill()
         process.wait(END_LIMIT_S)
     except psutil.AccessDenied as error:
@@ -102,17 +110,19 @@ def end_and_start(
         ) from error
     except psutil.NoSuchProcess as error:
         raise LocalError(f"{entry.name}: process {entry.pid} has exited; try again") from error
-    if managed:
+    if is_managed:
+        logger.debug("killed node %s, which its service manager will restart", entry.name)
         return None
-    if words[-2:] == ["", ""]:  # the nursery pads the command line of a forked agent with empty arguments
-        while not words[-1]:
-            words.pop()
+
+    if argv[-2:] == ["", ""]:  # the nursery pads the command line of a forked agent with empty arguments
+        while not argv[-1]:
+            argv.pop()
     if not goodbye_pipe:
-        words = [word for word in words if word != "--stdin-goodbye"]
+        argv = [word for word in argv if word != "--stdin-goodbye"]
     try:
         with open_log(log) as out:
             return subprocess.Popen(
-                words,
+                argv,
                 stdin=subprocess.PIPE if goodbye_pipe else subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=out,
@@ -122,14 +132,14 @@ def end_and_start(
             )
     except OSError as error:
         raise LocalError(
-            f"{entry.name}: killed, but not restarted: {error.strerror}; start it with `{shlex.join(words)}`"
+            f"{entry.name}: killed, but not restarted: {error.strerror}; start it with `{shlex.join(argv)}`"
         ) from error
 
 
 def _is_managed(process: psutil.Process, env: dict[str, str]) -> bool:
-    """Returns True if systemd or the loop that `qd deploy` installs starts the agent again when it ends."""
+    """Returns True if systemd, or the shell loop that `qd deploy` installs, restarts the agent when it exits."""
     if "NOTIFY_SOCKET" in env:
         return True
     parent = process.parent()
-    words = parent.cmdline() if parent is not None else []
-    return words[:1] == ["/bin/sh"] and os.path.basename(words[-1]) == "keep"  # noqa: PTH119
+    argv = parent.cmdline() if parent is not None else []
+    return argv[:1] == ["/bin/sh"] and os.path.basename(argv[-1]) == "keep"  # noqa: PTH119

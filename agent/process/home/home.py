@@ -1,4 +1,4 @@
-"""Home of one user: QD_HOME (or the XDG directories) as typed paths, with the keys and the list of running nodes.
+"""A user's Quarterdeck home (QD_HOME or the XDG directories): its paths, key files and running nodes.
 
 Layout below a home directory::
 
@@ -17,6 +17,7 @@ from __future__ import annotations
 import base64
 import binascii
 import contextlib
+import logging
 import os
 import shlex
 import stat
@@ -28,8 +29,11 @@ import msgspec
 from agent.process.process_id import TICKS_A_S, boot_id, stat_of
 from agent.process.system.file_access import move_into_place, resolve_guarded
 from agent.process.system.small_files import sync_folder, write_file
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.identity import Identity, openssh_line
+
+logger = logging.getLogger(__name__)
 
 KEY_BYTES = 32
 RUN_FILE_MAX_BYTES = 16 * 1024
@@ -39,13 +43,13 @@ START_SLACK_S = 1.5
 
 
 class Home(msgspec.Struct, frozen=True):
-    """The three directories of one user. `Home.open(None)` uses QD_HOME, or else XDG."""
+    """A user's configuration, state and runtime directories. `Home.open(None)` uses QD_HOME, or else XDG."""
 
     config: Path
     state: Path
     run: Path
     root: Path | None
-    """The single directory of QD_HOME or --home; None for XDG."""
+    """The parent directory that QD_HOME or --home specifies. None if the XDG directories are used."""
 
     @classmethod
     def open(cls, path: str | os.PathLike[str] | None = None) -> Home:
@@ -57,20 +61,23 @@ class Home(msgspec.Struct, frozen=True):
 
         dirs = platformdirs.PlatformDirs("quarterdeck", appauthor=False)
         state = Path(dirs.user_state_dir)
-        of_login = os.environ.get("XDG_RUNTIME_DIR")
-        if of_login and os.access(of_login, os.F_OK) and not os.access(of_login, os.X_OK):
-            of_login = None  # of another user: `su` keeps the variable
-        run = Path(of_login, "quarterdeck") if of_login else state / "run"
+        runtime_dir = os.environ.get("XDG_RUNTIME_DIR")
+        if runtime_dir and os.access(runtime_dir, os.F_OK) and not os.access(runtime_dir, os.X_OK):
+            runtime_dir = None  # belongs to another user, because `su` keeps the variable
+        run = Path(runtime_dir, "quarterdeck") if runtime_dir else state / "run"
         return cls(Path(dirs.user_config_dir), state, run, None)
 
     @property
     def run_dirs(self) -> tuple[Path, ...]:
-        """Directories that may have run files of this home, the most reliable first. The runtime directory of a login is
-        deleted at the last logout, and is unknown to cron, su and sudo; version 0.1.0 writes only there."""
+        """The directories in which running nodes register their run files, the most reliable first.
+
+        XDG_RUNTIME_DIR is deleted at the last logout, and is unset under cron, su and sudo. Version 0.1.0 writes only
+        there.
+        """
         if self.root is not None:
             return (self.run,)
-        of_login = Path(f"/run/user/{os.getuid()}/quarterdeck")
-        return tuple(dict.fromkeys((self.state / "run", self.run, of_login)))
+        runtime_dir = Path(f"/run/user/{os.getuid()}/quarterdeck")
+        return tuple(dict.fromkeys((self.state / "run", self.run, runtime_dir)))
 
     @property
     def operators_file(self) -> Path:
@@ -104,75 +111,81 @@ class Home(msgspec.Struct, frozen=True):
         return self.mesh_dir(mesh) / "seeds"
 
     def meshes(self) -> list[str]:
-        """Returns the meshes for which this home has a key, by name."""
+        """Returns the sorted names of the meshes for which this home has a key."""
         base = self.config / "meshes"
-        return sorted(p.parent.name for p in base.glob("*/mesh.key")) if base.is_dir() else []
+        return sorted(key_file.parent.name for key_file in base.glob("*/mesh.key")) if base.is_dir() else []
 
     def node_dir(self, mesh: str, node: str) -> Path:
-        """Returns the folder of a node. `node` is its --name, or else its kind."""
+        """Returns a node's state folder. `node` is the value of --name, or the kind of an unnamed node."""
         return self.state / mesh / node
 
     def run_file(self, mesh: str, name: str) -> Path:
         return self.run / f"{mesh}.{name}.json"
 
     def run_files(self, mesh: str, name: str) -> tuple[Path, ...]:
-        """Returns the paths for the run file of a node, so that all processes of this user find it, and version 0.1.0."""
-        own = self.run_file(mesh, name)
-        return tuple(dict.fromkeys((self.run_dirs[0] / own.name, own)))
+        """Returns the paths to which a node writes its run file: the most reliable one, and the one that 0.1.0 reads."""
+        path = self.run_file(mesh, name)
+        return tuple(dict.fromkeys((self.run_dirs[0] / path.name, path)))
 
     def run_mtimes(self) -> tuple[int, ...]:
         """Returns a value that changes whenever a run file may have been added or deleted."""
-        found = []
-        for place in self.run_dirs:
+        mtimes = []
+        for run_dir in self.run_dirs:
             with contextlib.suppress(OSError):
-                found.append(place.stat().st_mtime_ns)
-        return tuple(found)
+                mtimes.append(run_dir.stat().st_mtime_ns)
+        return tuple(mtimes)
 
     def running(self) -> list[RunEntry]:
         """Returns the running nodes of this home, checked by pid and start time: gateways first, then by name."""
-        found = {path.name: entry for path, entry in self.run_entries() if entry.alive()}
-        return sorted(found.values(), key=lambda e: (e.kind != "gateway", e.name))
+        by_file_name = {path.name: entry for path, entry in self.run_entries() if entry.alive()}
+        return sorted(by_file_name.values(), key=lambda entry: (entry.kind != "gateway", entry.name))
 
     def run_entries(self, mesh: str | None = None) -> Iterator[tuple[Path, RunEntry]]:
-        """Yields the run files of one mesh or of all; their processes may have ended."""
-        names = "*.json" if mesh is None else f"{mesh}.*.json"
-        for place in reversed(self.run_dirs):
-            for path in sorted(place.glob(names)):
+        """Yields (path, entry) for the run files of one mesh or of all meshes, including those of exited processes."""
+        pattern = "*.json" if mesh is None else f"{mesh}.*.json"
+        for run_dir in reversed(self.run_dirs):
+            for path in sorted(run_dir.glob(pattern)):
                 entry = RunEntry.read(path)
-                if entry is not None and (place == self.run_dirs[0] or self._has_node(entry)):
+                if entry is not None and (run_dir == self.run_dirs[0] or self._has_node(entry)):
                     yield path, entry
 
     def _has_node(self, entry: RunEntry) -> bool:
-        """Returns True if the node's state is in this home: homes with other XDG directories may share a login's runtime
-        directory."""
-        with contextlib.suppress(OSError, ValueError):
+        """Returns True if the node's state is in this home. Several homes can share one XDG_RUNTIME_DIR."""
+        with log_and_ignore(logger, "matching a run file to a node", OSError, ValueError):
             line = openssh_line(base64.b64decode(entry.pub))
-            nodes = (self.state / entry.mesh).glob("*/identity_ed25519.pub")
-            return any(path.read_text(encoding="utf-8", errors="replace").startswith(line) for path in nodes)
+            public_key_files = (self.state / entry.mesh).glob("*/identity_ed25519.pub")
+            return any(
+                path.read_text(encoding="utf-8", errors="replace").startswith(line)
+                for path in public_key_files
+            )
         return False
 
 
 class Boot(msgspec.Struct, frozen=True):
-    """Boot in which a process started, with the time of that boot in Unix seconds by the clock at that start."""
+    """The system boot during which a process started.
+
+    `at` is the boot time in Unix seconds, according to the wall clock when the process started.
+    """
 
     id: str
     at: float
 
     @classmethod
     def of(cls, pid: int, start: float) -> Boot | None:
-        """Returns the boot of a process that started at `start`; None if the process is gone."""
-        found = stat_of(pid)
-        return None if found is None else cls(boot_id(), start - found.start / TICKS_A_S)
+        """Returns the Boot for a process that started at the Unix time `start`, or None if the process is gone."""
+        process_stat = stat_of(pid)
+        return None if process_stat is None else cls(boot_id(), start - process_stat.start / TICKS_A_S)
 
 
 class RunEntry(msgspec.Struct, frozen=True):
-    """Run file `run/<mesh>.<name>.json` of a running node. `start`: the start of its process in Unix seconds."""
+    """The content of a run file, `run/<mesh>.<name>.json`, through which local clients find a running node."""
 
     pid: int
     start: float
+    """Start time of the process, in Unix seconds."""
     id: str
     pub: str
-    """Node key of 32 bytes as base64; it is also the SSH host key."""
+    """The node's 32-byte public key in base64, which is also its SSH host key."""
     name: str
     mesh: str
     kind: str
@@ -180,9 +193,9 @@ class RunEntry(msgspec.Struct, frozen=True):
     """HOST:PORT for local clients."""
     build: str = ""
     boot: Boot | None = None
-    """None in files of version 0.1.0."""
+    """The system boot during which the process started. None in files of version 0.1.0."""
     ends_with_console: bool = False
-    """True for the node that an open console runs."""
+    """True if a console started this node, which then exits when the console closes."""
 
     def __post_init__(self) -> None:
         host, port = self.host_port
@@ -194,15 +207,15 @@ class RunEntry(msgspec.Struct, frozen=True):
         """Reads a run file; returns None if it is unusable. Never blocks, whatever kind of file it is."""
         try:
             fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-            with os.fdopen(fd, "rb") as f:
+            with os.fdopen(fd, "rb") as file:
                 if not stat.S_ISREG(os.fstat(fd).st_mode):
                     return None
-                return msgspec.json.decode(f.read(RUN_FILE_MAX_BYTES), type=cls)
+                return msgspec.json.decode(file.read(RUN_FILE_MAX_BYTES), type=cls)
         except (OSError, msgspec.MsgspecError):
             return None
 
     def alive(self) -> bool:
-        """Returns True if exactly that process still runs; a zombie doesn't."""
+        """Returns True if the node's process is still running. A zombie or a reused pid doesn't count."""
         return still_runs(self.pid, self.start, self.boot)
 
     @property
@@ -212,69 +225,75 @@ class RunEntry(msgspec.Struct, frozen=True):
 
 
 def still_runs(pid: int, start: float, boot: Boot | None = None) -> bool:
-    """Returns True if the process that started at `start` (Unix seconds) with this pid still runs; a zombie doesn't.
+    """Returns True if the process with this pid and start time (Unix seconds) exists and is not a zombie.
 
-    With `boot`, the result is right even if the clock was set since."""
+    With `boot`, the result is correct even if the wall clock has been changed since the start.
+    """
     if boot is not None:
         stat_now = stat_of(pid) if boot.id == boot_id() else None
         if stat_now is None or stat_now.state == "Z":
             return False
         return abs(start - boot.at - stat_now.start / TICKS_A_S) < START_SLACK_S
-    import psutil  # late: an agent does without
+    import psutil  # imported lazily, because an agent doesn't need it
 
     try:
-        proc = psutil.Process(pid)
-        return bool(abs(proc.create_time() - start) < START_SLACK_S and proc.status() != psutil.STATUS_ZOMBIE)
+        process = psutil.Process(pid)
+        return bool(
+            abs(process.create_time() - start) < START_SLACK_S and process.status() != psutil.STATUS_ZOMBIE
+        )
     except psutil.Error:
         return False
 
 
 def write_edited(path: Path, data: bytes) -> None:
-    """Writes a whole file that people edit, too. It stays a link, and keeps mode, owner and access control list; a new one
-    has mode 0600."""
+    """Atomically replaces a file that users also edit by hand.
+
+    A trusted symlink is followed, and the mode, owner and ACL are preserved. A new file gets mode 0600.
+    """
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     target, _ = resolve_guarded(path)
-    new = target.with_name(f"{target.name}.new")
-    write_private(new, data)
-    move_into_place(new, target)
+    new_file = target.with_name(f"{target.name}.new")
+    write_private(new_file, data)
+    move_into_place(new_file, target)
     sync_folder(target.parent)
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Writes a whole file of mode 0600: after a crash there is the old content or the new one. It keeps its owner when root
-    writes it."""
+    """Writes a file with mode 0600, atomically and durably. When root replaces a file, its owner is preserved."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     write_file(path, data, durable=True, shared=True)
 
 
-def read_private(path: Path, what: str) -> bytes:
-    """Reads a secret file; raises LocalError if it is missing, unreadable, or readable for other users."""
+def read_private(path: Path, description: str) -> bytes:
+    """Reads a secret file. Raises LocalError if it is missing, unreadable, or accessible to other users."""
     try:
         mode = path.stat().st_mode
         data = path.read_bytes()
     except FileNotFoundError as error:
-        raise LocalError(f"{what} {path}: missing; create it with `qd init`") from error
+        raise LocalError(f"{description} {path}: missing; create it with `qd init`") from error
     except OSError as error:
-        raise LocalError(f"{what} {path}: {error.strerror}; check its owner") from error
+        raise LocalError(f"{description} {path}: {error.strerror}; check its owner") from error
     if stat.S_IMODE(mode) & 0o077:
         raise LocalError(
-            f"{what} {path}: other users can read it (mode {stat.S_IMODE(mode):04o}); "
+            f"{description} {path}: other users can read it (mode {stat.S_IMODE(mode):04o}); "
             f"run `chmod 600 {shlex.quote(str(path))}`"
         )
     return data
 
 
-def read_identity(path: Path, what: str, cure: str = "restore it from a backup or remove it") -> Identity:
-    """Reads an ed25519 key file, with the checks of `read_private`. `cure`: the advice for a damaged one."""
-    data = read_private(path, what)
+def read_identity(
+    path: Path, description: str, advice: str = "restore it from a backup or remove it"
+) -> Identity:
+    """Reads an ed25519 private key with `read_private`. If the key is damaged, the LocalError ends with `advice`."""
+    data = read_private(path, description)
     if not data.strip():
-        raise LocalError(f"{what} {path}: empty, perhaps after a crash of the host; {cure}")
+        raise LocalError(f"{description} {path}: empty, perhaps after a crash of the host; {advice}")
     try:
         return Identity.from_openssh(data)
     except LocalError as error:
         if str(path) in str(error):
             raise
-        raise LocalError(f"{what} {path}: {error}; {cure}") from error
+        raise LocalError(f"{description} {path}: {error}; {advice}") from error
 
 
 def make_identity(path: Path, comment: str) -> Identity:
@@ -291,14 +310,16 @@ def make_identity(path: Path, comment: str) -> Identity:
     return identity
 
 
-def read_secret(path: Path, what: str) -> bytes:
+def read_secret(path: Path, description: str) -> bytes:
     """Reads a 32-byte secret in base64."""
     try:
-        key = base64.b64decode(read_private(path, what).strip(), validate=True)
+        key = base64.b64decode(read_private(path, description).strip(), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise LocalError(f"{what} {path}: not base64; restore it from a backup") from error
+        raise LocalError(f"{description} {path}: not base64; restore it from a backup") from error
     if len(key) != KEY_BYTES:
-        raise LocalError(f"{what} {path}: holds {len(key)} bytes, not {KEY_BYTES}; restore it from a backup")
+        raise LocalError(
+            f"{description} {path}: holds {len(key)} bytes, not {KEY_BYTES}; restore it from a backup"
+        )
     return key
 
 

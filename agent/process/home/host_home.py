@@ -1,17 +1,20 @@
-"""The agent that `qd deploy` has set up on a host, for the people who log in there: root, and the members of a group."""
+"""Locates the agent that `qd deploy` installed on this host, for users who run `qd` there."""
 
 from __future__ import annotations
 
+import logging
 import os
 from pathlib import Path
 
 from agent.process.home.home import Home
 from agent.process.systemd_unit import CODE, HOME
 
+logger = logging.getLogger(__name__)
+
 GROUP = "quarterdeck"
-"""The group whose members may look at the fleet."""
+"""The Unix group whose members have read-only access to the fleet."""
 USER_HOME = ".local/share/quarterdeck/home"
-"""The agent's home below that of a user whose service it is."""
+"""Home of an agent that runs as a user service, relative to that user's home directory."""
 LOST_KEYS = (
     "the keys and state of this host's agent are lost; run `qd deploy` for this host, from your own machine"
 )
@@ -19,25 +22,31 @@ SOCKETS = Path("/run/quarterdeck")
 """Folder with one socket for each agent of the host, which only root and the group can open."""
 
 
-def host_home(own: Home) -> Home | None:
-    """Returns the home of the agent that `qd deploy` has set up here for this user, or for the system if this is root. None
-    if there is no such agent, or if the user has keys in a home of their own."""
-    if own.root is not None or own.meshes() or own.operator_key_file.exists():
+def host_home(user_home: Home) -> Home | None:
+    """Returns the deployed agent's home if `qd` should use it instead of `user_home`.
+
+    Returns None if no agent is deployed for this user, or if `user_home` was chosen explicitly or has keys.
+    """
+    if user_home.root is not None or user_home.meshes() or user_home.operator_key_file.exists():
         return None
     return deployed_home()
 
 
 def deployed_home() -> Home | None:
-    """Returns the home of the agent that `qd deploy` has set up here for this user, also if its keys are lost."""
-    found = Home.open(HOME if os.geteuid() == 0 else Path("~", USER_HOME))
+    """Returns the home of this user's deployed agent, even if its keys are lost, or None.
+
+    For root, that is the system-wide agent.
+    """
+    home = Home.open(HOME if os.geteuid() == 0 else Path("~", USER_HOME))
     try:
-        return found if any(found.config.glob("meshes/*")) or has_lost_keys(found) else None
-    except OSError:
+        return home if any(home.config.glob("meshes/*")) or has_lost_keys(home) else None
+    except OSError as error:
+        logger.debug("can't read the deployed agent's home: %s", type(error).__name__)
         return None
 
 
 def has_lost_keys(home: Home) -> bool:
-    """Returns True for the home of an agent that `qd deploy` has set up here, if it has no mesh any more."""
+    """Returns True if `home` belongs to a deployed agent, but no longer contains any mesh."""
     if home.root is None or any(home.config.glob("meshes/*")):
         return False
     if home.root == Path(HOME):
@@ -46,5 +55,5 @@ def has_lost_keys(home: Home) -> bool:
 
 
 def service_command(program: str, verb: str) -> str:
-    """Returns a command of `systemctl` or `journalctl` for the service of this user's deployed agent."""
+    """Returns a `systemctl` or `journalctl` command line for the service of this user's deployed agent."""
     return f"{program} {'--user ' if os.geteuid() else ''}{verb} quarterdeck"

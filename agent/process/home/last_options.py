@@ -1,7 +1,8 @@
-"""Options of a node's last start, kept in its folder, so that `qd spawn` and the console start the node again as it ran."""
+"""Stores the options of a node's last start, so that `qd spawn` and the console can restart it the same way."""
 
 from __future__ import annotations
 
+import logging
 import os
 from pathlib import Path
 
@@ -9,22 +10,26 @@ import msgspec
 
 from agent.process.home.home import write_private
 
+logger = logging.getLogger(__name__)
+
 FILE = "options.json"
 
 
 class LastOptions(msgspec.Struct, frozen=True):
-    """Options of the last start. `words`: those of a command line, by the name of the option."""
+    """The command-line options with which a node was last started."""
 
     kind: str | None = None
-    """None for a node that an earlier version started."""
+    """The node's kind. None if the node was started by a version that didn't store its options."""
     words: dict[str, list[str]] = {}
+    """The command-line arguments of each option, by option name."""
 
     @classmethod
     def read(cls, folder: Path) -> LastOptions:
-        """Returns the options of the node in this folder; none if the file is missing or damaged."""
+        """Reads the options from a node's state folder. Returns empty options if the file is missing or damaged."""
         try:
             return msgspec.json.decode((folder / FILE).read_bytes(), type=cls)
-        except (OSError, msgspec.MsgspecError):
+        except (OSError, msgspec.MsgspecError) as error:
+            logger.debug("no stored options for node %s: %s", folder.name, type(error).__name__)
             return cls()
 
     def write(self, folder: Path) -> None:
@@ -33,5 +38,5 @@ class LastOptions(msgspec.Struct, frozen=True):
             write_private(folder / FILE, msgspec.json.encode(self) + b"\n")
 
     def not_in_environment(self) -> dict[str, list[str]]:
-        """Returns the words of the options that no variable of this process sets."""
-        return {name: words for name, words in self.words.items() if not os.environ.get(f"QD_{name.upper()}")}
+        """Returns the stored options that no QD_* environment variable overrides."""
+        return {name: argv for name, argv in self.words.items() if not os.environ.get(f"QD_{name.upper()}")}

@@ -1,4 +1,4 @@
-"""Reads the public halves of a configuration folder's own keys, and keeps backups of its key files."""
+"""Reads the fingerprints of the key files in a configuration folder, and backs up those files."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ def public_file(private_file: Path) -> Path:
 
 
 def key_fingerprint(private_file: Path) -> str | None:
-    """Returns the fingerprint of a key, or None if neither the private file nor its `.pub` has one. Needs no
-    passphrase."""
+    """Returns a key's fingerprint, or None if neither the private file nor its `.pub` is usable.
+
+    No passphrase is needed.
+    """
     for path, parse in ((private_file, _blob_in_private_key), (public_file(private_file), blob_of)):
         try:
             with path.open("rb") as file:

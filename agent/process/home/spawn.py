@@ -1,12 +1,12 @@
-"""Starts local nodes of this home, and keeps a registry of them.
+"""Starts local nodes, and records them in a registry.
 
-The registry is only for the time between a start and the first gossip about the node. It never decides if a node is alive:
-an entry counts only while its process (pid and start time) runs.
+The registry only covers the time between a node's start and the first gossip about it. It doesn't determine whether a
+node is alive: an entry is ignored once its process has exited.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import os
 import subprocess
 import sys
@@ -22,6 +22,7 @@ import agent
 from agent.process.home import Boot, Home, RunEntry, make_identity, still_runs, write_private
 from agent.process.home.last_options import LastOptions
 from agent.process.host_text import host_text
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.identity import (
     Identity,
@@ -37,6 +38,11 @@ from discovery.identity import (
 if TYPE_CHECKING:
     from agent.process.nursery import ForkedProcess, Nursery
 
+logger = logging.getLogger(__name__)
+
+LOG_TAIL_BYTES = 8192
+NAME_SUFFIX_CHARS = 6
+"""Length of the part of a default node name that is derived from the node's id."""
 LOG_ROTATE_BYTES = 5_000_000
 SHARED_OPTIONS = (
     "bind",
@@ -48,45 +54,48 @@ SHARED_OPTIONS = (
     "suspicion_ms",
     "machine",
 )
-"""Options by which the nodes of a mesh listen and find each other. A node that joins a demo is isolated, too."""
+"""Network options that a new node inherits from the other local nodes, so that a demo mesh stays isolated."""
 
 
 class SpawnedNode(msgspec.Struct, frozen=True):
-    """A started node. `start`: the start of its process in Unix seconds. `id` and `addr` are empty until known."""
+    """The registry entry of a locally started node. `id` and `addr` are empty until they are known."""
 
     name: str
     mesh: str
     kind: str
     pid: int
     start: float
+    """Start time of the process, in Unix seconds."""
     id: str = ""
     addr: str = ""
     log: str = ""
     boot: Boot | None = None
-    """None in entries of version 0.1.0."""
+    """The system boot during which the process started. None in entries of version 0.1.0."""
     workstation: bool | None = None
-    """True if it was started with --workstation; None in entries of version 0.2.0."""
+    """True if the node was started with --workstation. None in entries of version 0.2.0."""
 
     def alive(self) -> bool:
-        """Returns True if exactly that process still runs."""
+        """Returns True if the node's process is still running. A reused pid doesn't count."""
         return still_runs(self.pid, self.start, self.boot)
 
 
 class SpawnRegistry:
-    """Registry in `state/spawned.json`. An unreadable file counts as empty, because no decision depends on it."""
+    """The list of locally started nodes in `state/spawned.json`. It is advisory, so a bad file counts as empty."""
 
     def __init__(self, home: Home) -> None:
         self.path = home.state / "spawned.json"
 
     def entries(self) -> list[SpawnedNode]:
-        """Returns the entries whose process still runs, by name."""
-        return sorted((e for e in self._read().values() if e.alive()), key=lambda e: e.name)
+        """Returns the entries whose process is still running, sorted by name."""
+        return sorted(
+            (entry for entry in self._read().values() if entry.alive()), key=lambda entry: entry.name
+        )
 
     def add(self, entry: SpawnedNode) -> None:
         """Adds an entry, and deletes those whose process is gone."""
-        kept = {key: e for key, e in self._read().items() if e.alive()}
-        kept[f"{entry.mesh}/{entry.name}"] = entry
-        write_private(self.path, msgspec.json.format(msgspec.json.encode(kept)) + b"\n")
+        running = {key: node for key, node in self._read().items() if node.alive()}
+        running[f"{entry.mesh}/{entry.name}"] = entry
+        write_private(self.path, msgspec.json.format(msgspec.json.encode(running)) + b"\n")
 
     def _read(self) -> dict[str, SpawnedNode]:
         try:
@@ -96,14 +105,14 @@ class SpawnRegistry:
 
 
 class NodeSlot(msgspec.Struct, frozen=True):
-    """Folder of a node in a home, with the options that make `qd-agent` use exactly this folder."""
+    """Identifies a node's state folder, and provides the `qd-agent` arguments that select that folder."""
 
     mesh: str
     kind: str
     node: str
     """Folder name: the `<node>` of `state/<mesh>/<node>/`."""
     name: str | None
-    """Value for --name; None: the folder of the kind."""
+    """The value for --name. None for an unnamed node, whose folder is named after its kind."""
 
     def argv(self) -> list[str]:
         args = ["--mesh", self.mesh, "--kind", self.kind]
@@ -114,9 +123,9 @@ class NodeSlot(msgspec.Struct, frozen=True):
 
 
 def numbered_slot(home: Home, mesh: str, kind: str) -> NodeSlot:
-    """Creates a new folder for one more node of `kind`, with the default name of a node without --name.
+    """Creates a state folder for an additional node of `kind`, named with the node's default name.
 
-    The default name follows from the identity, so the identity is created first.
+    The default name is derived from the node's key, so the key is generated first, in a staging folder.
     """
     staging = home.state / mesh / f".new-{kind}-{os.getpid()}-{os.urandom(4).hex()}"
     staging.mkdir(parents=True, mode=0o700)
@@ -125,16 +134,20 @@ def numbered_slot(home: Home, mesh: str, kind: str) -> NodeSlot:
         name = default_name(mesh, kind, identity.id)
         staging.rename(home.node_dir(mesh, name))
     except BaseException:
-        for path in staging.iterdir() if staging.is_dir() else ():
-            path.unlink()
-        with contextlib.suppress(OSError):
+        if staging.is_dir():
+            for path in staging.iterdir():
+                path.unlink()
+        with log_and_ignore(logger, "removing the staging folder", OSError):
             staging.rmdir()
         raise
     return NodeSlot(mesh, kind, name, name)
 
 
 def free_slot(home: Home, mesh: str, kind: str, name: str | None = None) -> NodeSlot:
-    """Returns the folder for a new node: that of `name`, or else that of the kind if it is free, or else a new one."""
+    """Chooses the state folder for a node that is about to start.
+
+    A named node uses the folder `name`. An unnamed node uses the folder `kind`, or a new folder if that is in use.
+    """
     check_mesh(mesh)
     check_kind(kind)
     if name is not None:
@@ -142,22 +155,27 @@ def free_slot(home: Home, mesh: str, kind: str, name: str | None = None) -> Node
     if kind == "console":
         return NodeSlot(mesh, kind, kind, None)
     pub_file = home.node_dir(mesh, kind) / "identity_ed25519.pub"
-    if not any(e.mesh == mesh and e.kind == kind for e in home.running()) or not pub_file.exists():
+    is_kind_running = any(entry.mesh == mesh and entry.kind == kind for entry in home.running())
+    if not is_kind_running or not pub_file.exists():
         return NodeSlot(mesh, kind, kind, None)
     return numbered_slot(home, mesh, kind)
 
 
 def node_folders(home: Home, mesh: str) -> Iterator[tuple[str, int]]:
-    """Yields the folder name and the id of each node of a mesh in this home, by folder."""
+    """Yields (folder name, node id) for each of this home's nodes in a mesh, sorted by folder name."""
     for file in sorted((home.state / mesh).glob("*/identity_ed25519.pub")):
-        with contextlib.suppress(OSError, ValueError):
-            if (pub := openssh_pub(file.read_text())) is not None:
+        with log_and_ignore(logger, "reading a node's public key", OSError, ValueError):
+            pub = openssh_pub(file.read_text())
+            if pub is not None:
                 yield file.parent.name, node_id(pub)
 
 
 def named_slot(home: Home, mesh: str, name: str, kind: str | None, default_kind: str) -> NodeSlot:
-    """Returns the folder of the node with this name, or a new one. Without `kind`, a node keeps the kind that it had.
-    LocalError for another kind than that of a node whose name contains its kind."""
+    """Returns the state folder for the existing or new node called `name`.
+
+    If `kind` is None, an existing node keeps its previous kind. Raises LocalError if `kind` contradicts the kind in a
+    node's default name.
+    """
     for folder, node in node_folders(home, mesh):
         if name == default_name(mesh, folder, node):
             if kind not in (None, folder):
@@ -170,42 +188,48 @@ def named_slot(home: Home, mesh: str, name: str, kind: str | None, default_kind:
 
 
 def shared_options(home: Home, mesh: str) -> LastOptions:
-    """Returns the SHARED_OPTIONS that all nodes of a mesh in this home have, for one more node of it: where they listen on
-    loopback only, it does, too. Nodes that run count; if none does, all that ran."""
+    """Returns the SHARED_OPTIONS on which all local nodes of a mesh agree, for a new node to inherit.
+
+    For example, if all nodes listen only on loopback, so does the new node. Stopped nodes are considered only if none
+    is running.
+    """
     running = {entry.id for entry in home.running() if entry.mesh == mesh and entry.kind != "console"}
-    known = [
-        LastOptions.read(home.node_dir(mesh, folder))
-        for folder, node in node_folders(home, mesh)
-        if not running or id_text(node) in running
-    ]
-    first, *others = [options.words for options in known if options.kind not in (None, "console")] or [{}]
-    words = {
-        name: first[name]
-        for name in SHARED_OPTIONS
-        if name in first and all(other.get(name) == first[name] for other in others)
-    }
-    return LastOptions(None, words)
+    options_per_node = []
+    for folder, node in node_folders(home, mesh):
+        if running and id_text(node) not in running:
+            continue
+        options = LastOptions.read(home.node_dir(mesh, folder))
+        if options.kind not in (None, "console"):
+            options_per_node.append(options.words)
+    if not options_per_node:
+        return LastOptions()
+
+    first, *others = options_per_node
+    shared = {}
+    for name in SHARED_OPTIONS:
+        if name in first and all(other.get(name) == first[name] for other in others):
+            shared[name] = first[name]
+    return LastOptions(None, shared)
 
 
 def numbered_slots(home: Home, mesh: str, kind: str) -> list[NodeSlot]:
-    """Returns the folders of earlier `numbered_slot` nodes of this kind, by name: a fleet restarts with the same nodes."""
+    """Returns the sorted folders that `numbered_slot` created for `kind`, so that a restart can reuse them."""
     base = home.state / mesh
     prefix = f"{mesh}.{kind}."
-    names = (
-        sorted(p.name for p in base.glob(f"{prefix}*") if (p / "identity_ed25519").exists())
-        if base.is_dir()
-        else []
-    )
-    return [NodeSlot(mesh, kind, n, n) for n in names if len(n) == len(prefix) + 6]
+    if not base.is_dir():
+        return []
+    names = sorted(path.name for path in base.glob(f"{prefix}*") if (path / "identity_ed25519").exists())
+    name_length = len(prefix) + NAME_SUFFIX_CHARS
+    return [NodeSlot(mesh, kind, name, name) for name in names if len(name) == name_length]
 
 
 def agent_command() -> list[str]:
-    """Returns the command that starts the agent of this very code, from any folder."""
+    """Returns the argv that starts an agent from this installation, regardless of the working directory."""
     return [sys.executable, "-P", "-m", "agent.cli"]
 
 
 def agent_environment(home: Home, base: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Returns the environment of a child: the caller's, with this home (if it has a single root) and this code first."""
+    """Returns the environment for a child agent, which selects this home and this copy of the code."""
     env = dict(os.environ if base is None else base)
     if home.root is not None:
         env["QD_HOME"] = str(home.root)
@@ -218,26 +242,26 @@ def agent_environment(home: Home, base: Mapping[str, str] | None = None) -> dict
 
 
 def nursery(home: Home, preload: Sequence[str] = ()) -> Nursery:
-    """Starts a nursery for many nodes of this home; it begins to load the agent and the modules in `preload` at once."""
+    """Starts a fork server for launching many nodes quickly. It imports the agent and `preload` immediately."""
     from agent.process.nursery import Nursery
 
     return Nursery([sys.executable, "-P", "-m", "agent.process.nursery", *preload], agent_environment(home))
 
 
-def start_forked(others: Nursery, home: Home, args: Sequence[str], log: Path) -> ForkedProcess:
-    """Starts a node like `start_node` with a goodbye pipe, but faster. Raises OSError if that fails."""
+def start_forked(fork_server: Nursery, home: Home, args: Sequence[str], log: Path) -> ForkedProcess:
+    """Forks a node that exits with the caller, which is faster than `start_node`. Raises OSError on failure."""
     command = [*agent_command(), *args, "--stdin-goodbye"]
-    with open_log(log) as out, Path(os.devnull).open("wb") as nowhere:
+    with open_log(log) as out, Path(os.devnull).open("wb") as devnull:
         env = agent_environment(home)
-        return others.start(command, env, stdout=nowhere.fileno(), stderr=out.fileno())
+        return fork_server.start(command, env, stdout=devnull.fileno(), stderr=out.fileno())
 
 
 def start_node(
     home: Home, args: Sequence[str], log: Path, *, goodbye_pipe: bool = False
 ) -> subprocess.Popen[bytes]:
-    """Starts a node process in its own session; its stderr is appended to `log`.
+    """Starts a node process in its own session, and appends its stderr to `log`.
 
-    With `goodbye_pipe`, the node leaves when its stdin closes, so it never outlives the caller, however that one ends.
+    With `goodbye_pipe`, the node leaves the mesh when its stdin closes, so it exits even if the caller is killed.
     """
     extra = ["--stdin-goodbye"] if goodbye_pipe else []
     with open_log(log) as out:
@@ -252,9 +276,9 @@ def start_node(
 
 
 def open_log(log: Path) -> IO[bytes]:
-    """Opens a log for appending, after moving a too large one aside."""
+    """Opens a log file for appending. A file larger than LOG_ROTATE_BYTES is rotated first."""
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "rotating a node's log", OSError):
         if log.stat().st_size > LOG_ROTATE_BYTES:
             log.replace(log.with_name(log.name + ".1"))
     return log.open("ab")
@@ -262,25 +286,25 @@ def open_log(log: Path) -> IO[bytes]:
 
 def run_entry_of(home: Home, pid: int) -> RunEntry | None:
     """Returns the run entry of the process `pid`, or None if it has written none yet."""
-    return next((e for e in home.running() if e.pid == pid), None)
+    return next((entry for entry in home.running() if entry.pid == pid), None)
 
 
 def register(
-    home: Home, seat: NodeSlot, pid: int, identity: Identity, addr: str = "", *, workstation: bool = False
+    home: Home, slot: NodeSlot, pid: int, identity: Identity, addr: str = "", *, workstation: bool = False
 ) -> SpawnedNode:
     """Registers a started node, and returns its entry. `addr` is empty until known."""
-    import psutil  # late: an agent does without
+    import psutil  # imported lazily, because an agent doesn't need it
 
     try:
         start = psutil.Process(pid).create_time()
     except psutil.Error:
         start = time.time()
-    name = seat.name or default_name(seat.mesh, seat.kind, identity.id)
-    log = str(seat.log_file(home))
+    name = slot.name or default_name(slot.mesh, slot.kind, identity.id)
+    log = str(slot.log_file(home))
     entry = SpawnedNode(
         name,
-        seat.mesh,
-        seat.kind,
+        slot.mesh,
+        slot.kind,
         pid,
         start,
         id_text(identity.id),
@@ -293,17 +317,17 @@ def register(
     return entry
 
 
-def identity_of(home: Home, seat: NodeSlot) -> Identity:
-    """Returns the identity in a node's folder; creates it if missing, so that the name is known before the node runs."""
-    return make_identity(home.node_dir(seat.mesh, seat.node) / "identity_ed25519", f"{seat.mesh} {seat.kind}")
+def identity_of(home: Home, slot: NodeSlot) -> Identity:
+    """Returns a node's key, and generates it if missing, so that the node's name is known before it starts."""
+    return make_identity(home.node_dir(slot.mesh, slot.node) / "identity_ed25519", f"{slot.mesh} {slot.kind}")
 
 
 def last_log_line(log: Path, limit: int = 300) -> str:
-    """Returns the last line of a node's log, such as the reason for its end, without control characters."""
+    """Returns the last line of a node's log without control characters. It often says why the node exited."""
     try:
-        with log.open("rb") as f:
-            f.seek(max(0, log.stat().st_size - 8192))
-            lines = host_text(f.read()).splitlines()
+        with log.open("rb") as file:
+            file.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))
+            lines = host_text(file.read()).splitlines()
     except OSError:
         return ""
     line = next((text.strip() for text in reversed(lines) if text.strip()), "")

@@ -5,52 +5,66 @@ from __future__ import annotations
 import errno
 import hashlib
 import ipaddress
+import logging
 import re
 import socket
 from pathlib import Path
 
 from agent.process.host_text import host_text
 from agent.process.system.interfaces import Address, interface_addresses
+from discovery.error_log import log_and_ignore
 from discovery.ip_mapping import ANY_ADDRESS
 from discovery.member import MAX_ADDRS, Addr
+
+logger = logging.getLogger(__name__)
 
 EVERY_IPV4 = "0.0.0.0"
 CONTAINER_BRIDGES = re.compile(
     r"docker0|docker_gwbridge|br-[0-9a-f]{12}|(podman|cni-podman|cni|cbr|virbr|lxcbr|lxdbr|incusbr)\d+"
 )
-"""Network interfaces of Docker, Podman, Kubernetes, libvirt and LXD, inside this host. Other `br-…` may be its LAN."""
+"""Matches the internal bridges of Docker, Podman, Kubernetes, libvirt and LXD. Other `br-…` may be the LAN."""
 INTERFACES_IPV6 = Path("/proc/net/if_inet6")
 TEMPORARY = 0x01
-UNSTABLE_FLAGS = TEMPORARY | 0x08 | 0x20 | 0x40
-"""Flags of IPv6 addresses that can't be advertised: temporary (changed daily), duplicate, deprecated, not checked yet."""
+DUPLICATE = 0x08
+DEPRECATED = 0x20
+TENTATIVE = 0x40
+UNSTABLE_FLAGS = TEMPORARY | DUPLICATE | DEPRECATED | TENTATIVE
+"""Flags of IPv6 addresses that aren't advertised, because they are unusable or will soon change."""
 
 
 def advertised_addresses(bind: str, port: int, advertise: tuple[str, ...] = ()) -> list[Addr]:
-    """Returns at most 8 addresses for the member record: the configured ones, the bound one, or every usable address of this
-    host if the node is bound to all. Loopback only if there is no other."""
+    """Returns up to MAX_ADDRS addresses that a node advertises to its peers.
+
+    These are `advertise` if set, or else the bound address. A node that is bound to a wildcard advertises all usable
+    addresses of the host, and loopback only if there are none.
+    """
     if advertise:
         return [split_advertised(text, port) for text in advertise][:MAX_ADDRS]
     if bind != EVERY_IPV4 and bind not in ANY_ADDRESS:
         return [(numeric_host(bind), port)]
-    found = [
-        (str(address), port)
-        for name, address in sorted(stable_addresses(), key=lambda each: each[0])
-        if not (
-            address.is_loopback
-            or CONTAINER_BRIDGES.fullmatch(name)
-            or (address.version == 6 and bind == EVERY_IPV4)
-        )
-    ]
-    return sorted(found, key=lambda a: ":" in a[0])[:MAX_ADDRS] or [("127.0.0.1", port)]
+
+    usable = []
+    for interface, address in sorted(stable_addresses(), key=lambda each: each[0]):
+        if address.is_loopback or CONTAINER_BRIDGES.fullmatch(interface):
+            continue
+        if address.version == 6 and bind == EVERY_IPV4:
+            continue
+        usable.append(address)
+    if not usable:
+        return [("127.0.0.1", port)]
+    usable.sort(key=lambda address: address.version)
+    return [(str(address), port) for address in usable[:MAX_ADDRS]]
 
 
 def stable_addresses() -> list[tuple[str, Address]]:
     """Returns this host's addresses that can be advertised, each with the name of its interface, IPv4 first."""
-    passing = flagged_addresses(UNSTABLE_FLAGS)
+    unstable = flagged_addresses(UNSTABLE_FLAGS)
     return [
         (label.partition(":")[0], address)  # `eth0:1` is a further address of eth0
         for label, address in interface_addresses()
-        if not (address.is_link_local or address.is_multicast or address.is_unspecified or address in passing)
+        if not (
+            address.is_link_local or address.is_multicast or address.is_unspecified or address in unstable
+        )
     ]
 
 
@@ -60,14 +74,19 @@ def flagged_addresses(flags: int) -> set[ipaddress.IPv6Address]:
         lines = INTERFACES_IPV6.read_bytes().splitlines()
     except OSError:
         return set()
-    rows = (line.split() for line in lines)
-    return {ipaddress.IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & flags}
+    flagged = set()
+    for line in lines:
+        address, _index, _prefix, _scope, address_flags, *_ = line.split()
+        if int(address_flags, 16) & flags:
+            flagged.add(ipaddress.IPv6Address(int(address, 16)))
+    return flagged
 
 
 def split_advertised(text: str, port: int) -> Addr:
-    """Parses `HOST` or `HOST:PORT`; without a port, the node's own is used."""
+    """Parses `HOST` or `HOST:PORT`, and resolves the host. `port` is the default port."""
     host, sep, tail = text.rpartition(":")
-    if sep and tail.isdigit() and (":" not in host or host.startswith("[")):
+    is_bare_ipv6 = ":" in host and not host.startswith("[")
+    if sep and tail.isdigit() and not is_bare_ipv6:
         return numeric_host(host.strip("[]")), int(tail)
     return numeric_host(text.strip("[]")), port
 
@@ -80,7 +99,7 @@ def local_address(bind: str, port: int) -> Addr:
 
 
 def is_missing(host: str) -> bool:
-    """Returns True if this host doesn't have that numeric address now."""
+    """Returns True if `host` is an IP address that is not currently assigned to this machine."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.bind(socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)[0][4])
@@ -90,7 +109,7 @@ def is_missing(host: str) -> bool:
 
 
 def is_own(host: str) -> bool:
-    """Returns True if this is a numeric address that this host has now."""
+    """Returns True if `host` is an IP address that is currently assigned to this machine."""
     return is_numeric((host, 0)) and not is_missing(host)
 
 
@@ -99,29 +118,32 @@ def resolve(addr: Addr) -> list[Addr]:
     try:
         infos = socket.getaddrinfo(addr[0], addr[1], type=socket.SOCK_DGRAM)
     except (socket.gaierror, UnicodeError):  # UnicodeError: the name is invalid
+        logger.debug("a name lookup failed")
         return []
     return list(dict.fromkeys((info[4][0], info[4][1]) for info in infos))  # type: ignore[misc]
 
 
 def host_fingerprint() -> bytes:
-    """Returns 8 bytes that are equal for processes with the same loopback: a hash of boot id and network namespace."""
+    """Returns an 8-byte hash of the boot id and network namespace.
+
+    Processes with the same hash can reach each other over loopback.
+    """
     seed = host_text(socket.gethostname())
-    try:
+    with log_and_ignore(logger, "identifying the network namespace", OSError):
         seed = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         seed += str(Path("/proc/self/ns/net").stat().st_ino)
-    except OSError:
-        pass
+
     return hashlib.sha256(seed.encode()).digest()[:8]
 
 
 def numeric_host(host: str) -> str:
-    """Returns the address of a host name, or the name if it has none. Blocks for a name."""
+    """Resolves a host name to an IP address, which may block. Returns the name unchanged if the lookup fails."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
         # Debian's /etc/hosts has 127.0.1.1 for the host's own name, so loopback addresses come last.
-        found = sorted(resolve((host, 0)), key=is_loopback)
-        return found[0][0] if found else host
+        resolved = sorted(resolve((host, 0)), key=is_loopback)
+        return resolved[0][0] if resolved else host
     return str(getattr(address, "ipv4_mapped", None) or address)
 
 

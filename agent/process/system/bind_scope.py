@@ -1,4 +1,4 @@
-"""The interface or network to which the setting `bind` keeps a node, such as `tailscale0` or `100.64.0.0/10`."""
+"""Restricts a node to the interface or network in its `bind` setting, such as `tailscale0` or `100.64.0.0/10`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ LOOPBACK = "127.0.0.1"
 
 
 class BindScope:
-    """One interface or network. The host may get and lose its addresses there at any time."""
+    """The interface or network that a node is bound to. The host's addresses in it can change at any time."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self._network = ipaddress.ip_network(name) if "/" in name else None
         self.addresses: dict[str, str] = {}
-        """This host's addresses there, each with its interface, as of the last `refresh`. IPv4 comes first."""
+        """Maps this host's addresses in the scope to their interfaces, IPv4 first, as of the last `refresh`."""
         self.refresh()
 
     @classmethod
@@ -30,16 +30,17 @@ class BindScope:
 
     def refresh(self) -> None:
         """Reads this host's addresses again."""
-        found = [
-            (address, interface)
-            for interface, address in stable_addresses()
-            if (interface == self.name if self._network is None else address in self._network)
-        ]
-        found = [each for each in found if not each[0].is_loopback] or found
-        self.addresses = {str(address): interface for address, interface in found[:MAX_ADDRS]}
+        available = stable_addresses()
+        if self._network is None:
+            in_scope = [(name, address) for name, address in available if name == self.name]
+        else:
+            in_scope = [(name, address) for name, address in available if address in self._network]
+        external = [(name, address) for name, address in in_scope if not address.is_loopback]
+        preferred = external or in_scope
+        self.addresses = {str(address): name for name, address in preferred[:MAX_ADDRS]}
 
     def source_for(self, host: str) -> str | None:
-        """Returns the address from which this host sends to `host`, or None if the route there leaves the scope."""
+        """Returns the source address for packets to `host`, or None if they would be routed outside the scope."""
         try:
             target = ipaddress.ip_address(host)
         except ValueError:
@@ -51,13 +52,14 @@ class BindScope:
         family = socket.AF_INET if target.version == 4 else socket.AF_INET6
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((host, 9))  # sends nothing: the kernel only chooses the route
-            if (source := str(probe.getsockname()[0])) in self.addresses:
+            source = str(probe.getsockname()[0])
+            if source in self.addresses:
                 return source
         return None
 
 
 def own_addrs(scope: BindScope | None, bind: str, port: int, advertise: tuple[str, ...]) -> list[Addr]:
-    """Returns the addresses for the member record of a node with these settings. Loopback only if there is no other."""
+    """Returns the addresses that a node with these settings advertises, or loopback if it has none."""
     if scope is None or advertise:
         return advertised_addresses(bind, port, advertise)
     return [(host, port) for host in scope.addresses or (LOOPBACK,)]

@@ -1,6 +1,6 @@
-"""Clock for deadlines that must pass even while the host sleeps: of an invitation, a retired key, a nonce.
+"""A clock that keeps running while the host is suspended, for expiring invitations, retired keys and nonces.
 
-`time.monotonic` stands still while a host is suspended, so ten minutes of it may take a night.
+`time.monotonic` stops during a suspend, so a ten-minute deadline on that clock could last all night.
 """
 
 from __future__ import annotations
@@ -9,5 +9,5 @@ import time
 
 
 def boottime_s() -> float:
-    """Returns the seconds since the boot, with suspended time; nobody can set this clock."""
+    """Returns the seconds since boot, including time in suspend. Changes of the wall clock have no effect."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -1,7 +1,7 @@
-"""Deadline that survives restarts of the agent and of its host, and passes while the host is off, too.
+"""A deadline that survives agent restarts and reboots, and also expires while the host is off.
 
-Until the next boot it is measured by a clock that nobody can set. After a boot the wall clock has to do. If that was set
-back meanwhile, at most the time is left that was left when the deadline was stored.
+Within one boot it uses CLOCK_BOOTTIME, which can't be set. After a reboot it falls back to the wall clock. In case that
+clock was set back, the remaining time is capped at its value when the deadline was stored.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from agent.process.system.boottime import boottime_s
 
 
 class Clocks(NamedTuple):
-    """A reading of all clocks."""
+    """The boot id, the time since boot and the wall-clock time, read at the same moment."""
 
     boot: str
     """Id of the host's last boot."""
     boottime_ms: int
-    """Time since that boot."""
+    """Time since the host booted, including time in suspend."""
     wall_ms: int
 
     @classmethod
@@ -30,26 +30,30 @@ class Clocks(NamedTuple):
 
 
 class Deadline(msgspec.Struct, frozen=True):
-    """The end of a period, by the clocks of one boot."""
+    """An expiry time, stored both as time since boot and as wall-clock time."""
 
     boot: str
     at_boottime_ms: int
     at_wall_ms: int
     length_ms: int
-    """Time that was left when this was made."""
+    """The time that remained when this object was created."""
 
     @classmethod
     def after(cls, length_ms: int, now: Clocks) -> Deadline:
         return cls(now.boot, now.boottime_ms + length_ms, now.wall_ms + length_ms, length_ms)
 
     def left_ms(self, now: Clocks) -> int:
-        """Returns the time that is left; 0 once it has passed."""
-        left_ms = (
-            self.at_boottime_ms - now.boottime_ms if self.boot == now.boot else self.at_wall_ms - now.wall_ms
-        )
+        """Returns the remaining time, or 0 if the deadline has passed."""
+        if self.boot == now.boot:
+            left_ms = self.at_boottime_ms - now.boottime_ms
+        else:
+            left_ms = self.at_wall_ms - now.wall_ms
         return max(0, min(self.length_ms, left_ms))
 
     def renewed(self, now: Clocks) -> Deadline:
-        """Returns the same deadline, made now. Store it after each start and from time to time: after a boot with a wrong
-        clock no more time is left than now."""
+        """Returns the same deadline, recomputed from the current clocks.
+
+        Store the result at startup and periodically. That limits how far a reboot with a wrong clock can extend the
+        deadline.
+        """
         return Deadline.after(self.left_ms(now), now)

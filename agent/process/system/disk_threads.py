@@ -7,7 +7,7 @@ logins need. So the disk has threads of its own:
 | function | use it for |
 | --- | --- |
 | `write_in_order` | a short write whose caller needs the result |
-| `write_later` | a short write that nobody waits for, such as a cache |
+| `write_later` | a short write that isn't awaited, such as a cache |
 | `run_on_disk` | reads, and long work that needs no order, such as hashing a file |
 
 The first two share one thread, so their writes happen in the order of the calls. For paths that a user named, which may
@@ -40,32 +40,35 @@ _waiting: dict[Hashable, Callable[[], None]] = {}
 """The work of `write_later` that hasn't started, by key."""
 _waiting_lock = threading.Lock()
 _started_s: dict[int, float] = {}
-"""Start of each watched write that runs now, by thread."""
+"""Start time of each write in progress, by thread id."""
 
 
 def write_in_order(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
-    """Queues `work` behind all earlier writes, and returns its future result. Cancelling that doesn't stop the work."""
+    """Queues `work` after all earlier writes, and returns a future. Cancelling the future doesn't stop the work."""
     return asyncio.shield(_queue(functools.partial(work, *args, **kwargs)))
 
 
 def write_later(
     key: Hashable, work: Callable[[], object], on_error: Callable[[OSError], object] | None = None
 ) -> None:
-    """Queues `work` behind all earlier writes. `on_error` gets an OSError on the event loop; by default the error is only
-    logged. Outside an event loop, the work runs at once.
+    """Queues `work` after all earlier writes, without waiting. Outside an event loop, runs it immediately.
 
-    If work with the same `key`, usually the path, still waits, `work` takes its place. That limits the queue of a stuck
-    disk. `work` runs in another thread, so give it a copy of the data."""
+    `work` replaces any queued work with the same `key`, usually the path, which bounds the queue while the disk is
+    stalled. It runs in another thread, so give it a copy of the data. An OSError is logged, and passed to `on_error` on
+    the event loop.
+    """
     loop = running_loop()
 
     def run() -> None:
         try:
             work()
         except OSError as error:
-            logger.debug("a write in the background failed: %s", error)
-            if on_error is not None and loop is None:
+            logger.debug("a write in the background failed: %s", type(error).__name__)
+            if on_error is None:
+                return
+            if loop is None:
                 on_error(error)
-            elif on_error is not None and loop is not None and not loop.is_closed():
+            elif not loop.is_closed():
                 loop.call_soon_threadsafe(on_error, error)
         except Exception:
             logger.exception("a write in the background failed")
@@ -86,7 +89,7 @@ def is_waiting(key: Hashable) -> bool:
 
 
 def run_on_disk(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
-    """Runs `work` beside the ordered writes, and returns its future result."""
+    """Runs `work` in the disk thread pool, independently of the write queue, and returns a future."""
     call = functools.partial(work, *args, **kwargs)
     return asyncio.get_running_loop().run_in_executor(_pool("disk", UNORDERED_THREADS), call)
 
@@ -97,7 +100,7 @@ async def writes_done() -> None:
 
 
 def block_until_writes_done() -> None:
-    """Blocks until the queued writes have ended. Only for a node that doesn't gossip yet, or any more."""
+    """Blocks until the queued writes have finished. Use this only before gossip starts or after it has stopped."""
     _writer().submit(lambda: None).result()
 
 
@@ -108,15 +111,18 @@ def is_stalled() -> bool:
 
 
 def refuse_if_stalled(code: str = "busy") -> None:
-    """Raises Refused while the disk is stalled. Call this before a write that another node repeats. The waiting calls
-    would otherwise fill this node's memory, and leave no room on the link for others."""
+    """Raises Refused if the disk is stalled.
+
+    Call this before a write that a peer will retry. Blocked requests would otherwise fill this node's memory, and crowd
+    out other requests on the connection.
+    """
     if is_stalled():
         logger.debug("refused a write for another node: the disk is stalled")
         raise Refused(code, "the disk of this node doesn't respond")
 
 
 def run_watched(work: Callable[[], T]) -> T:
-    """Runs a write in the calling thread, and lets `is_stalled` see it. For a store that has a thread of its own."""
+    """Runs a write in the calling thread while `is_stalled` monitors its duration. For stores with their own thread."""
     thread = threading.get_ident()
     _started_s[thread] = time.monotonic()
     try:
@@ -126,7 +132,7 @@ def run_watched(work: Callable[[], T]) -> T:
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
-    """Returns the event loop of this thread, or None if blocking is harmless here."""
+    """Returns the event loop that runs in this thread, or None if there is none."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:

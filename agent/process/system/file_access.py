@@ -1,12 +1,13 @@
-"""Access to a file: owner, group, mode, access control list, SELinux label and the user's own attributes.
+"""Reads and applies a file's owner, group, mode, access control list (ACL), SELinux label and user attributes.
 
-A file that is replaced as a whole is a new one for the system. With this it keeps who may read and write it.
+Replacing a file atomically creates a new inode, so this metadata must be copied to preserve who can access the file.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 import stat
 import struct
@@ -14,42 +15,50 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.process.linux import IS_LINUX
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 ACL = "system.posix_acl_access"
 LABEL = "security.selinux"
 SELINUX = Path("/sys/fs/selinux/enforce")
-"""Exists where SELinux is on. Elsewhere labels have no meaning, and may be left on the disk."""
+"""A file that exists only if SELinux is enabled. Without SELinux, leftover labels have no effect."""
 USER_PREFIX = "user."
 _NO_ATTRIBUTE = frozenset({errno.ENODATA, errno.ENOTSUP, errno.EOPNOTSUPP})
-_ACL_HEAD, _ACL_ENTRY = struct.Struct("<I"), struct.Struct("<HHI")
-"""Format of an access control list as an attribute: a version, then entries of kind, permissions and id."""
-_OWNER, _GROUP, _MASK, _OTHERS = 0x01, 0x04, 0x10, 0x20
+_ACL_HEAD = struct.Struct("<I")
+_ACL_ENTRY = struct.Struct("<HHI")
+"""An ACL attribute consists of a version, followed by entries of (kind, permissions, user or group id)."""
+_OWNER = 0x01
+_GROUP = 0x04
+_MASK = 0x10
+_OTHERS = 0x20
+_WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
 
 class FileAccess(NamedTuple):
-    """Access to one file. `mode` has the permissions and the bits above them."""
+    """The ownership and permissions of a file. `mode` includes the setuid, setgid and sticky bits."""
 
     uid: int
     gid: int
     mode: int
     acl: bytes | None
     attributes: dict[str, bytes]
-    """The SELinux label and attributes of the user, by name."""
+    """The SELinux label and the `user.*` extended attributes, by name."""
 
     def with_mode(self, mode: int) -> FileAccess:
-        """Returns the access after a chmod."""
+        """Returns a copy with a new mode, and with the ACL adjusted as chmod would."""
         return self._replace(mode=mode, acl=None if self.acl is None else _acl_with_mode(self.acl, mode))
 
     def apply(self, fd: int) -> None:
-        """Gives an open file this access. PermissionError if this process may not do that.
+        """Applies the ownership and permissions to an open file. Raises PermissionError if that is not allowed.
 
-        The file has to be closed to others before. It is at no moment open to more people than in the end.
+        The file must start out private. No intermediate step then grants more access than the final state.
         """
-        now = os.fstat(fd)
-        if (now.st_uid, now.st_gid) != (self.uid, self.gid):
+        info = os.fstat(fd)
+        if (info.st_uid, info.st_gid) != (self.uid, self.gid):
             os.fchown(fd, self.uid, self.gid)
         for name, value in self.attributes.items():
-            if _attribute(fd, name) != value and (name != LABEL or SELINUX.exists()):
+            if _read_attribute(fd, name) != value and (name != LABEL or SELINUX.exists()):
                 os.setxattr(fd, name, value)
         if self.acl is not None:
             os.setxattr(fd, ACL, self.acl)
@@ -63,23 +72,29 @@ class FileAccess(NamedTuple):
 
 
 def access_of(name: str | os.PathLike[str], folder: int | None = None) -> FileAccess | None:
-    """Returns the access to a file; None if there is none, or something that is no regular file. `folder` is the directory's
-    descriptor if `name` is relative to one."""
+    """Reads a file's ownership and permissions. Returns None if the file is missing or not a regular file.
+
+    If the directory descriptor `folder` is given, `name` is relative to it.
+    """
     try:
         fd = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
     except FileNotFoundError:
         return None
     try:
-        found = os.fstat(fd)
-        if not stat.S_ISREG(found.st_mode):
+        info = os.fstat(fd)
+        if not stat.S_ISREG(info.st_mode):
             return None
         path = f"/proc/self/fd/{fd}"
         names = []
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "listing extended attributes", OSError):
             names = [name for name in os.listxattr(path) if name == LABEL or name.startswith(USER_PREFIX)]
-        attributes = {name: value for name in names if (value := _attribute(path, name)) is not None}
+        attributes = {}
+        for attribute_name in names:
+            value = _read_attribute(path, attribute_name)
+            if value is not None:
+                attributes[attribute_name] = value
         return FileAccess(
-            found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode), _attribute(path, ACL), attributes
+            info.st_uid, info.st_gid, stat.S_IMODE(info.st_mode), _read_attribute(path, ACL), attributes
         )
     finally:
         os.close(fd)
@@ -90,35 +105,40 @@ LINKS_MAX = 40
 
 
 def resolve_guarded(path: Path) -> tuple[Path, str | None]:
-    """Returns the file that is to be replaced for a path, and the destination of the link that is there.
+    """Follows trusted symlinks. Returns (file to replace, target of the symlink at `path` or None).
 
-    That is the file that the link points to, if only root and the user of this process can write in the directories of both.
-    Elsewhere somebody else could have made the link, so that the path itself is returned. OSError for a loop of links, or if
-    a directory doesn't exist.
+    Links are followed only if no user but root and this process's user can write to the directories involved. Otherwise
+    another user could have planted a link, so the file to replace is `path` itself. Raises OSError for a symlink loop
+    or a missing directory.
     """
-    place, link_to = path, None
+    current = path
+    link_to = None
     for _ in range(LINKS_MAX):
-        folder = place.parent.resolve(strict=True)
-        if not (folder / place.name).is_symlink():
-            return (folder / place.name if link_to is not None and is_guarded(folder) else path), link_to
-        destination = (folder / place.name).readlink()
+        folder = current.parent.resolve(strict=True)
+        current = folder / current.name
+        if not current.is_symlink():
+            if link_to is not None and is_guarded(folder):
+                return current, link_to
+            return path, link_to
+
+        destination = current.readlink()
         link_to = link_to or str(destination)
         if not is_guarded(folder):
+            logger.debug("not following a symlink in a folder that other users can change")
             return path, link_to
-        place = folder / destination
+        current = folder / destination
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
 
 
 def move_into_place(new: Path, target: Path) -> None:
-    """Gives a complete file the name and the access of the one that it replaces. It stays as it is where there is none, or
-    where this process may not do that."""
+    """Renames `new` over `target`, after copying the target's ownership and permissions where possible."""
     if not IS_LINUX:  # owner and attributes are read by calls that only Linux has
         with contextlib.suppress(FileNotFoundError):
             new.chmod(stat.S_IMODE(target.stat().st_mode))
     elif (access := access_of(target)) is not None:
         fd = os.open(new, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            with contextlib.suppress(PermissionError):
+            with log_and_ignore(logger, "copying a file's permissions", PermissionError):
                 access.apply(fd)
         finally:
             os.close(fd)
@@ -126,19 +146,27 @@ def move_into_place(new: Path, target: Path) -> None:
 
 
 def is_guarded(folder: Path) -> bool:
-    """Returns True if only root and the user of this process can change what is in a directory, or put another one in its
-    place. `folder` has no links in it."""
+    """Returns True if only root and this process's user can modify or replace a directory.
+
+    `folder` must be a path without symlinks.
+    """
     trusted = (0, os.geteuid())
-    found = folder.stat()
-    if found.st_uid not in trusted or found.st_mode & 0o022:
+    info = folder.stat()
+    if info.st_uid not in trusted or info.st_mode & _WRITABLE_BY_OTHERS:
         return False
-    above = [parent.stat() for parent in folder.parents]
-    return all(
-        each.st_uid in trusted and (not each.st_mode & 0o022 or each.st_mode & stat.S_ISVTX) for each in above
-    )
+
+    ancestors = [parent.stat() for parent in folder.parents]
+    for ancestor in ancestors:
+        if ancestor.st_uid not in trusted:
+            return False
+        # In a sticky directory such as /tmp, users can't rename each other's entries.
+        is_sticky = ancestor.st_mode & stat.S_ISVTX
+        if ancestor.st_mode & _WRITABLE_BY_OTHERS and not is_sticky:
+            return False
+    return True
 
 
-def _attribute(file: str | int, name: str) -> bytes | None:
+def _read_attribute(file: str | int, name: str) -> bytes | None:
     try:
         return os.getxattr(file, name)
     except OSError as error:
@@ -148,9 +176,12 @@ def _attribute(file: str | int, name: str) -> bytes | None:
 
 
 def _acl_with_mode(acl: bytes, mode: int) -> bytes:
-    """Returns the list as chmod changes it: the permissions of the group are those of the mask, if there is one."""
+    """Returns the ACL as chmod would change it. The group bits go to the mask entry, if the ACL has one."""
     entries = list(_ACL_ENTRY.iter_unpack(acl[_ACL_HEAD.size :]))
     group = _MASK if any(kind == _MASK for kind, _, _ in entries) else _GROUP
-    given = {_OWNER: mode >> 6 & 7, group: mode >> 3 & 7, _OTHERS: mode & 7}
-    changed = (_ACL_ENTRY.pack(kind, given.get(kind, may), who) for kind, may, who in entries)
+    new_permissions = {_OWNER: mode >> 6 & 7, group: mode >> 3 & 7, _OTHERS: mode & 7}
+    changed = (
+        _ACL_ENTRY.pack(kind, new_permissions.get(kind, permissions), entry_id)
+        for kind, permissions, entry_id in entries
+    )
     return acl[: _ACL_HEAD.size] + b"".join(changed)

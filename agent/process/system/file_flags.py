@@ -22,10 +22,10 @@ _NO_ACCESS_TIME = 0x80
 
 
 def is_immutable(path: Path) -> bool:
-    """Returns True if `chattr +i` or `+a` keeps everybody, also root, from replacing a file or changing a directory."""
+    """Returns True if a file or directory has `chattr +i` or `+a`, which stops even root from replacing it."""
     try:
-        with _opened(path) as fd:
-            return bool(_flags_of(fd) & _UNCHANGEABLE)
+        with _open_for_flags(path) as fd:
+            return bool(_get_flags(fd) & _UNCHANGEABLE)
     except OSError:  # a missing file, or a file system without such flags
         return False
 
@@ -36,29 +36,29 @@ def disable_access_times(folder: Path) -> None:
     Otherwise the first read after each write stores an access time. That waits for the journal of the file system, and so
     for the disk, even if the file is in the page cache."""
     try:
-        with _opened(folder.resolve()) as fd:
-            flags = _flags_of(fd)
+        with _open_for_flags(folder.resolve()) as fd:
+            flags = _get_flags(fd)
             if flags & _NO_ACCESS_TIME:
                 return
             # The folder comes last, so that the next start continues after an interruption.
-            _flag_content(folder)
+            _disable_access_times_below(folder)
             _set_flags(fd, flags | _NO_ACCESS_TIME)
     except OSError as error:
         logger.debug("%s keeps its access times: %s", folder, error.strerror)
 
 
-def _flag_content(folder: Path) -> None:
+def _disable_access_times_below(folder: Path) -> None:
     for parent, folders, files in os.walk(folder):
         for name in (*folders, *files):
             path = Path(parent, name)
             if not (path.is_file() or path.is_dir()):
                 continue  # opening a device or a pipe can have side effects
-            with contextlib.suppress(OSError), _opened(path) as fd:
-                _set_flags(fd, _flags_of(fd) | _NO_ACCESS_TIME)
+            with contextlib.suppress(OSError), _open_for_flags(path) as fd:
+                _set_flags(fd, _get_flags(fd) | _NO_ACCESS_TIME)
 
 
 @contextlib.contextmanager
-def _opened(path: Path) -> Iterator[int]:
+def _open_for_flags(path: Path) -> Iterator[int]:
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         yield fd
@@ -66,7 +66,7 @@ def _opened(path: Path) -> Iterator[int]:
         os.close(fd)
 
 
-def _flags_of(fd: int) -> int:
+def _get_flags(fd: int) -> int:
     flags: int = _FLAGS.unpack(fcntl.ioctl(fd, _GET_FLAGS, bytes(_FLAGS.size)))[0]
     return flags
 

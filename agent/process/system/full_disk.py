@@ -1,4 +1,4 @@
-"""Full disks: without free space, without free inodes, or with a quota that is used up."""
+"""Detects a disk that has run out of space, inodes or quota."""
 
 from __future__ import annotations
 
@@ -12,27 +12,31 @@ from agent.process.system.disk_reserve import FREE_MIN_BYTES
 
 DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 TEST_BYTES = 64 * 1024
-"""A quota shows only when something is written: the figures of the disk don't contain it."""
+"""Size of the test write that detects an exceeded quota, which statvfs doesn't report."""
 
 
 class FullDisk(NamedTuple):
-    """A folder without room, and the folder at which its disk is mounted."""
+    """A folder on a full disk, and that disk's mount point."""
 
     folder: Path
     mount: Path
 
 
 def is_full(folder: Path, *, test_write: bool = True) -> bool:
-    """Returns True if ordinary users have no room left on the disk of a folder: less than 8 MiB, or than a hundredth of a
-    small disk. A disk that can't be asked has room. Only `test_write` finds a used-up quota, but it can wait for
-    the disk."""
+    """Returns True if a folder's disk has no space or inodes left for unprivileged users.
+
+    The threshold is 8 MiB or 1 % of the disk, whichever is smaller. Returns False if statvfs fails. Only `test_write`
+    detects an exceeded quota, but that write can block.
+    """
     try:
         disk = os.statvfs(folder)
     except OSError:
         return False
     if disk.f_flag & os.ST_RDONLY or not disk.f_blocks:
         return False
-    if disk.f_bavail * disk.f_frsize < min(FREE_MIN_BYTES, disk.f_blocks * disk.f_frsize // 100):
+    free_bytes = disk.f_bavail * disk.f_frsize
+    total_bytes = disk.f_blocks * disk.f_frsize
+    if free_bytes < min(FREE_MIN_BYTES, total_bytes // 100):
         return True
     if disk.f_files and not disk.f_ffree:
         return True
@@ -40,7 +44,7 @@ def is_full(folder: Path, *, test_write: bool = True) -> bool:
 
 
 def write_error(folder: Path, *, flush: bool = False) -> int | None:
-    """Returns the error number of a test write in a folder, or None. `flush`: waits until the disk has the bytes."""
+    """Writes a temporary file in a folder, and returns the errno, or None on success. `flush` adds an fsync."""
     try:
         with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
             file.write(os.urandom(TEST_BYTES))
@@ -52,7 +56,7 @@ def write_error(folder: Path, *, flush: bool = False) -> int | None:
 
 
 def open_lock(path: Path) -> int:
-    """Opens or creates a file for `flock`, also on a read-only disk. Elsewhere it is opened for writing, as NFS needs."""
+    """Opens or creates a file for `flock`. Opens it for writing, as NFS requires, unless the disk is read-only."""
     try:
         return os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
@@ -63,10 +67,10 @@ def open_lock(path: Path) -> int:
 
 def nearest_folder(path: Path) -> Path:
     """Returns the path if it is a folder, or else the nearest folder above it."""
-    places = (path, *path.parents)
-    return next((place for place in places if os.path.isdir(place)), Path("/"))  # noqa: PTH112 - never raises
+    candidates = (path, *path.parents)
+    return next((candidate for candidate in candidates if os.path.isdir(candidate)), Path("/"))  # noqa: PTH112 - never raises
 
 
 def mount_of(folder: Path) -> Path:
-    """Returns the folder at which the disk of an existing folder is mounted."""
-    return next(place for place in (folder, *folder.parents) if os.path.ismount(place))
+    """Returns the mount point of the file system that contains an existing folder."""
+    return next(candidate for candidate in (folder, *folder.parents) if os.path.ismount(candidate))

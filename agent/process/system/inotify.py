@@ -1,4 +1,4 @@
-"""File watcher that uses inotify: checking some hundred files costs an idle agent more than everything else that it does."""
+"""Watches folders with inotify. Polling hundreds of files would cost more than all other work of an idle agent."""
 
 from __future__ import annotations
 
@@ -10,15 +10,20 @@ import select
 import struct
 from collections.abc import Iterable
 
-MODIFIED, MOVED_FROM, MOVED_TO, CREATED, DELETED, MOVED = 0x02, 0x40, 0x80, 0x100, 0x200, 0x800
+MODIFIED = 0x02
+MOVED_FROM = 0x40
+MOVED_TO = 0x80
+CREATED = 0x100
+DELETED = 0x200
+MOVED = 0x800
 MASK = MODIFIED | MOVED_FROM | MOVED_TO | CREATED | DELETED | MOVED
-"""Events to watch. The kernel always reports that a folder itself is gone."""
+"""The events that are watched by default. The kernel always reports the removal of the watched folder."""
 ATTRIBUTES = 0x04
-"""Event for another owner, mode or time of a file."""
+"""The event for a change of a file's owner, mode or timestamps."""
 EVENTS_BYTES = 65_536
-_HEAD = struct.Struct("iIII")
+_EVENT_HEADER = struct.Struct("iIII")
 _OVERFLOW = -1
-"""Number that stands for all folders: the kernel has dropped events."""
+"""The watch id of the event which reports that the kernel's queue overflowed and events were lost."""
 
 
 @functools.cache
@@ -27,22 +32,24 @@ def _libc() -> ctypes.CDLL:
 
 
 class FileWatcher:
-    """Watches folders for changes. It only answers when asked, so it never wakes the process."""
+    """Watches folders for changes. The caller polls it, so a change never wakes the process."""
 
     def __init__(self, mask: int = MASK) -> None:
         self._fd = -1
         self._mask = mask
         self._folders: dict[int, tuple[str, ...]] = {}
-        """Names of each watch; links give a folder several."""
+        """The folder names of each watch id. Symlinks can give one folder several names."""
 
     def __del__(self) -> None:
         if self._fd >= 0:
             os.close(self._fd)
 
     def watch(self, folders: Iterable[str], name: str = "") -> bool:
-        """Watches these folders from now on, but not the folders in them. Returns False if the kernel can't watch all of
-        them: then the caller has to check the files. With `name`, their changes are reported as those of that folder;
-        they may be files then."""
+        """Starts watching folders, without their subfolders.
+
+        Returns False if any watch can't be added, in which case the caller must poll the files. If `name` is given,
+        changes are reported under that name, and the paths may also be files.
+        """
         try:
             libc = _libc()
             if self._fd < 0:
@@ -50,17 +57,19 @@ class FileWatcher:
             if self._fd < 0:
                 return False
             for folder in folders:
-                number = libc.inotify_add_watch(self._fd, os.fsencode(folder), self._mask)
-                if number < 0:
+                watch_id = libc.inotify_add_watch(self._fd, os.fsencode(folder), self._mask)
+                if watch_id < 0:
                     return False
-                if (named := name or folder) not in (names := self._folders.get(number, ())):
-                    self._folders[number] = (*names, named)
+                reported_name = name or folder
+                names = self._folders.get(watch_id, ())
+                if reported_name not in names:
+                    self._folders[watch_id] = (*names, reported_name)
             return True
         except (AttributeError, OSError):
             return False
 
     def has_news(self) -> bool:
-        """Returns True if a change waits to be read."""
+        """Returns True if events are queued, without consuming them."""
         poll = select.poll()
         if self._fd >= 0:
             poll.register(self._fd, select.POLLIN)
@@ -68,21 +77,23 @@ class FileWatcher:
 
     def has_changed(self) -> bool:
         """Returns True if something changed since the last call."""
-        found = False
+        has_events = False
         while self._read():
-            found = True
-        return found
+            has_events = True
+        return has_events
 
     def changed_folders(self) -> set[str] | None:
-        """Returns the folders in which something changed since the last call, or None if that may be any."""
-        numbers = set[int]()
+        """Returns the folders that changed since the last call, or None if events were lost."""
+        watch_ids = set[int]()
         while events := self._read():
-            at = 0
-            while at < len(events):
-                number, _, _, name_bytes = _HEAD.unpack_from(events, at)
-                numbers.add(number)
-                at += _HEAD.size + name_bytes
-        return None if _OVERFLOW in numbers else {name for n in numbers for name in self._folders.get(n, ())}
+            offset = 0
+            while offset < len(events):
+                watch_id, _, _, name_bytes = _EVENT_HEADER.unpack_from(events, offset)
+                watch_ids.add(watch_id)
+                offset += _EVENT_HEADER.size + name_bytes
+        if _OVERFLOW in watch_ids:
+            return None
+        return {name for watch_id in watch_ids for name in self._folders.get(watch_id, ())}
 
     def _read(self) -> bytes:
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""The Python that this process runs on, and its replacement by an upgrade of the host's system."""
+"""Describes the running Python interpreter, and detects when a system upgrade has replaced it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import msgspec
 from agent.process.host_text import host_text
 
 BROUGHT_MARK = "whole"
-"""A file beside each Python that `qd deploy` has brought."""
+"""Name of the marker file that identifies a Python installed by `qd deploy`."""
 
 
 class AgentPython(msgspec.Struct, frozen=True):
@@ -23,26 +23,25 @@ class AgentPython(msgspec.Struct, frozen=True):
     version: str
     path: str
     bundled: bool
-    """True if `qd deploy` has brought it, so that upgrades of the host's system don't touch it."""
+    """True if `qd deploy` installed this Python, so that system upgrades don't affect it."""
 
 
 def running_python() -> AgentPython:
     """Returns the Python of this process."""
     path = os.path.realpath(sys.executable)
-    brought = (Path(path).parents[1] / BROUGHT_MARK).exists()
-    return AgentPython(".".join(map(str, sys.version_info[:3])), path, brought)
+    is_bundled = (Path(path).parents[1] / BROUGHT_MARK).exists()
+    return AgentPython(".".join(map(str, sys.version_info[:3])), path, is_bundled)
 
 
 def replaced_python() -> str:
-    """Returns a sentence if an upgrade of the system has removed or replaced the Python of this process, so that it won't
-    start again; else an empty string."""
+    """Returns a warning if an upgrade removed or replaced this Python, so that the agent can't restart; else ""."""
     with contextlib.suppress(OSError):
         if os.path.samefile(sys.executable, "/proc/self/exe") and os.path.exists(os.__file__):  # noqa: PTH110, PTH121
-            return ""  # the usual answer, every few seconds
+            return ""  # the fast path, which runs every few seconds
     path = os.path.realpath(sys.executable)
-    found = re.search(r"python3\.(\d+)$", path)
-    same = found is None or int(found[1]) == sys.version_info[1]
-    if same and os.path.exists(path) and os.path.exists(os.__file__):  # noqa: PTH110
+    match = re.search(r"python3\.(\d+)$", path)
+    is_same_version = match is None or int(match[1]) == sys.version_info[1]
+    if is_same_version and os.path.exists(path) and os.path.exists(os.__file__):  # noqa: PTH110
         return ""
     version = f"{sys.version_info[0]}.{sys.version_info[1]}"
     return f"Python {version} was replaced by an upgrade; run `qd deploy --python bundled {host_text(socket.gethostname())}`"

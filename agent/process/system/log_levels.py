@@ -1,4 +1,4 @@
-"""Detects the level of a log line from its words."""
+"""Detects the severity level of a log line from its text."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ LEVEL_CHARS = 160
 """Number of characters at the start of a line in which its level is searched."""
 
 LEVELS = ("debug", "info", "warn", "error")
-"""Levels from quiet to loud."""
-_WORDS = {
+"""The log levels, in order of increasing severity."""
+_LEVEL_BY_KEYWORD = {
     "trace": "debug",
     "debug": "debug",
     "info": "info",
@@ -28,28 +28,28 @@ _WORDS = {
     "panic": "error",
     "traceback": "error",
 }
-_ANY = "|".join(sorted(_WORDS, key=len, reverse=True))
-_LOUD = re.compile(rf"(?<![A-Za-z_])(?:{_ANY.upper()})(?![A-Za-z_])")
-"""A level in capitals counts anywhere; in small letters only where levels usually stand."""
-_NAMED = re.compile(rf"""\b(?:level|lvl|severity)["']?\s*[=:]\s*["']?({_ANY})\b""", re.IGNORECASE)
-_FIRST = re.compile(rf"^[\W\d_TZ]*({_ANY})\b\s*(?:[:\]\)|(]|most recent|error:)", re.IGNORECASE)
+_KEYWORDS = "|".join(sorted(_LEVEL_BY_KEYWORD, key=len, reverse=True))
+_UPPERCASE_LEVEL = re.compile(rf"(?<![A-Za-z_])(?:{_KEYWORDS.upper()})(?![A-Za-z_])")
+"""Matches an uppercase level at any position. A lowercase level counts only as a prefix or a named field."""
+_LEVEL_FIELD = re.compile(rf"""\b(?:level|lvl|severity)["']?\s*[=:]\s*["']?({_KEYWORDS})\b""", re.IGNORECASE)
+_LEADING_LEVEL = re.compile(rf"^[\W\d_TZ]*({_KEYWORDS})\b\s*(?:[:\]\)|(]|most recent|error:)", re.IGNORECASE)
 _PRIORITY = re.compile(r"^<([0-7])>")
-_SYSLOG = ("error", "error", "error", "error", "warn", "info", "info", "debug")
+_LEVEL_BY_PRIORITY = ("error", "error", "error", "error", "warn", "info", "info", "debug")
 
 
 def level_of(text: str) -> str:
     """Returns `debug`, `info`, `warn` or `error`; empty if the line has no level."""
     start = text[:LEVEL_CHARS]
-    if found := _PRIORITY.match(start):
-        return _SYSLOG[int(found[1])]
-    if found := _NAMED.search(start) or _FIRST.match(start):
-        return _WORDS[found[1].lower()]
-    if found := _LOUD.search(start):
-        return _WORDS[found[0].lower()]
+    if match := _PRIORITY.match(start):
+        return _LEVEL_BY_PRIORITY[int(match[1])]
+    if match := _LEVEL_FIELD.search(start) or _LEADING_LEVEL.match(start):
+        return _LEVEL_BY_KEYWORD[match[1].lower()]
+    if match := _UPPERCASE_LEVEL.search(start):
+        return _LEVEL_BY_KEYWORD[match[0].lower()]
     return ""
 
 
 def is_as_loud(line: str, level: str) -> bool:
-    """Returns True for a line of this level or a louder one."""
-    found = level_of(strip_colours(line))
-    return bool(found) and LEVELS.index(found) >= LEVELS.index(level)
+    """Returns True if the line's level is `level` or more severe."""
+    line_level = level_of(strip_colours(line))
+    return bool(line_level) and LEVELS.index(line_level) >= LEVELS.index(level)

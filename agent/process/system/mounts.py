@@ -1,5 +1,7 @@
-"""Table of this host's mounts. Reading it never waits for a disk. `psutil.disk_partitions` fails for all of them if the
-options of one are not UTF-8."""
+"""Reads this host's mount table, which never blocks on a disk.
+
+`psutil.disk_partitions` isn't used, because it fails if any mount option is not UTF-8.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +15,15 @@ MOUNTS = Path("/proc/self/mountinfo")
 NETWORK_KINDS = frozenset(
     ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "fuse.glusterfs", "fuse.sshfs")
 )
-"""Kinds of file systems that never answer if their server is gone."""
+"""File system types whose calls hang while their server is unreachable."""
 SERVED_KINDS = ("nfs", "cifs", "smb", "ceph", "glusterfs", "lustre", "9p", "virtiofs", "fuse", "autofs")
 _ESCAPED = re.compile(rb"\\([0-3][0-7]{2})")
-_STOPPED = frozenset((b"ro", b"emergency_ro", b"shutdown"))
-"""Options of a file system that takes no writes. One that the kernel has stopped may still say `rw`, and no more."""
+_READ_ONLY_OPTIONS = frozenset((b"ro", b"emergency_ro", b"shutdown"))
+"""Options that mark a file system as unwritable. One that the kernel has shut down may still show only `rw`."""
 
 
 class Mount(NamedTuple):
-    """One mount, named as the operating system takes it. Show its names with `host_text`."""
+    """One entry of the mount table. Its names may not be UTF-8, so pass them through `host_text` for display."""
 
     path: str
     kind: str
@@ -33,18 +35,18 @@ class Mount(NamedTuple):
     id: str = ""
     parent: str = ""
     is_read_only: bool = False
-    """True if this mount takes no writes, though another one of its file system may."""
+    """True if this mount is read-only. Another mount of the same file system may be writable."""
     is_all_read_only: bool = False
-    """True if its file system takes no writes."""
+    """True if the file system itself is read-only, and so all of its mounts."""
 
     @property
     def has_server(self) -> bool:
-        """True if another machine or process serves it. It hangs as a whole when that server does."""
+        """True for a network, FUSE or similar mount, on which every path hangs if the server does."""
         return self.kind.startswith(SERVED_KINDS)
 
 
 def read_table(table: Path = MOUNTS) -> bytes:
-    """Returns the text of a table of mounts; nothing if it can't be read."""
+    """Returns the raw content of a mount table, or b"" if it can't be read."""
     try:
         return table.read_bytes()
     except OSError:
@@ -52,56 +54,63 @@ def read_table(table: Path = MOUNTS) -> bytes:
 
 
 def read_mounts(table: Path = MOUNTS) -> list[Mount]:
-    """Returns the mounts in the order of the kernel; none if it doesn't tell them."""
+    """Returns the mounts in the kernel's order, or an empty list if the table can't be read."""
     return parse_mounts(read_table(table))
 
 
 def parse_mounts(text: bytes) -> list[Mount]:
-    """Returns the mounts in the text of proc_pid_mountinfo(5)."""
-    found = []
+    """Parses a mount table in the format of proc_pid_mountinfo(5)."""
+    mounts = []
     for line in text.split(b"\n"):
         before, _, after = line.partition(b" - ")
         match before.split(b" "), after.split(b" "):
             case [own, parent, number, root, path, *flags], [kind, source, *options]:
-                is_stopped = bool(options) and not _STOPPED.isdisjoint(options[0].split(b","))
-                is_read_only = is_stopped or (bool(flags) and flags[0].startswith(b"ro"))
+                is_all_read_only = bool(options) and not _READ_ONLY_OPTIONS.isdisjoint(options[0].split(b","))
+                is_read_only = is_all_read_only or (bool(flags) and flags[0].startswith(b"ro"))
                 names = map(field_name, (path, kind, source, number, root, own, parent))
-                found.append(Mount._make((*names, is_read_only, is_stopped)))
-    return found
+                mounts.append(Mount._make((*names, is_read_only, is_all_read_only)))
+    return mounts
 
 
 def visible_mounts(mounts: Sequence[Mount]) -> list[Mount]:
-    """Returns the mounts that their path leads to: no other one lies over them, or over a folder above them."""
+    """Returns the mounts that aren't hidden by another mount on the same path or on a parent folder."""
     ids = {each.id for each in mounts}
-    on = {
-        (each.parent if each.parent in ids and each.parent != each.id else None, each.path): each
-        for each in mounts
-    }
+    by_parent_and_path = {}
+    for mount in mounts:
+        has_parent = mount.parent in ids and mount.parent != mount.id
+        parent_id = mount.parent if has_parent else None
+        by_parent_and_path[parent_id, mount.path] = mount
 
     def mount_at(path: str) -> Mount | None:
-        found, place = None, ""
+        """Walks down a path as the kernel does, and returns the mount in which the path ends."""
+        current: Mount | None = None
+        prefix = ""
         for name in ("", *filter(None, path.split("/"))):
-            place = f"{place.rstrip('/')}/{name}"
-            while (above := on.get((found and found.id, place))) not in (None, found):
-                found = above
-        return found
+            prefix = f"{prefix.rstrip('/')}/{name}"
+            while True:  # several mounts can be stacked on one path
+                current_id = current.id if current else None
+                covering = by_parent_and_path.get((current_id, prefix))
+                if covering in (None, current):
+                    break
+                current = covering
+        return current
 
     return [each for each in mounts if mount_at(each.path) is each]
 
 
 def on_local_disks(paths: list[Path]) -> list[Path]:
-    """Returns the paths that are on no network disk. This only reads the list of mounts, so it never waits for a disk."""
+    """Returns the paths that aren't on a network file system. Reads only the mount table, so it never blocks."""
     kinds = {Path(each.path): each.kind for each in read_mounts()}
-    return [
-        path
-        for path in paths
-        if next((kinds[place] for place in (path, *path.parents) if place in kinds), "")
-        not in NETWORK_KINDS | {"autofs"}
-    ]
+    local_paths = []
+    for path in paths:
+        kind = next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
+        if kind not in NETWORK_KINDS and kind != "autofs":
+            local_paths.append(path)
+    return local_paths
 
 
 def field_name(field: bytes) -> str:
-    """Returns the name in a field of a table of mounts, or of fstab."""
+    """Decodes a field of mountinfo or fstab, including its octal escapes."""
     if b"\\" in field:
-        field = _ESCAPED.sub(lambda found: bytes([int(found[1], 8)]), field)
+        field = _ESCAPED.sub(lambda match: bytes([int(match[1], 8)]), field)
     return os.fsdecode(field)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import os
 import re
 import socket
@@ -13,7 +13,10 @@ from pathlib import Path
 from agent.process.host_text import host_text
 from agent.process.process_id import TICKS_A_S, stat_of
 from agent.process.system.path_calls import call_on_path
+from discovery.error_log import log_and_ignore
 from discovery.host_facts import HOSTNAME_MAX, OS_MAX, HostFacts
+
+logger = logging.getLogger(__name__)
 
 OS_RELEASE = (Path("/etc/os-release"), Path("/usr/lib/os-release"))
 LOCAL_TIME = "/etc/localtime"
@@ -22,7 +25,7 @@ _ESCAPED = re.compile(rb"""\\([\\$"'`])""")
 
 
 def host_facts(system: str) -> HostFacts:
-    """Returns the current facts of a host with this `system_name`."""
+    """Returns this host's name and uptime, together with the operating system name `system`."""
     return HostFacts(_printable(host_name())[:HOSTNAME_MAX], system[:OS_MAX], uptime_ms())
 
 
@@ -32,7 +35,7 @@ def host_name() -> str:
 
 
 def timezone_name() -> str:
-    """Returns the name of this host's time zone, such as `Europe/Berlin`; an empty one if its file doesn't tell."""
+    """Returns the name of this host's time zone, such as `Europe/Berlin`, or "" if it can't be determined."""
     name = os.environ.get("TZ", "").removeprefix(":") or LOCAL_TIME
     try:
         if name == LOCAL_TIME and not Path(name).exists():
@@ -46,30 +49,30 @@ def timezone_name() -> str:
 
 
 def user_home() -> Path:
-    """Returns the home folder of this user. Unlike `Path.home` it doesn't fail when /etc/passwd gives only errors."""
+    """Returns this user's home directory. Unlike `Path.home`, this doesn't raise if /etc/passwd is unreadable."""
     return Path(os.path.expanduser("~"))  # noqa: PTH111
 
 
 def uptime_ms() -> int:
     """Returns the milliseconds since the boot; in a container, since its first process started."""
     up_s = time.clock_gettime(time.CLOCK_BOOTTIME)
-    first = stat_of(1)
-    if first is not None:
-        up_s = min(up_s, max(0.0, up_s - first.start / TICKS_A_S))
+    init_stat = stat_of(1)
+    if init_stat is not None:
+        up_s = min(up_s, max(0.0, up_s - init_stat.start / TICKS_A_S))
     return round(up_s * 1000)
 
 
 async def read_system_name() -> str:
-    """Returns `system_name`, or the kernel's name if its file doesn't answer."""
-    with contextlib.suppress(OSError):
+    """Returns the operating system's name and version, or the kernel's if reading os-release hangs."""
+    with log_and_ignore(logger, "reading os-release", OSError):
         return await call_on_path(OS_RELEASE[0], system_name)
     return system_name(())
 
 
 def system_name(files: Iterable[Path] = OS_RELEASE) -> str:
-    """Returns text like `Debian GNU/Linux 12`, without the code name and other additions in brackets."""
+    """Returns the operating system's name and version without its code name, such as `Debian GNU/Linux 12`."""
     for file in files:
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "reading os-release", OSError):
             release = _parse_release(file.read_bytes())
             return _printable(f"{release.get('NAME', 'Linux')} {release.get('VERSION_ID', '')}")
     system = os.uname()
@@ -78,8 +81,8 @@ def system_name(files: Iterable[Path] = OS_RELEASE) -> str:
 
 def _parse_release(content: bytes) -> dict[str, str]:
     """Parses os-release(5). `platform.freedesktop_os_release` fails at a byte that is not UTF-8."""
-    found = (_ASSIGNMENT.fullmatch(line.strip()) for line in content.splitlines())
-    return {each[1].decode(): host_text(_ESCAPED.sub(rb"\1", each[3])) for each in found if each}
+    matches = (_ASSIGNMENT.fullmatch(line.strip()) for line in content.splitlines())
+    return {match[1].decode(): host_text(_ESCAPED.sub(rb"\1", match[3])) for match in matches if match}
 
 
 def _printable(text: str) -> str:

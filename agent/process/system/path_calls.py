@@ -1,8 +1,8 @@
-"""Calls on paths that may never answer, such as those on a network disk whose server is gone.
+"""Runs file operations that may hang forever, for example on a network mount whose server is down.
 
-Such a call can't be interrupted. So it gets a thread of its own, which is none of the event loop's executor and which the
-end of the process doesn't wait for. While a thread hangs, other calls on its path or its network mount fail at once, so
-threads don't pile up.
+Such a call can't be interrupted. Each therefore gets its own daemon thread, which neither occupies the event loop's
+executor nor delays the process's exit. While a thread hangs, further calls on the same path or network mount fail
+immediately, so threads don't pile up.
 """
 
 from __future__ import annotations
@@ -24,17 +24,18 @@ from typing import TypeVar
 
 from agent.process.host_text import host_text
 from agent.process.system.mounts import Mount, read_mounts
+from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 ANSWER_LIMIT_S = 5.0
-"""Time after which a path counts as hanging, unless the call may take longer."""
+"""Default timeout of a call, and the minimum time after which its path is considered to hang."""
 
 
 class PathHangs(OSError):
-    """Raised for a path that doesn't answer. `strerror` names the path."""
+    """Raised if an operation on a path times out, or the path is known to hang. `strerror` includes the path."""
 
     def __init__(self, path: str) -> None:
         super().__init__(errno.ETIMEDOUT, f"{host_text(path)} does not respond; check its mount")
@@ -44,7 +45,7 @@ class PathHangs(OSError):
 
 
 class _Call:
-    """One call, from the start of its thread to its return."""
+    """The state of a `call_on_path` call whose thread is still running."""
 
     def __init__(self, path: str, limit_s: float) -> None:
         self.path = path
@@ -62,18 +63,19 @@ async def call_on_path(
     limit_s: float = ANSWER_LIMIT_S,
     discard: Callable[[T], object] = lambda result: None,
 ) -> T:
-    """Returns the result of blocking `work` on a path. PathHangs after `limit_s`, or at once if the path is known to hang.
+    """Runs the blocking function `work`, which accesses `path`, in a new thread, and returns its result.
 
-    If nobody waits for the result any more, the processes that `work` started are killed, and `discard` gets the result
-    when it comes, in the event loop."""
-    _refuse_hanging(str(path))
+    Raises PathHangs after `limit_s`, or immediately if the path is known to hang. After a timeout or cancellation, the
+    processes that `work` started are killed, and a late result is passed to `discard` on the event loop.
+    """
+    _raise_if_hanging(str(path))
     loop = asyncio.get_running_loop()
     call = _Call(str(path), limit_s)
-    answer: asyncio.Future[Callable[[], T]] = loop.create_future()
+    future: asyncio.Future[Callable[[], T]] = loop.create_future()
 
     def deliver(outcome: Callable[[], T]) -> None:
         if not call.abandoned:
-            answer.set_result(outcome)
+            future.set_result(outcome)
             return
         try:
             discard(outcome())
@@ -81,7 +83,7 @@ async def call_on_path(
             logger.debug("an abandoned call ended with %s", type(error).__name__)
 
     def run() -> None:
-        outcome = _outcome_of(work)
+        outcome = _capture_outcome(work)
         del _calls[thread]
         with contextlib.suppress(RuntimeError):  # the event loop has ended
             loop.call_soon_threadsafe(deliver, outcome)
@@ -93,57 +95,73 @@ async def call_on_path(
     except RuntimeError as error:
         del _calls[thread]
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from error
+
     try:
-        await asyncio.wait([answer], timeout=None if math.isinf(limit_s) else limit_s)
-        if not answer.done():
+        await asyncio.wait([future], timeout=None if math.isinf(limit_s) else limit_s)
+        if not future.done():
+            logger.debug("a file operation timed out after %s s", limit_s)
             raise PathHangs(call.path)
     except BaseException:
         call.abandoned = True
-        if answer.done():
-            deliver(answer.result())
+        if future.done():
+            deliver(future.result())
         elif thread in _calls:
             _kill_children(thread)
         raise
-    return answer.result()()
+    outcome = future.result()
+    return outcome()
 
 
 def announce_path(path: str | Path) -> None:
-    """Names the path that the work of `call_on_path` touches next. PathHangs if that path is known to hang, or if nobody
-    waits for this work any more. Does nothing in other threads."""
-    if (call := _calls.get(threading.current_thread())) is None:
+    """Records the path that a `call_on_path` thread will access next, so that a timeout can name the path.
+
+    Raises PathHangs if the path is known to hang, or if the caller has stopped waiting. Does nothing in other threads.
+    """
+    call = _calls.get(threading.current_thread())
+    if call is None:
         return
     if call.abandoned:
         raise PathHangs(call.path)
-    _refuse_hanging(str(path))
+    _raise_if_hanging(str(path))
     call.path = str(path)
 
 
 def which(program: str, folders: list[str] | None = None, cwd: str = "") -> str | None:
-    """Returns the path of a program as `shutil.which` does, and visits each folder of PATH. Blocks."""
-    for folder in [""] if "/" in program else os.get_exec_path() if folders is None else folders:
+    """Finds a program like `shutil.which`, and calls `announce_path` for each folder that it searches. Blocks."""
+    if "/" in program:
+        folders = [""]
+    elif folders is None:
+        folders = os.get_exec_path()
+    for folder in folders:
         announce_path(os.path.join(cwd, folder or program))  # noqa: PTH118 - Path drops `./`
-        if found := shutil.which(os.path.join(cwd or ".", folder, program)):  # noqa: PTH118
-            return found
+        executable = shutil.which(os.path.join(cwd or ".", folder, program))  # noqa: PTH118
+        if executable:
+            return executable
     return None
 
 
 async def find_program(program: str) -> str | None:
-    """Returns the path of a program in the agent's PATH, or None. PathHangs."""
+    """Returns the path of a program in the agent's PATH, or None. Raises PathHangs if a folder doesn't respond."""
     return await call_on_path(program, lambda: which(program))
 
 
 def release_later(release: Callable[[], object]) -> None:
-    """Closes files without waiting for that, because closing a file asks its mount, too."""
-    threading.Thread(target=_outcome_of, args=(release,), name="path", daemon=True).start()
+    """Calls `release` in a background thread, because even closing a file can hang on its mount."""
+    threading.Thread(target=_capture_outcome, args=(release,), name="path", daemon=True).start()
 
 
 def detach(descriptors: list[int]) -> None:
-    """Points these descriptors at /dev/null, all at once, and blocks until their mounts have answered. A
-    program that is started closes its copy of each, and would hang on their mount, too. Closing them instead would give
-    their numbers to other files while a thread that hangs still uses them."""
-    with contextlib.suppress(OSError), Path(os.devnull).open("wb") as empty:
+    """Redirects file descriptors to /dev/null in parallel, and blocks until that is done.
+
+    Every new child process closes its copies of the descriptors, and would hang if their mount does. They can't simply
+    be closed, because their numbers could be reused while a hanging thread still uses them.
+    """
+    with (
+        log_and_ignore(logger, "detaching file descriptors", OSError),
+        Path(os.devnull).open("wb") as devnull,
+    ):
         threads = [
-            threading.Thread(target=os.dup2, args=(empty.fileno(), fd, False), daemon=True)
+            threading.Thread(target=os.dup2, args=(devnull.fileno(), fd, False), daemon=True)
             for fd in descriptors
         ]
         for thread in threads:
@@ -152,12 +170,12 @@ def detach(descriptors: list[int]) -> None:
             thread.join()
 
 
-def _outcome_of(work: Callable[[], T]) -> Callable[[], T]:
+def _capture_outcome(work: Callable[[], T]) -> Callable[[], T]:
     """Runs the work. Returns a function that returns its result or raises its error."""
     try:
         result = work()
-    except BaseException as why:
-        error = why
+    except BaseException as caught:
+        error = caught  # Python unbinds `caught` at the end of this block
 
         def fail() -> T:
             raise error
@@ -167,29 +185,34 @@ def _outcome_of(work: Callable[[], T]) -> Callable[[], T]:
 
 
 @functools.lru_cache(1)
-def _mounts_in_second(second: int) -> dict[Path, Mount]:
-    """Returns the mounts by their paths. Work that visits each mount would else read the whole table for each."""
+def _cached_mounts(second: int) -> dict[Path, Mount]:
+    """Returns the mounts by path. `second` is the cache key, so the table is read at most once per second."""
     return {Path(each.path): each for each in read_mounts()}
 
 
-def _refuse_hanging(path: str) -> None:
-    """PathHangs if another thread hangs on this path, or on the same network mount."""
-    now, me = time.monotonic(), threading.current_thread()
-    hanging = [call.path for thread, call in _calls.copy().items() if call.hangs_from <= now and thread != me]
+def _raise_if_hanging(path: str) -> None:
+    """Raises PathHangs if another thread hangs on this path, or on the same network mount."""
+    now = time.monotonic()
+    this_thread = threading.current_thread()
+    hanging = [
+        call.path
+        for thread, call in _calls.copy().items()
+        if call.hangs_from <= now and thread != this_thread
+    ]
     if not hanging:
         return
-    mounts = _mounts_in_second(int(now))
+    mounts = _cached_mounts(int(now))
 
-    def place_of(path: Path) -> Path:
-        mount = next((place for place in (path, *path.parents[:-1]) if place in mounts), None)
+    def network_mount_or_path(path: Path) -> Path:
+        mount = next((folder for folder in (path, *path.parents[:-1]) if folder in mounts), None)
         return mount if mount is not None and mounts[mount].has_server else path
 
-    if place_of(Path(path)) in {place_of(Path(each)) for each in hanging}:
+    if network_mount_or_path(Path(path)) in {network_mount_or_path(Path(each)) for each in hanging}:
         raise PathHangs(path)
 
 
 def _kill_children(thread: threading.Thread) -> None:
-    """Kills the processes that a thread has started. One that hangs before its exec holds all descriptors of the agent."""
-    with contextlib.suppress(OSError):
+    """Kills a thread's child processes. A child that hangs before exec keeps all of the agent's descriptors open."""
+    with log_and_ignore(logger, "killing the children of an abandoned call", OSError):
         for pid in Path(f"/proc/self/task/{thread.native_id}/children").read_bytes().split():
             os.kill(int(pid), signal.SIGKILL)

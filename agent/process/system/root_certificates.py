@@ -1,4 +1,4 @@
-"""The root certificates of this host, and Mozilla's, which small hosts lack."""
+"""Locates the host's TLS root certificates. Mozilla's bundle is the fallback for minimal hosts that have none."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ SYSTEM_FILES = (
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 )
-"""Bundles of Debian, Red Hat, Fedora 44, SUSE and Alpine. A Python that `qd deploy` brings may look in none of them."""
+"""CA bundles of Debian, Red Hat, Fedora 44, SUSE and Alpine. A bundled Python may not search these paths itself."""
 _CERTIFICATE = re.compile(rb"-----BEGIN [A-Z ]*CERTIFICATE-----[^-]+-----END [A-Z ]*CERTIFICATE-----")
 VARIABLES = ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE")
 SYSTEM_FOLDER = "/etc/ssl/certs"
 CURL_VARIABLES = ("CURL_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR")
 VERIFY_FLAGS = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
-"""The rules of curl. Those of Python 3.13 refuse an authority that a plain `openssl req -x509` has made."""
+"""The verification flags that curl uses. Python 3.13's defaults reject a CA from a plain `openssl req -x509`."""
 
 
 class RootFiles(NamedTuple):
@@ -34,7 +34,7 @@ class RootFiles(NamedTuple):
 
 
 def roots_of_curl() -> RootFiles:
-    """Returns the places where curl finds its roots here; Mozilla's bundle on a host that has none. Blocks."""
+    """Returns the CA bundle and folder that curl would use, with Mozilla's bundle as the fallback. Blocks."""
     curl_bundle, bundle, folder = map(os.environ.get, CURL_VARIABLES)
     bundle = curl_bundle or bundle or _system_bundle() or _mozilla_bundle()
     folder = folder if folder and not curl_bundle else SYSTEM_FOLDER
@@ -46,9 +46,9 @@ def roots_of_curl() -> RootFiles:
 
 
 def trust(context: ssl.SSLContext, roots: RootFiles) -> None:
-    """Has a context accept the servers that curl accepts with these roots. Blocks."""
+    """Loads the root certificates into an SSL context, and sets the same verification flags as curl. Blocks."""
     context.verify_flags = VERIFY_FLAGS
-    # A bundle that is missing or damaged leaves the folder, and the handshake says what isn't trusted.
+    # If the bundle is missing or damaged, the folder still applies, and the handshake reports what isn't trusted.
     with contextlib.suppress(OSError):
         context.load_verify_locations(cafile=roots.bundle)
     with contextlib.suppress(OSError):
@@ -66,32 +66,36 @@ def _mozilla_bundle() -> str:
 
 
 def trust_host_and_mozilla() -> None:
-    """Makes `ssl` and `requests` trust both for the rest of this process, and the files that their variables name.
-    Each of Apprise's services makes its own context, so every context gets the trust of a probe before its handshake."""
-    plain_wrap = ssl.SSLContext.wrap_socket
+    """Makes `ssl` and `requests` in this process trust the host's CAs, Mozilla's, and those set in the environment.
+
+    Each Apprise service creates its own SSL context, so `wrap_socket` is patched to load the same roots that checks
+    use.
+    """
+    original_wrap = ssl.SSLContext.wrap_socket
 
     def wrap_socket(context: ssl.SSLContext, *arguments: Any, **options: Any) -> ssl.SSLSocket:
         trust(context, roots_of_curl())
-        return plain_wrap(context, *arguments, **options)
+        return original_wrap(context, *arguments, **options)
 
     ssl.SSLContext.wrap_socket = wrap_socket  # type: ignore[assignment,method-assign]
-    own = _system_bundle()
-    named = map(os.environ.get, (*VARIABLES, "CURL_CA_BUNDLE"))
-    found: list[bytes] = []
-    for path in filter(None, (_mozilla_bundle(), own, *named)):
+
+    system_bundle = _system_bundle()
+    configured_bundles = map(os.environ.get, (*VARIABLES, "CURL_CA_BUNDLE"))
+    certificates: list[bytes] = []
+    for path in filter(None, (_mozilla_bundle(), system_bundle, *configured_bundles)):
         with contextlib.suppress(OSError):
-            found += _CERTIFICATE.findall(Path(path).read_bytes())
+            certificates += _CERTIFICATE.findall(Path(path).read_bytes())
     try:
-        bundle = _unnamed_file()
-        os.write(bundle, b"\n".join(dict.fromkeys(found)))
+        bundle = _open_memory_file()
+        os.write(bundle, b"\n".join(dict.fromkeys(certificates)))
     except OSError:
-        os.environ.setdefault("SSL_CERT_FILE", own or _mozilla_bundle())
+        os.environ.setdefault("SSL_CERT_FILE", system_bundle or _mozilla_bundle())
         return
     os.environ.update(dict.fromkeys(VARIABLES, f"/proc/self/fd/{bundle}"))
 
 
-def _unnamed_file() -> int:
-    """Returns a file in memory, which a full disk doesn't hinder. Pythons for old C libraries lack `memfd_create`."""
+def _open_memory_file() -> int:
+    """Opens an in-memory file, which works even with a full disk. Pythons for old C libraries lack `memfd_create`."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("root certificates")
     return os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)

@@ -1,4 +1,4 @@
-"""Writes a small file whole or not at all: a reader, also after a crash, finds the old content or the new one."""
+"""Writes small files atomically: a reader sees either the old or the new content, even after a crash."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ TEMPORARY_SUFFIX = ".tmp"
 
 
 def write_file(path: Path, data: bytes, *, durable: bool, shared: bool = False) -> None:
-    """Replaces a file by a new one of mode 0600. Never writes through a link. OSError if the disk can't.
+    """Atomically replaces a file with a new one of mode 0600, without following a symlink. Raises OSError.
 
-    `durable`: returns once the file and its name would outlast a power cut. `shared`: several processes may write the
-    file at the same time, and it keeps its owner when root is one of them."""
-    temporary = f".{path.name}{f'.{os.getpid()}' if shared else ''}{TEMPORARY_SUFFIX}"
+    With `durable`, the file and its folder are synced to disk. With `shared`, several processes can write the file
+    concurrently, and a write by root preserves the owner.
+    """
+    pid_suffix = f".{os.getpid()}" if shared else ""
+    temporary = f".{path.name}{pid_suffix}{TEMPORARY_SUFFIX}"
     folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         with contextlib.suppress(FileNotFoundError):
@@ -52,7 +54,7 @@ def _keep_owner(fd: int, name: str, folder: int) -> None:
 
 
 def sync_folder(folder: Path) -> None:
-    """Makes new names in a folder outlast a power cut."""
+    """Calls fsync on a folder, so that its new and renamed entries survive a power failure."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)

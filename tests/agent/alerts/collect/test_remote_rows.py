@@ -75,7 +75,7 @@ async def test_whole_list_is_read_less_often_until_another_alert_needs_it():
 
 @pytest.mark.parametrize("is_idle", [True, False])
 def test_jobs_are_polled_unless_the_mesh_is_idle(monkeypatch, is_idle):
-    monkeypatch.setattr("agent.process.ticker._is_calm", is_idle)
+    monkeypatch.setattr("agent.process.ticker._is_idle", is_idle)
     assert remote_rows(None).is_announced("jobs") == is_idle
 
 
