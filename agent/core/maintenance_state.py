@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class MaintenanceState(StrEnum):
-    """Maintenance state of a node; `maintenance.ARCS` has the legal transitions."""
+    """Maintenance state of a node; `maintenance.LEGAL_TRANSITIONS` has the legal transitions."""
 
     ACTIVE = "active"
     ENTERING = "entering_maintenance"

@@ -190,7 +190,7 @@ def _listen(parts: Parts, stack: ComponentStack) -> None:
     network, workload, api = parts.network, parts.workload, parts.api
     methods = api.methods.table()
     clock = ClockSkew(
-        lambda: parts.gossip.swim.present, workload.engine.set_clock_trouble, parts.base.context.start_ms
+        lambda: parts.gossip.swim.present, workload.engine.set_clock_problem, parts.base.context.start_ms
     )
     notes: dict[NoteName, SyncNotes] = {
         "ring": ContainedNotes("keys", network.keys),

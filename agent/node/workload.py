@@ -140,7 +140,7 @@ def make_workload(base: NodeResources, gossip: Gossip, network: Network, stack: 
         last_copies,
         has_neighbours=lambda: bool(swim.present),
         on_kernel_error=report_kernel_error,
-        figures_only=not gives_logs,
+        metrics_only=not gives_logs,
     )
     stack.add(host_reporter)
     access = make_access(context, gossip, network, chains, fanout)
@@ -233,7 +233,7 @@ def _make_disks(
     """Returns the watch of the host's file systems, and what adds up their folders."""
     settings = context.settings
     ignored = settings.ignore_disks if swim.local.record.is_host else ("*",)
-    mark = partial(engine.set_mark, Cause(CauseCode.FILE_SYSTEM))
+    mark = partial(engine.set_host_fault, Cause(CauseCode.FILE_SYSTEM))
     disks = DiskWatch(context.journal, ignored, _Machine(swim).key, mark, kernel.disk_lines, machine().root)
     disks.configure(ignored, settings.disk_full)
     folders = FolderWalks(disks, context.name, settings.max_role)
@@ -247,7 +247,7 @@ def _make_hardware(
 ) -> HardwareMonitor:
     def mark(text: str) -> None:
         if swim.local.record.is_host:
-            engine.set_mark(Cause(CauseCode.HARDWARE), text)
+            engine.set_host_fault(Cause(CauseCode.HARDWARE), text)
 
     file, settings = context.place.path / "hardware.json", context.settings
     monitor = HardwareMonitor(

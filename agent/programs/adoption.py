@@ -63,7 +63,7 @@ class ServiceAdoption:
                 note = self._folder / name / NOTE_FILE
                 self._services[name] = AdoptedService(context, spec, note, self._manager(spec.adopts[0]))
 
-    def noted(self, specs: Mapping[str, DaemonSpec]) -> dict[str, bool]:
+    def read_saved_states(self, specs: Mapping[str, DaemonSpec]) -> dict[str, bool]:
         """Returns the daemons whose service has a saved state, each with True if it was last seen running in this
         boot.
         """

@@ -125,7 +125,7 @@ class Assignments:
             if name not in specs and (self._is_limited or not self._chains.spec_missing):
                 self._publish_intent(DaemonIntent(name, "stop"))
 
-        saved = self._engine.adopting.noted(specs)
+        saved = self._engine.adopting.read_saved_states(specs)
         self._publish_services(frozenset(name for name in saved if specs[name].count is not None))
         ran = [name for name, was_running in saved.items() if was_running]
         inherited = (*adopted, *ran, *journal.get(TAKEN_ON, [], list[str]))

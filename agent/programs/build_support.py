@@ -64,7 +64,7 @@ class BuildSupport:
         self._fanout = fanout
         self._inventory = inventory
 
-    async def refuse_unread(self, content: bytes) -> None:
+    async def require_spec_readable(self, content: bytes) -> None:
         """Raises Refused `old_build` if any live node is too old to parse this spec.
 
         Nodes that don't respond are checked only by their feature level.
@@ -94,7 +94,7 @@ class BuildSupport:
         ]
         return [*responses.missing.old, *unread]
 
-    def refuse_misread(self, spec: FleetSpec) -> None:
+    def require_spec_compatible(self, spec: FleetSpec) -> None:
         """Raises Refused `old_build` if an older live host would parse this spec but interpret it differently."""
         old = [record for record in self._live_hosts() if not supports(record, NEWER_CONDITIONS)]
         if old:
@@ -115,7 +115,7 @@ class BuildSupport:
         records = (member.record for member in others if member.present)
         return {id_text(record.id): record.name for record in records if record.is_host}
 
-    def refuse_without_trial(self) -> None:
+    def require_rollback_support(self) -> None:
         """Raises Refused `old_build` if any live host is too old to roll back a spec automatically."""
         _require_feature(self._live_hosts(), UNDOING, "roll back a spec automatically")
 
@@ -131,7 +131,7 @@ class BuildSupport:
         hosts = self.hosts()
         return [member.record for member in self._fanout.live_members() if id_text(member.id) in hosts]
 
-    async def refuse_unanswered(self, confirm_id: str, hosts: Mapping[str, str]) -> None:
+    async def require_trial_active(self, confirm_id: str, hosts: Mapping[str, str]) -> None:
         """Checks that the unconfirmed spec is still active on all `hosts`, which maps node ids to names.
 
         Raises Refused `no_answer` if a host doesn't respond, or `too_late` if one has already rolled back.
@@ -157,7 +157,7 @@ class BuildSupport:
             logger.debug("confirmation refused: %d hosts have rolled back", len(rolled_back))
             raise Refused("too_late", f"{some_names(rolled_back)}: already rolled back to the previous spec")
 
-    def refuse_old_host(self, node: int) -> None:
+    def require_orders_support(self, node: int) -> None:
         """Raises Refused `old_build` if an offline host's last known version can't run queued operations."""
         entry = self._inventory.entry(node)
         if entry is not None and not supports(entry.record, ORDERS):
@@ -167,7 +167,7 @@ class BuildSupport:
                 "is back",
             )
 
-    def refuse_limited(self, node: int, needed: str, what: str, effect: Effect | None = None) -> None:
+    def require_node_allows(self, node: int, needed: str, what: str, effect: Effect | None = None) -> None:
         """Raises Refused if the node's last known `max_role` is below `needed`, or its restriction forbids `effect`."""
         swim = self._swim
         target = (
@@ -177,7 +177,7 @@ class BuildSupport:
             require_max_role(target.record.name, target.record.max_role, needed, what)
             require_allowed(target.record.name, target.record.restriction, effect)
 
-    def refuse_role_append(self, *, instead: bool) -> None:
+    def require_append_role_support(self, *, instead: bool) -> None:
         """Raises Refused `old_build` if any node is too old for the role `append`, and would ignore the grant.
 
         `instead` means that the grant replaces another role. The key would retain that role on old nodes, so offline
@@ -192,7 +192,7 @@ class BuildSupport:
             "grant the role append",
         )
 
-    def refuse_bound(self, signer: SignerKey) -> None:
+    def require_certificate_support(self, signer: SignerKey) -> None:
         """Raises Refused `old_build` if the signer's certificate has a `source-address` and a live node runs 0.1.0.
 
         That version checks the address again for each replicated record, and so would treat the record as invalid.

@@ -46,21 +46,23 @@ class CommitChecks:
             content = self._check_spec(op, content, spec)
             if isinstance(op.args, ApplySpec):
                 await self._check_trial(op.args)
-            await self._build_support.refuse_unread(content)
+            await self._build_support.require_spec_readable(content)
         if isinstance(op.args, Grant):
             self._check_grant(op.args)
         if isinstance(op.args, Revoke):
             self._require_admin(op.args.fingerprint, None)
         if isinstance(op.args, OrderArgs):
-            self._build_support.refuse_old_host(int(op.args.node, 16))
-            self._build_support.refuse_limited(int(op.args.node, 16), max_role_for(op.args.op), op.args.op)
+            self._build_support.require_orders_support(int(op.args.node, 16))
+            self._build_support.require_node_allows(
+                int(op.args.node, 16), max_role_for(op.args.op), op.args.op
+            )
         if isinstance(op.args, JobArgs):
             for host in op.args.hosts:
-                self._build_support.refuse_limited(int(host, 16), op.role, "a job", Effect.RUN_PROGRAMS)
+                self._build_support.require_node_allows(int(host, 16), op.role, "a job", Effect.RUN_PROGRAMS)
         if isinstance(op.args, Forget):
             self._check_forget(op.args)
         if op.mesh_wide:
-            self._build_support.refuse_bound(signer)
+            self._build_support.require_certificate_support(signer)
 
     async def _check_trial(self, args: ApplySpec) -> None:
         """Raises Refused `unconfirmed` if another spec is awaiting confirmation.
@@ -70,7 +72,7 @@ class CommitChecks:
         spec = self._trial.running
         trial = self._trial
         if args.confirm is not None:
-            self._build_support.refuse_without_trial()
+            self._build_support.require_rollback_support()
         if spec is None or spec.confirm is None:
             return
         is_confirmation = args.confirm is None and (args.sha256, args.base) == (spec.sha256, spec.op_id)
@@ -85,7 +87,7 @@ class CommitChecks:
         nodes = self._admin.state().nodes
         ended = {node for node, each in nodes.items() if each.ended and each.ended.at_ms >= spec.at_ms}
         hosts = {node: name for node, name in trial.hosts.items() if node not in ended}
-        await self._build_support.refuse_unanswered(spec.confirm.id, hosts)
+        await self._build_support.require_trial_active(spec.confirm.id, hosts)
 
     def _check_grant(self, args: Grant) -> None:
         """Raises Refused if the key is expired or revoked, no admin would remain, or older nodes lack the role."""
@@ -101,7 +103,7 @@ class CommitChecks:
             self._require_admin(grant.fingerprint, line)
             if grant.role == "append":
                 current = self._admin.state().roster.get(grant.fingerprint)
-                self._build_support.refuse_role_append(
+                self._build_support.require_append_role_support(
                     instead=current is not None and current.role != grant.role
                 )
 
@@ -147,7 +149,7 @@ class CommitChecks:
         except (LocalError, UnicodeDecodeError) as error:
             raise Refused("bad_spec", str(error)) from error
         self._check_alert_contacts(spec)
-        self._build_support.refuse_misread(spec)
+        self._build_support.require_spec_compatible(spec)
         if spec.route:
             self._check_route_contacts(spec, hashlib.sha256(content).hexdigest(), current)
         return content

@@ -441,11 +441,11 @@ class Engine:
         self._publish_counts(self.loop.snapshot)
         self.update_record()
 
-    def set_clock_trouble(self, text: str) -> None:
+    def set_clock_problem(self, text: str) -> None:
         """Shows a clock problem in this node's status. An empty `text` clears the problem."""
-        self.set_mark(Cause(CauseCode.CLOCK, text), text)
+        self.set_host_fault(Cause(CauseCode.CLOCK, text), text)
 
-    def set_mark(self, cause: Cause, text: str) -> None:
+    def set_host_fault(self, cause: Cause, text: str) -> None:
         """Shows a host fault in this node's status, without making the node Degraded.
 
         `text` replaces any earlier message with the same cause code. An empty `text` clears the fault.

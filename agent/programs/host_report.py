@@ -129,7 +129,7 @@ def is_due(now: float, sent_at: float, problems: frozenset[str], reported: froze
     return elapsed_s >= (LOW_MEMORY_INTERVAL_S if "memory" in problems else INTERVAL_S)
 
 
-def may_have_grown(now: Vitals, before: Vitals) -> bool:
+def has_load_changed(now: Vitals, before: Vitals) -> bool:
     """Returns True if memory or CPU usage has changed enough to make the list of largest processes outdated."""
     pairs = ((now.mem, before.mem), (now.cpu, before.cpu))
     return any(new is None or old is None or abs(new - old) >= LOAD_CHANGE for new, old in pairs)
@@ -138,7 +138,7 @@ def may_have_grown(now: Vitals, before: Vitals) -> bool:
 class HostReporter:
     """Sends this host's status reports to its neighbours.
 
-    With `figures_only`, the reports omit processes, services and log lines.
+    With `metrics_only`, the reports omit processes, services and log lines.
     """
 
     def __init__(
@@ -151,9 +151,9 @@ class HostReporter:
         copies: LastCopies,
         has_neighbours: Callable[[], bool],
         on_kernel_error: Callable[[str], object],
-        figures_only: bool = False,
+        metrics_only: bool = False,
     ) -> None:
-        self._figures_only = figures_only
+        self._metrics_only = metrics_only
         self._host_services = host_services
         self._failed_services = failed_services
         self._host_failures = host_failures
@@ -206,7 +206,7 @@ class HostReporter:
         return frozenset(problems)
 
     async def _send(self, vitals: Vitals) -> None:
-        if self._services_with_lines != self._failed and not self._figures_only:
+        if self._services_with_lines != self._failed and not self._metrics_only:
             failed = self._failed  # may change while the logs are read
             self._service_lines = await self._read_service_logs(failed)
             self._services_with_lines = failed
@@ -214,7 +214,7 @@ class HostReporter:
         kernel: list[ReportedLine] = [
             {"at_ms": line.at_ms, "source": "kernel", "text": line.text} for line in self._kernel.errors
         ]
-        lines = [] if self._figures_only else [*self._service_lines, *kernel]
+        lines = [] if self._metrics_only else [*self._service_lines, *kernel]
         report = HostReport(
             at_ms=wall_ms(),
             load=None if vitals.load is None else vitals.load / 100,
@@ -223,7 +223,7 @@ class HostReporter:
                 for each in self._disks.disks[:DISKS_MAX]
                 if each.level is not None
             ],
-            processes=[] if self._figures_only else await self._largest_processes(vitals),
+            processes=[] if self._metrics_only else await self._largest_processes(vitals),
             lines=sorted(lines, key=lambda line: line["at_ms"] or 0),
             services=await self._services(),
             failures=await self._failures(),
@@ -233,7 +233,7 @@ class HostReporter:
         await self._copies.put(PART, encoded.ljust(math.ceil(len(encoded) / PADDED_BYTES) * PADDED_BYTES))
 
     async def _services(self) -> list[ReportedService] | None:
-        if self._figures_only or not self._failed_services.is_reporter():
+        if self._metrics_only or not self._failed_services.is_reporter():
             return None
         failed = await self._failed_services.services()
         active = await self._host_services.active()
@@ -247,7 +247,7 @@ class HostReporter:
 
     async def _failures(self) -> list[ReportedFailure]:
         rows = await self._host_failures.rows(brief=True, recovered=True)
-        allowed = FAILURES.for_role([dict(row) for row in rows], OBSERVE if self._figures_only else OPERATE)
+        allowed = FAILURES.for_role([dict(row) for row in rows], OBSERVE if self._metrics_only else OPERATE)
         newest = sorted(FAILURES.typed_rows(allowed), key=lambda row: row.at_ms)[-FAILURES_MAX:]
         return [
             ReportedFailure(row.at_ms, row.source, row.target, row.reason and row.reason[:LINE_MAX_CHARS])
@@ -257,7 +257,7 @@ class HostReporter:
     async def _largest_processes(self, vitals: Vitals) -> list[dict[str, Any]]:
         """Returns the largest processes. A scan reads every process, so the result is cached while the load is steady."""
         elapsed_s = time.monotonic() - self._processes_at
-        is_steady = "memory" not in self._reported and not may_have_grown(vitals, self._processes_load)
+        is_steady = "memory" not in self._reported and not has_load_changed(vitals, self._processes_load)
         if not is_steady or elapsed_s >= PROCESSES_EVERY_S:
             # The first reading has no processor use yet, so the next report needs another one.
             self._processes_load = vitals if self._process_rows else Vitals()

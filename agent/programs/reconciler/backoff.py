@@ -2,7 +2,7 @@
 
 The delay doubles from 0.5 s to 60 s. Five crashes within a minute are a crash loop: the next start is delayed by 300 s,
 and the doubling begins again. When a run of a minute or longer ends, the crashes before it are forgotten. A crash never
-shortens a backoff that is in force. If a disk was full at the last crash, the backoff and its history end as soon as that
+shortens an active backoff. If a disk was full at the last crash, the backoff and its history end as soon as that
 disk has room.
 """
 

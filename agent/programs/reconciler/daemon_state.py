@@ -88,18 +88,14 @@ def _check_version(state: EngineState, key: Id, daemon: Daemon) -> None:
 
 
 def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecycle) -> None:
-    """Records a daemon's exit. An unrequested exit counts as a crash if it reports an error or follows a very short
-    run.
-    """
+    """Records a daemon's exit, and starts its backoff after a crash."""
     now_ms = state.now_ms
     config = state.config
     intent = state.desired.daemons.get(key)
     is_unwanted = intent is not None and not intent.run
     is_replaced = intent is not None and not same_process(daemon.version or intent.version, intent.version)
     run_ms = None if daemon.started_ms is None else now_ms - daemon.started_ms
-    is_short_run = run_ms is not None and run_ms < config.short_run_ms
-    is_expected = daemon.stopping or event.signal in ("killed", "released") or is_unwanted or is_replaced
-    is_crash = not is_expected and (event.signal == "crashed" or is_short_run)
+    is_crash = not is_unwanted and not is_replaced and _is_crash(state, daemon, event, run_ms)
 
     daemon.reason = event.reason
     if is_crash and event.signal == "exited_cleanly":
@@ -124,6 +120,14 @@ def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecy
         daemon.reset_backoff()
     elif is_replaced:
         daemon.reset_history()
+
+
+def _is_crash(state: EngineState, daemon: Daemon, event: DaemonLifecycle, run_ms: int | None) -> bool:
+    """Returns True for an unrequested exit that reports an error or follows a very short run."""
+    if daemon.stopping or event.signal in ("killed", "released"):
+        return False
+    is_short_run = run_ms is not None and run_ms < state.config.short_run_ms
+    return event.signal == "crashed" or is_short_run
 
 
 def _start_backoff(state: EngineState, key: Id, daemon: Daemon, full_disk: str) -> None:

@@ -63,7 +63,8 @@ def _holder_text(state: EngineState, chain: Id) -> str:
 
 def _score_text(state: EngineState, chain: Id, victim: Id) -> str:
     """Returns why the scheduler moves a replica: the avoid list, or the score compared with the best other node."""
-    if (avoided := state.avoid.get(victim)) is not None:
+    avoided = state.avoid.get(victim)
+    if avoided is not None:
         return f"it is avoided, {avoided.reason}"
     scores = state.scores.get(str(chain), {})
     chain_state = state.chains.get(chain)

@@ -20,7 +20,7 @@ DRAIN_FAILED = MaintenanceState.DRAIN_FAILED
 
 ENTERED_FROM = frozenset({ACTIVE, RECOVERY, EXITING, DRAIN_FAILED})
 EXITED_FROM = frozenset({ENTERING, MAINTENANCE, DRAIN_FAILED})
-ARCS: frozenset[tuple[MaintenanceState, MaintenanceState]] = frozenset(
+LEGAL_TRANSITIONS: frozenset[tuple[MaintenanceState, MaintenanceState]] = frozenset(
     {(state, ENTERING) for state in ENTERED_FROM}
     | {(state, EXITING) for state in EXITED_FROM}
     | {(ENTERING, MAINTENANCE), (ENTERING, DRAIN_FAILED), (EXITING, RECOVERY), (RECOVERY, ACTIVE)}
@@ -78,7 +78,7 @@ class Maintenance(msgspec.Struct):
         """
         if state is self.state:
             return False
-        if (self.state, state) not in ARCS:
+        if (self.state, state) not in LEGAL_TRANSITIONS:
             return None
         self._set_state(state, now_ms)
         if state is ENTERING:

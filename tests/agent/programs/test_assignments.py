@@ -63,7 +63,7 @@ class Host:
             running=frozenset(),
             hold_reasons={},
             wanted=frozenset(),
-            noted=lambda specs: {},
+            read_saved_states=lambda specs: {},
         )
         life = SimpleNamespace(joined=True, stopping=None, update=None)
         self.engine = SimpleNamespace(

@@ -64,9 +64,9 @@ def test_nodes_that_cannot_read_a_spec_are_named_and_silent_ones_are_skipped() -
                 return {"why": "no key" if name == "older" else None}
 
     old_builds = BuildSupport(cast(Any, None), FanoutOver(list(members.values()), call), cast(Any, None))
-    asyncio.run(old_builds.refuse_unread(PLAIN.encode()))
+    asyncio.run(old_builds.require_spec_readable(PLAIN.encode()))
     with pytest.raises(Refused, match="older, released run an older version") as refused:
-        asyncio.run(old_builds.refuse_unread((PLAIN + '[[alert]]\nname = "down"\n').encode()))
+        asyncio.run(old_builds.require_spec_readable((PLAIN + '[[alert]]\nname = "down"\n').encode()))
     assert refused.value.code == "old_build" and "a workstation with `qd update older`" in str(refused.value)
 
 
@@ -83,7 +83,7 @@ def test_keys_of_0_6_are_refused_even_if_the_old_host_does_not_respond(text: str
     swim = SimpleNamespace(members={1: member}, local=None)
     support = BuildSupport(swim, FanoutOver([member], call), None)
     with pytest.raises(Refused, match="old runs an older version") as refused:
-        asyncio.run(support.refuse_unread(text.encode()))
+        asyncio.run(support.require_spec_readable(text.encode()))
     assert refused.value.code == "old_build"
 
 
@@ -108,12 +108,12 @@ def test_certificate_bound_to_an_address_is_refused_while_a_node_runs_version_0_
         for name, level in (("released", 0), ("new", 4))
     ]
     old_builds = BuildSupport(cast(Any, None), FanoutOver(members, cast(Any, None)), cast(Any, None))
-    old_builds.refuse_bound(free)
+    old_builds.require_certificate_support(free)
     with pytest.raises(Refused, match="released runs an older version") as refused:
-        old_builds.refuse_bound(bound)
+        old_builds.require_certificate_support(bound)
     assert refused.value.code == "old_build"
     del members[0]
-    old_builds.refuse_bound(bound)
+    old_builds.require_certificate_support(bound)
 
 
 def test_nodes_that_know_neither_orders_nor_the_role_append_are_named() -> None:
@@ -129,15 +129,18 @@ def test_nodes_that_know_neither_orders_nor_the_role_append_are_named() -> None:
     inventory = SimpleNamespace(entry=entries.get, away=lambda: list(entries.values()))
     support = BuildSupport(cast(Any, SimpleNamespace(members=members)), cast(Any, None), cast(Any, inventory))
     for node in (3, 5):
-        support.refuse_old_host(node)
-    support.refuse_role_append(instead=False)
-    for refuse in (lambda: support.refuse_old_host(4), lambda: support.refuse_role_append(instead=True)):
+        support.require_orders_support(node)
+    support.require_append_role_support(instead=False)
+    for refuse in (
+        lambda: support.require_orders_support(4),
+        lambda: support.require_append_role_support(instead=True),
+    ):
         with pytest.raises(Refused, match=r"^web-4\b") as refused:
             refuse()
         assert refused.value.code == "old_build"
     members[6] = SimpleNamespace(present=True, record=record(6, "web-6", None))
     with pytest.raises(Refused, match=r"^web-6 runs "):
-        support.refuse_role_append(instead=False)
+        support.require_append_role_support(instead=False)
 
 
 def test_reads_spec_answers_with_the_reason_or_none() -> None:
@@ -171,10 +174,10 @@ def test_what_came_after_0_4_0_is_refused_while_a_host_runs_that(
     support = BuildSupport(cast(Any, swim), FanoutOver([member], cast(Any, None)), cast(Any, None))
     if part is not None:
         with pytest.raises(Refused, match=r"^web-1 runs an older version") as refused:
-            support.refuse_misread(read_spec(text))
+            support.require_spec_compatible(read_spec(text))
         assert refused.value.code == "old_build" and part in str(refused.value)
         host.level = 5
-    support.refuse_misread(read_spec(text))
+    support.require_spec_compatible(read_spec(text))
 
 
 def test_alert_on_a_compose_project_is_refused_while_a_host_runs_0_5() -> None:
@@ -184,9 +187,9 @@ def test_alert_on_a_compose_project_is_refused_while_a_host_runs_0_5() -> None:
     support = BuildSupport(cast(Any, swim), FanoutOver([member], cast(Any, None)), cast(Any, None))
     spec = read_spec('[[alert]]\nname = "shop"\nwhen = "services project:shop state:failed"\n')
     with pytest.raises(Refused, match="the column project"):
-        support.refuse_misread(spec)
+        support.require_spec_compatible(spec)
     host.level = 6
-    support.refuse_misread(spec)
+    support.require_spec_compatible(spec)
 
 
 @pytest.mark.parametrize(
@@ -201,7 +204,7 @@ def test_job_is_refused_for_a_limited_node_whether_local_present_or_away(max_rol
         SimpleNamespace(local=known, members={2: known}), None, SimpleNamespace(entry={3: known}.get)
     )
     for node in (1, 2, 3):
-        assert refusal_code(support.refuse_limited, node, "admin", "a job", Effect.RUN_PROGRAMS) == code
+        assert refusal_code(support.require_node_allows, node, "admin", "a job", Effect.RUN_PROGRAMS) == code
 
 
 @pytest.mark.parametrize(("waiting", "code"), [("k3f9", None), ("other", "too_late"), (None, "no_answer")])
@@ -211,5 +214,6 @@ def test_spec_is_confirmed_only_if_every_host_still_waits_for_that(waiting, code
     responses = SimpleNamespace(given=given, missing=SimpleNamespace(old=set()))
     fanout = SimpleNamespace(live_members=lambda: [member], ask=AsyncMock(return_value=responses))
     assert (
-        refusal_code(BuildSupport(None, fanout, None).refuse_unanswered, "k3f9", {id_text(2): "web"}) == code
+        refusal_code(BuildSupport(None, fanout, None).require_trial_active, "k3f9", {id_text(2): "web"})
+        == code
     )

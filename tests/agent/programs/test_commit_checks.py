@@ -102,17 +102,17 @@ def test_op_is_checked_against_the_limits_and_versions_of_the_hosts_it_concerns(
     node.check("grant_operator", line=line(OPS2, "ops2", "append"))
     node.apply(SPEC, confirm=CONFIRM)
     expected = [
-        call.refuse_old_host(AWAY),
-        call.refuse_limited(AWAY, "operate", "drain"),
-        call.refuse_limited(OWN, "admin", "a job", Effect.RUN_PROGRAMS),
-        call.refuse_limited(PRESENT, "admin", "a job", Effect.RUN_PROGRAMS),
-        call.refuse_role_append(instead=True),
-        call.refuse_without_trial(),
-        call.refuse_unread(SPEC),
-        call.refuse_bound("signer"),
+        call.require_orders_support(AWAY),
+        call.require_node_allows(AWAY, "operate", "drain"),
+        call.require_node_allows(OWN, "admin", "a job", Effect.RUN_PROGRAMS),
+        call.require_node_allows(PRESENT, "admin", "a job", Effect.RUN_PROGRAMS),
+        call.require_append_role_support(instead=True),
+        call.require_rollback_support(),
+        call.require_spec_readable(SPEC),
+        call.require_certificate_support("signer"),
     ]
     node.builds.assert_has_calls(expected, any_order=True)
-    node.builds.refuse_misread.assert_called_once()
+    node.builds.require_spec_compatible.assert_called_once()
 
 
 def test_spec_that_was_compared_with_another_than_the_active_one_is_refused():
@@ -132,7 +132,7 @@ def test_unconfirmed_spec_admits_only_its_confirmation_which_needs_the_remaining
     assert node.apply(SPEC, base=ulid(1), confirm=CONFIRM) == "unconfirmed"
     assert node.apply(SPEC) == "unconfirmed"
     assert node.apply(SPEC, base=ulid(1)) is None
-    node.builds.refuse_unanswered.assert_awaited_once_with("k3f9", {"a": "web-1"})
+    node.builds.require_trial_active.assert_awaited_once_with("k3f9", {"a": "web-1"})
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from agent.host.kernel_log import KernelLog
 from agent.host.services import failed_services
 from agent.host.services.host_services import HostServices
 from agent.programs.copies.last_copies import Copy
-from agent.programs.host_report import HostReporter, decode_report, is_due, may_have_grown
+from agent.programs.host_report import HostReporter, decode_report, has_load_changed, is_due
 from discovery.member import Vitals
 from tests.agent.host.services.fake_engine import container_engine
 
@@ -51,11 +51,11 @@ def test_report_is_due_each_minute_and_soon_after_new_trouble(
 def test_largest_processes_are_read_again_when_the_load_has_changed(
     now: Vitals, before: Vitals, grown: bool
 ) -> None:
-    assert may_have_grown(now, before) is grown
+    assert has_load_changed(now, before) is grown
 
 
 @pytest.mark.parametrize(
-    ("has_crashed", "figures_only", "states", "reasons"),
+    ("has_crashed", "metrics_only", "states", "reasons"),
     [
         (False, False, ["running"], []),
         (True, False, ["failed"], ["exit status 3"]),
@@ -63,7 +63,7 @@ def test_largest_processes_are_read_again_when_the_load_has_changed(
     ],
 )
 def test_report_has_the_services_and_failures_of_the_host(
-    socket_folder, monkeypatch, has_crashed, figures_only, states, reasons
+    socket_folder, monkeypatch, has_crashed, metrics_only, states, reasons
 ):
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={socket_folder}/none")
     monkeypatch.setattr(failed_services, "_containers_changed_ns", lambda: None)
@@ -81,7 +81,7 @@ def test_report_has_the_services_and_failures_of_the_host(
             SimpleNamespace(put=lambda part, data: sent.put(data)),
             has_neighbours=lambda: True,
             on_kernel_error=print,
-            figures_only=figures_only,
+            metrics_only=metrics_only,
         )
         async with container_engine(socket_folder, monkeypatch) as engine:
             if has_crashed:

@@ -70,10 +70,10 @@ def code_of(work: Any) -> str | None:
 def test_answer_of_a_host_decides(answer: Any, before: str | None, after: str | None) -> None:
     found, hosts = support(**{"web-1": [{"id": ID}], "web-2": answer})
     assert found.hosts() == hosts
-    assert code_of(found.refuse_without_trial) == before
-    assert code_of(found.refuse_unanswered(ID, hosts)) == after
+    assert code_of(found.require_rollback_support) == before
+    assert code_of(found.require_trial_active(ID, hosts)) == after
 
 
 def test_host_that_is_gone_does_not_answer() -> None:
     found, hosts = support(**{"web-1": [{"id": ID}]})
-    assert code_of(found.refuse_unanswered(ID, {**hosts, "f" * 16: "web-2"})) == "no_answer"
+    assert code_of(found.require_trial_active(ID, {**hosts, "f" * 16: "web-2"})) == "no_answer"

@@ -17,7 +17,7 @@ from agent.programs.reconciler.inputs import (
     Surveyed,
     Synced,
 )
-from agent.programs.reconciler.maintenance import ARCS, Maintenance
+from agent.programs.reconciler.maintenance import LEGAL_TRANSITIONS, Maintenance
 from agent.programs.reconciler.node_lifecycle import refusal
 from agent.programs.reconciler.tuning import EngineConfig
 from discovery.lifecycle import State
@@ -54,7 +54,7 @@ def test_observed_transition_is_made_only_if_legal(old: MaintenanceState, new: M
     maintenance = Maintenance(state=old)
     moved = maintenance.observe(new, None, 500, 1000)
     legal = (old.value, new.value) in LEGAL
-    assert ((old, new) in ARCS) is legal
+    assert ((old, new) in LEGAL_TRANSITIONS) is legal
     assert moved is (False if old is new else True if legal else None)
     assert maintenance.state is (new if legal else old)
 
