@@ -22,7 +22,8 @@ from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.journal.postmortem import fold_postmortem
 from agent.chain.record import Record, decode, encode, record_hash
-from agent.chain.replication.feed_store import Draft, FeedStore
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.feed_writer import Draft
 from agent.chain.replication.replicator import Replicator
 from agent.core.ops.message import NAMESPACE, build_op, decode_op, new_ulid
 from bench.figures import Figure

@@ -1,4 +1,4 @@
-"""Append-only, hash-linked, signed logs: a record of each thing that a node did, which others can verify later."""
+"""Append-only, hash-linked, signed logs (chains) of each node's actions, which other nodes can verify."""
 
 from agent.chain.journal.journal import Handover, Journal, OpEntry
 from agent.chain.journal.journal_tables import Damage, Report

@@ -1,12 +1,10 @@
-"""The hybrid logical clock (HLC), which orders the records of many nodes: wall-clock milliseconds, then a
-counter.
+"""The hybrid logical clock (HLC), which orders the records of all nodes. Pure.
 
-A stamp says when a record was made. It stays within 30 s of the wall clock of the node that made it: a stamp
-further ahead moves no clock, whoever sent it.
+A stamp consists of wall-clock milliseconds and a counter. It stays within 30 s of the wall clock of the node that
+issued it, because received stamps that are further ahead are ignored.
 
-Wall clocks can be wrong by hours, and a later decision has to count all the same. So a record can carry a
-second stamp, `after`, which puts it behind records that its node knew and that have later dates. Pure: the wall
-clock is an argument.
+Wall clocks can be wrong by hours, but a later decision must still override an earlier one. A record can therefore
+carry a second stamp, `after`, which sorts it after future-dated records that its node had already received.
 """
 
 from __future__ import annotations
@@ -21,15 +19,18 @@ NUMBER_MAX = 2**53
 
 
 class Stamp(NamedTuple):
-    """A moment by the clock of one node."""
+    """A timestamp of one node's hybrid logical clock."""
 
     wall_ms: int
     counter: int
 
 
 class Position(NamedTuple):
-    """The place of a record in the order that all nodes share. `number` is the number of the record in the feed
-    of its writer. It decides only when a clock was set back and a node made the same stamp twice."""
+    """The sort key of a record in the total order that all nodes share.
+
+    `number` is the record's sequence number in its writer's feed. It only breaks the tie if a node issued the same
+    stamp twice, because its clock was set back.
+    """
 
     wall_ms: int
     counter: int
@@ -47,26 +48,27 @@ BEGINNING = Position(0, 0, 0, 0)
 
 
 def is_too_far_ahead(wall_ms: int, now_ms: int) -> bool:
-    """Returns True if a time is further in the future than clocks of one mesh may differ."""
+    """Returns True if `wall_ms` is ahead of `now_ms` by more than the allowed clock skew."""
     return wall_ms > now_ms + FUTURE_MAX_MS
 
 
 def next_stamp(last: Stamp, now_ms: int) -> Stamp:
-    """Returns the stamp for a record that is committed now. A `last` stamp that is too far ahead is ignored, so
-    a clock that was set back by more than that starts anew."""
+    """Returns the stamp for a record that is committed now.
+
+    `last` is ignored if it is more than FUTURE_MAX_MS ahead, which happens after the wall clock was set back.
+    """
     if now_ms > last.wall_ms or is_too_far_ahead(last.wall_ms, now_ms):
         return Stamp(now_ms, 0)
     return Stamp(last.wall_ms, last.counter + 1)
 
 
 def newest_stamp(last: Stamp, seen: Stamp, now_ms: int) -> Stamp:
-    """Returns the newest stamp known after the stamp of another node was seen."""
+    """Returns the later of `last` and another node's stamp `seen`, ignoring `seen` if it is too far in the future."""
     return last if is_too_far_ahead(seen.wall_ms, now_ms) else max(last, seen)
 
 
 def parse_stamp(value: Any) -> Stamp:
-    """Returns the stamp in a record's body, which is `[wall_ms, counter]`. Raises RemoteError if the value is
-    no stamp."""
+    """Parses `[wall_ms, counter]` from a record's body. Raises RemoteError if the value is invalid."""
     match value:
         case [int(wall_ms), int(counter)] if 0 <= wall_ms < NUMBER_MAX and 0 <= counter < NUMBER_MAX:
             return Stamp(wall_ms, counter)
@@ -74,8 +76,10 @@ def parse_stamp(value: Any) -> Stamp:
 
 
 def order_stamp(body: Mapping[str, Any]) -> Stamp:
-    """Returns the stamp that decides the order of a record: `hlc`, or `after` if that is later. Raises
-    RemoteError if the body has no stamp."""
+    """Returns the stamp that decides the order of a record: `hlc`, or `after` if that is later.
+
+    Raises RemoteError if the body has no stamp.
+    """
     stamp = parse_stamp(body.get("hlc"))
     match body.get("after"):
         case [int(wall_ms), int(counter)] if 0 <= wall_ms < NUMBER_MAX and 0 <= counter < 2 * NUMBER_MAX:
@@ -84,13 +88,15 @@ def order_stamp(body: Mapping[str, Any]) -> Stamp:
 
 
 def stamp_after(position: Position) -> Stamp:
-    """Returns the first stamp behind a record. There is always one, whatever date a node gives its record."""
+    """Returns the smallest stamp that sorts after `position`. One exists however far ahead a record is dated."""
     return Stamp(position.wall_ms, position.counter + 1)
 
 
 class HybridClock:
-    """The hybrid clock of one node. It forgets nothing while the process runs. A new process feeds it the
-    stamps of the node's own chain with `observe`."""
+    """The hybrid logical clock of one node.
+
+    Its state is only in memory, so a new process restores it by passing the stamps of stored records to `observe`.
+    """
 
     def __init__(self, last: Stamp = ORIGIN) -> None:
         self.last = last
@@ -101,4 +107,5 @@ class HybridClock:
         return self.last
 
     def observe(self, seen: Stamp, now_ms: int) -> None:
+        """Advances the clock to the stamp of an existing record, unless that stamp is too far in the future."""
         self.last = newest_stamp(self.last, seen, now_ms)

@@ -21,7 +21,9 @@ VERSION = 1
 SUPPORTED = (VERSION,)
 SIGNATURE_CONTEXT = b"quarterdeck/chain/1\0"
 FAILURE_KIND_PREFIX = "failure."
-"""Prefix of the kind of a record about a failure of the node itself; the source of the failure follows."""
+"""Prefix of the record kinds for a node's internal failures. The rest of the kind is the failure's source."""
+DAMAGE_KIND = "chain.damage"
+"""Kind of the record in which a writer declares that it has lost the records numbered `first` to `last`."""
 RECORD_MAX_BYTES = 256 * 1024
 
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -44,17 +46,17 @@ class UnsupportedVersion(RemoteError):
     code = "unsupported_version"
 
     def __init__(self, seen: int, supported: tuple[int, ...] = SUPPORTED) -> None:
-        whose = "this" if seen > max(supported) else "that"
+        outdated = "this" if seen > max(supported) else "that"
         super().__init__(
             f"chain record of version {seen}, this build reads {', '.join(map(str, supported))}; "
-            f"update {whose} node"
+            f"update {outdated} node"
         )
         self.seen = seen
         self.supported = supported
 
 
 class Dispatched(msgspec.Struct, frozen=True, tag="dispatched", array_like=True):
-    """The action was done."""
+    """The disposition of an action that was executed."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed", array_like=True):
@@ -65,7 +67,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed", array_like=True):
 
 
 class Gated(msgspec.Struct, frozen=True, tag="gated", array_like=True):
-    """A rule held the action back, until `until_ms` (Unix milliseconds) if that is known."""
+    """The disposition of an action that a rule has deferred, until the Unix time `until_ms` if that is known."""
 
     reason: Reason
     until_ms: Number | None = None
@@ -76,11 +78,13 @@ DISPATCHED = Dispatched()
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A record before it is encoded. The order of the fields is the format: only append fields, with a default
-    that is true for old records."""
+    """A decoded record of a chain.
+
+    The field order is the storage format, so only append fields, with a default that is correct for old records.
+    """
 
     id: Number
-    """Number of the record in its chain, from 1. Numbers only grow; a later record explains each gap."""
+    """Sequence number in the writer's feed, starting at 1. A `chain.damage` record declares any skipped numbers."""
     kind: Annotated[str, Meta(min_length=1, max_length=64)]
     emitted_at_ms: Number
     disposition: Disposition
@@ -94,13 +98,15 @@ _decode = msgspec.msgpack.Decoder(Record)
 
 
 def genesis_hash(pub: bytes) -> bytes:
-    """Returns the hash that the first record of this writer names as its previous record."""
+    """Returns the `prev` hash of the first record in the journal of the writer with the public key `pub`."""
     return hashlib.sha256(SIGNATURE_CONTEXT + b"genesis\0" + pub).digest()
 
 
 def encode(record: Record) -> bytes:
-    """Returns the version byte and the encoded record. Raises ValueError if the record is too large to be read
-    back."""
+    """Returns the version byte and the encoded record.
+
+    Raises ValueError if the record is too large to be read back.
+    """
     blob = bytes((VERSION,)) + _encode.encode(record)
     if len(blob) > RECORD_MAX_BYTES:
         raise ValueError(f"chain record of {len(blob)} bytes exceeds {RECORD_MAX_BYTES}")
@@ -122,14 +128,18 @@ def decode(blob: bytes) -> Record:
 
 
 def is_readable(blob: bytes) -> bool:
-    """Returns True if this build reads the format of these bytes. A record in another format is neither sent to
-    others nor treated as damage."""
+    """Returns True if this build reads the format of these bytes.
+
+    A record in another format is neither sent to others nor treated as damage.
+    """
     return bool(blob) and blob[0] in SUPPORTED
 
 
 def record_hash(blob: bytes) -> bytes:
-    """Returns the 32-byte hash by which the next record names this one. It covers the exact bytes, with the
-    version byte."""
+    """Returns the SHA-256 hash of an encoded record, including its version byte.
+
+    The next record has it as `prev`.
+    """
     return hashlib.sha256(SIGNATURE_CONTEXT + blob).digest()
 
 
@@ -141,8 +151,10 @@ def sign(digest: bytes, signer: Callable[[bytes], bytes]) -> bytes:
 def verify_record(
     blob: bytes, sig: bytes, *, pub: bytes, verify: Callable[[bytes, bytes, bytes], bool]
 ) -> tuple[Record, bytes]:
-    """Returns the record and its hash. Raises RemoteError if the signature by `pub` does not match or the
-    record does not decode."""
+    """Returns the record and its hash.
+
+    Raises RemoteError if the signature by `pub` does not match or the record does not decode.
+    """
     digest = record_hash(blob)
     if not blob:
         raise EmptyRecord

@@ -1,39 +1,50 @@
-"""The SQLite file below a chain: private to its owner, in WAL mode, written in whole transactions, with an
-fsync only where the caller asks for one.
+"""The SQLite file that stores chains: readable only by its owner, in WAL mode, with an optional fsync per commit.
 
-The journal of a node (`journal_log`) and the store of replicated feeds (`feed_store`) both use it. A
-`ChainFile` belongs to one thread at a time.
+Both the journal (`journal_log`) and the store of replicated feeds (`feed_store`) use this module. Only one thread at
+a time may use a `ChainFile`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 CACHE_PRAGMA = "PRAGMA cache_size=-128"
 """Limits the page cache of a connection to 128 KiB. The system caches the pages that are read often."""
 PAGE_PRAGMA = "PRAGMA page_size=1024"
-"""Gives a new file small pages. A commit writes each page that it touches, three or four for a record of 200 bytes, and an
-idle agent commits four times a minute. A file that exists keeps its size of pages."""
+"""Gives a new file small pages, to reduce disk writes.
+
+A commit writes three or four whole pages for a record of 200 bytes, and an idle agent commits four times a minute.
+Existing files keep their page size.
+"""
 CHECKPOINT_BYTES = 2 * 1024 * 1024
-"""Size of the WAL above which its pages should be moved into the file."""
+"""WAL size at which a checkpoint is due."""
 WAL_SIZE_PRAGMA = f"PRAGMA journal_size_limit={2 * CHECKPOINT_BYTES}"
-"""Has SQLite shorten the WAL after a burst of writes. Otherwise it keeps its largest size until the process ends."""
+"""Makes SQLite truncate the WAL after a burst of writes.
+
+Otherwise the WAL keeps its peak size until the process exits.
+"""
 WAL_PAGES_MAX = 20_000
-"""Number of WAL pages at which SQLite itself moves them into the file, inside a commit. This happens only if
-the checkpoints beside the commits never got their turn."""
+"""Number of WAL pages at which SQLite checkpoints during a commit.
+
+This is a fallback in case the explicit checkpoints don't run.
+"""
 QUARANTINE_MAX = 1000
-"""Number of damaged records that a file keeps for people to look at; the oldest go first."""
+"""Maximum number of damaged records that are retained for inspection. The oldest are deleted first."""
 DAMAGED_FILES_MAX = 3
-"""Number of damaged files that are kept beside their successor; the oldest go first."""
+"""Maximum number of damaged files that are retained next to their replacement. The oldest are deleted first."""
 
 
 class NewerFormat(Exception):
@@ -47,28 +58,33 @@ def is_damaged(error: BaseException) -> bool:
 
 
 def read_only_uri(path: Path) -> str:
-    """Returns the URI that opens a file which nobody writes, without a write to its disk. `mode=ro` alone would make or
-    change the index of the WAL, and `immutable` would leave out the records in the WAL."""
-    has_wal = Path(f"{path}-wal").exists() and Path(f"{path}-wal").stat().st_size > 0
-    return f"{path.absolute().as_uri()}?mode=ro&{'readonly_shm' if has_wal else 'immutable'}=1"
+    """Returns a SQLite URI that opens a database without any disk write. The database must have no active writer.
+
+    `mode=ro` alone would create or change the WAL index, and `immutable` would omit the records in the WAL.
+    """
+    wal = Path(f"{path}-wal")
+    has_wal = wal.exists() and wal.stat().st_size > 0
+    option = "readonly_shm" if has_wal else "immutable"
+    return f"{path.absolute().as_uri()}?mode=ro&{option}=1"
 
 
 class ChainFile:
-    """A SQLite file at `path`; `what` is its name in messages for people. `db` is the connection after
-    `connect`. With `read_only` nothing is written to its disk, and all transactions fail."""
+    """A SQLite file and its connection `db`, which `connect` opens.
+
+    `label` names the file in error messages. With `read_only`, nothing is written to disk and all transactions fail.
+    """
 
     db: sqlite3.Connection
 
-    def __init__(self, path: Path, what: str = "journal", *, read_only: bool = False) -> None:
+    def __init__(self, path: Path, label: str = "journal", *, read_only: bool = False) -> None:
         self.read_only = read_only
         self.path = path
-        self.what = what
+        self.label = label
         self.synchronous = ""
         """SQLite's `synchronous` mode of the last transaction: FULL or NORMAL."""
 
     def create(self) -> None:
-        """Creates the file for its owner alone if it does not exist. Raises LocalError if the directory can't
-        be used."""
+        """Creates the file with mode 0600 if it is missing. Raises LocalError if that fails."""
         if self.read_only:
             return
         try:
@@ -76,11 +92,11 @@ class ChainFile:
             os.close(os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         except OSError as error:
             raise LocalError(
-                f"{self.what} {self.path}: {error.strerror}; check the disk and the file's owner"
+                f"{self.label} {self.path}: {error.strerror}; check the disk and the file's owner"
             ) from error
 
     def connect(self, *, any_thread: bool = False) -> sqlite3.Connection:
-        """Opens the file, or opens it again."""
+        """Opens a new connection, stores it in `db` and returns it."""
         self.db = sqlite3.connect(
             read_only_uri(self.path) if self.read_only else self.path,
             uri=self.read_only,
@@ -88,7 +104,8 @@ class ChainFile:
             timeout=1.0,
             check_same_thread=not any_thread,
         )
-        with contextlib.suppress(sqlite3.Error):  # the first reader reports the problem
+        # If the file is unusable, the first query reports the problem.
+        with log_and_ignore(logger, "configuring the connection", sqlite3.Error):
             self.db.execute(PAGE_PRAGMA)
             self.db.execute(CACHE_PRAGMA)
             self.db.execute(WAL_SIZE_PRAGMA)
@@ -96,8 +113,10 @@ class ChainFile:
         return self.db
 
     def run_transaction(self, work: Callable[[], T], *, durable: bool) -> T:
-        """Runs `work` in one transaction. If `durable`, the data is on disk when this returns. An exception of
-        `work` undoes the transaction and is raised again."""
+        """Runs `work` in one transaction, and rolls back if it raises.
+
+        If `durable`, the data is on disk when this returns.
+        """
         if self.read_only:
             raise sqlite3.OperationalError("its disk could not be written when the agent started")
         mode = "FULL" if durable else "NORMAL"
@@ -109,7 +128,7 @@ class ChainFile:
             result = work()
             self.db.execute("COMMIT")
         except BaseException:
-            with contextlib.suppress(sqlite3.Error):
+            with log_and_ignore(logger, "rolling back", sqlite3.Error):
                 self.db.execute("ROLLBACK")
             raise
         self._set_read_mark()
@@ -120,7 +139,7 @@ class ChainFile:
 
         The first reader after a commit stores a mark in the WAL's index, which is a mapped file. On a frozen or stuck
         file system that store blocks. Later readers share the mark."""
-        with contextlib.suppress(sqlite3.Error):
+        with log_and_ignore(logger, "setting the read mark", sqlite3.Error):
             self.db.execute("PRAGMA schema_version").fetchall()
 
     def needs_checkpoint(self) -> bool:
@@ -131,13 +150,15 @@ class ChainFile:
             return False
 
     def close(self) -> None:
-        with contextlib.suppress(sqlite3.Error):
+        with log_and_ignore(logger, "closing the database", sqlite3.Error):
             self.db.close()
 
 
 def move_aside(path: Path, now_ms: int) -> Path:
-    """Renames the file and its WAL to `<name>.damaged-<ms>` and returns the new path. The newest
-    DAMAGED_FILES_MAX of such files are kept."""
+    """Renames the file and its WAL to `<name>.damaged-<ms>` and returns the new path.
+
+    The newest DAMAGED_FILES_MAX of such files are kept.
+    """
     aside = path.with_name(f"{path.name}.damaged-{now_ms}")
     while aside.exists():
         now_ms += 1
@@ -146,11 +167,14 @@ def move_aside(path: Path, now_ms: int) -> Path:
         with contextlib.suppress(FileNotFoundError):
             Path(f"{path}{suffix}").rename(f"{aside}{suffix}")
     path.rename(aside)
-    older = sorted(
-        p for p in path.parent.glob(f"{path.name}.damaged-*") if not p.name.endswith(("-wal", "-shm"))
+
+    damaged_files = sorted(
+        file
+        for file in path.parent.glob(f"{path.name}.damaged-*")
+        if not file.name.endswith(("-wal", "-shm"))
     )
-    for old in older[:-DAMAGED_FILES_MAX]:
+    for old in damaged_files[:-DAMAGED_FILES_MAX]:
         for suffix in ("", "-wal", "-shm"):
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "deleting an old damaged file", OSError):
                 Path(f"{old}{suffix}").unlink()
     return aside

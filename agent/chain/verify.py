@@ -1,14 +1,14 @@
-"""Verification of records that another node sent: each record must be signed by its writer and follow the one
-before it.
+"""Verifies received records: each must be signed by its writer and link to the previous record. Pure.
 
-The sender plays no part. A run of records is accepted by its links and the signature of its last record: each
-record contains the hash of the previous one, so only the writer can have made any of them. A sender can still
-spoil the signature of a record inside the run. The scrub finds such a record, and the node fetches it from
-another member.
+A feed is the sequence of one writer's records in one chain, and a run is a batch of consecutive records of a feed.
 
-A feed is the sequence of one writer's records in one chain. Two signed records with the same number are a fork.
-Every node then freezes the feed below that number. A journal goes on when its writer has signed a record that
-resumes it above both branches, as after its disk was restored from a snapshot. Pure.
+The sender needn't be trusted. Each record contains the hash of the previous one, so the signature of a run's last
+record authenticates the whole run. A sender can still corrupt the signature of an earlier record. The periodic scrub
+detects that, and the node fetches the record from another member.
+
+Two different signed records with the same number are a fork, and every node then freezes the feed below that number.
+A journal can recover, for example after its disk was restored from a snapshot: its writer signs a record that resumes
+the journal above both branches.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from agent.chain.record import (
+    DAMAGE_KIND,
     RECORD_MAX_BYTES,
     SIGNATURE_CONTEXT,
     Record,
@@ -37,10 +38,13 @@ NUMBER_MAX = 2**40 - 1
 """Highest record number; no feed gets this long."""
 NODE_CHAIN = "node/"
 FORKED = "forked"
-"""Key in the `chain.damage` record that resumes a journal after a fork. Versions up to 0.4.0 see only lost records in it."""
-NUMBERS_A_MINUTE = 64
-NUMBERS_FROM_MINUTE = 28_927_000
-"""A minute in 2024. No record is older."""
+"""Body key that marks a `chain.damage` record as resuming a journal after a fork.
+
+Versions up to 0.4.0 ignore the key, and read the record as a report of lost records.
+"""
+NUMBERS_PER_MINUTE = 64
+EPOCH_MINUTE = 28_927_000
+"""Start of the count in `unused_number`, in minutes since 1970. It is in 2024, before any record was written."""
 
 Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Hash = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -48,7 +52,9 @@ Number = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 Blob = Annotated[bytes, Meta(max_length=RECORD_MAX_BYTES)]
 Sig = Annotated[bytes, Meta(max_length=64)]
 Span = tuple[Number, Number]
+"""An inclusive range of record numbers."""
 Row = tuple[Blob, Sig]
+"""An encoded record and its signature."""
 Verify = Callable[[bytes, bytes, bytes], bool]
 
 
@@ -68,8 +74,11 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RecordRun(msgspec.Struct, frozen=True, array_like=True):
-    """Consecutive records of a feed, as one node sends them to another. The sender itself lacks the numbers in
-    `holes`. `start` is the record before the first row. `cut`: the sender deleted everything up to `start`."""
+    """A batch of consecutive records of one feed, as sent between nodes.
+
+    `start` is the record before the first row, and `holes` are the numbers that the sender lacks. `cut` is True if
+    the sender has deleted all records up to `start`.
+    """
 
     writer: Pub
     start: RecordRef
@@ -81,8 +90,11 @@ class RecordRun(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Feed(msgspec.Struct, frozen=True):
-    """The state of one writer's feed in one chain on this node. `base` is the last deleted record, and `holes`
-    lie between `base` and `head`."""
+    """The local state of one writer's records in one chain.
+
+    `base` is the last record that retention has deleted, `head` is the newest record, and `holes` are the missing
+    numbers between the two.
+    """
 
     id: int
     chain: str
@@ -103,7 +115,7 @@ class Feed(msgspec.Struct, frozen=True):
 
     @property
     def missing(self) -> int:
-        """Number of records between `base` and `head` that are not here."""
+        """Number of records between `base` and `head` that this node lacks."""
         return sum(last - first + 1 for first, last in self.holes)
 
     @property
@@ -119,8 +131,7 @@ class Fork(NamedTuple):
 
 
 class Verdict(msgspec.Struct):
-    """Result of the verification of a run: the new state of the feed, the rows to store, and the problems
-    found."""
+    """Result of the verification of a run: the new state of the feed, the rows to store, and the problems found."""
 
     feed: Feed
     rows: list[tuple[int, bytes, bytes, int]] = msgspec.field(default_factory=list)
@@ -129,8 +140,7 @@ class Verdict(msgspec.Struct):
     diverged: bool = False
     """True if the run continues from a different record than the one stored here under the same number."""
     has_gap: bool = False
-    """True if records are missing between the stored ones and the run, and the sender does not say that it
-    lacks them."""
+    """True if records are missing before the run, and the sender hasn't declared them as holes."""
     unsupported: UnsupportedVersion | None = None
     error: str | None = None
     """Reason why the rest of the run was rejected."""
@@ -139,8 +149,7 @@ class Verdict(msgspec.Struct):
 
 
 def feed_genesis_hash(mesh: str, chain: str, pub: bytes) -> bytes:
-    """Returns the hash that the first record of this writer in this chain of this mesh names as its previous
-    record. So the record is valid nowhere else."""
+    """Returns the `prev` hash of a feed's first record, which binds the feed to its mesh, chain and writer."""
     if chain == NODE_CHAIN + id_text(node_id(pub)):
         return genesis_hash(pub)
     name = b"\0".join((b"feed", mesh.encode(), chain.encode(), pub))
@@ -148,27 +157,32 @@ def feed_genesis_hash(mesh: str, chain: str, pub: bytes) -> bytes:
 
 
 def unused_number(now_ms: int) -> int:
-    """Returns a number that no record of a feed can have yet, because no feed grows faster for long. A node
-    that lost its own feed continues above it. Otherwise it would write a second record with an old number, and
-    every node that holds the old one would freeze the feed."""
-    return max(0, now_ms // 60_000 - NUMBERS_FROM_MINUTE) * NUMBERS_A_MINUTE
+    """Returns a record number, derived from the time, that is higher than any that a feed can have reached.
+
+    No feed sustains more than NUMBERS_PER_MINUTE. A node that has lost its own feed continues above this number,
+    because reusing an old number would be a fork, and other nodes would freeze the feed.
+    """
+    return max(0, now_ms // 60_000 - EPOCH_MINUTE) * NUMBERS_PER_MINUTE
 
 
 def resumes(record: Record) -> bool:
-    """Returns True for a record that ends all forks before it in a journal."""
+    """Returns True if the record resumes a forked journal, which resolves all earlier forks."""
     return _lost_numbers(record) is not None and (record.body or {}).get(FORKED) is True
 
 
 def verify_run(
     feed: Feed,
-    parcel: RecordRun,
-    held: Callable[[int], Row | None],
+    run: RecordRun,
+    read_row: Callable[[int], Row | None],
     verify: Verify,
     resumed_at: Callable[[], int] = lambda: 0,
 ) -> Verdict:
-    """Compares a run with the feed and returns the result. `held` returns the stored record with a number, and
-    `resumed_at` the number of the last stored one that `resumes` it."""
-    return _Verifier(feed, parcel, held, verify, resumed_at).check()
+    """Verifies a received run against the stored feed, without storing anything.
+
+    `read_row(number)` returns a stored record. `resumed_at()` returns the number of the last stored record that
+    resumed the feed after a fork.
+    """
+    return _Verifier(feed, run, read_row, verify, resumed_at).check()
 
 
 class _StopReading(Exception):
@@ -176,53 +190,65 @@ class _StopReading(Exception):
 
 
 class _Verifier:
+    """The working state of one `verify_run` call."""
+
     def __init__(
         self,
         feed: Feed,
-        parcel: RecordRun,
-        held: Callable[[int], Row | None],
+        run: RecordRun,
+        read_row: Callable[[int], Row | None],
         verify: Verify,
         resumed_at: Callable[[], int],
     ) -> None:
-        self.feed, self.parcel, self.held, self.verify = feed, parcel, held, verify
+        self.feed = feed
+        self.run = run
+        self.read_row = read_row
+        self.verify = verify
         self.resumed_at = resumed_at
         self.verdict = Verdict(feed)
-        self.head, self.base = feed.head, feed.base
+        self.head = feed.head
+        self.base = feed.base
         self.holes = list(feed.holes)
-        self.sender_holes = list(parcel.holes)
-        """Numbers that the sender says it lacks."""
-        self.frozen = feed.fork
+        self.sender_holes = list(run.holes)
+        """Ranges of record numbers that the sender has declared missing."""
+        self.frozen_at = feed.fork
         self.pending: list[tuple[int, bytes, bytes, int]] = []
-        """Linked rows at the end of the run that are not accepted yet."""
-        self.pending_from = (self.head, list(self.holes))
+        """Rows whose hash links are valid, and which still wait for a signature check."""
+        self.before_pending = (self.head, list(self.holes))
+        """The head and the holes to restore if no pending row has a valid signature."""
 
     def check(self) -> Verdict:
-        if len(self.parcel.forks) == 2:
-            self._freeze_at_fork(self.parcel.forks[0], self.parcel.forks[1])
+        if len(self.run.forks) == 2:
+            self._freeze_at_fork(self.run.forks[0], self.run.forks[1])
         try:
             self._check_start()
-            for row in self.parcel.rows:
+            for row in self.run.rows:
                 self._check_row(row)
         except _StopReading:
             pass
         self._accept_pending()
+
         if self.head == self.base != self.feed.base:
-            self.head, self.base = self.feed.head, self.feed.base
+            # `_check_start` adopted the sender's start, but no valid record followed it.
+            self.head = self.feed.head
+            self.base = self.feed.base
         self.verdict.feed = msgspec.structs.replace(
-            self.feed, base=self.base, head=self.head, fork=self.frozen, holes=merge_spans(self.holes)
+            self.feed, base=self.base, head=self.head, fork=self.frozen_at, holes=merge_spans(self.holes)
         )
         return self.verdict
 
     def _check_start(self) -> None:
-        """Handles a sender whose feed begins beyond the newest record here. If this node has no record and one
-        follows, its feed begins there too. Otherwise the records between are missing here. No stored record is
-        deleted for it."""
-        start = self.parcel.start
-        if not self.parcel.cut or start.id <= self.head.id:
+        """Handles a sender that has already deleted records which this node hasn't received.
+
+        An empty local feed adopts the sender's start. Otherwise the skipped numbers become holes. Stored records are
+        never deleted.
+        """
+        start = self.run.start
+        if not self.run.cut or start.id <= self.head.id:
             return
         if self.head == self.base and self.feed.chain != "admin":
             self.base = self.head = start
-            self.pending_from = (start, [])
+            self.before_pending = (start, [])
         else:
             self.sender_holes.append((self.head.id + 1, start.id))
 
@@ -241,83 +267,111 @@ class _Verifier:
         except RemoteError as error:
             self.verdict.error = str(error)
             raise _StopReading from None
+
         if record.id > NUMBER_MAX or record.id == 0:
             self.verdict.error = f"record number {record.id}"
             raise _StopReading
-        if self.frozen is not None and record.id >= self.frozen:
-            is_above = self.feed.is_journal and record.id > max(self.frozen, self.head.id)
+        if self.frozen_at is not None and record.id >= self.frozen_at:
+            # A frozen feed accepts only the signed record that resumes a journal above both branches.
+            is_above = self.feed.is_journal and record.id > max(self.frozen_at, self.head.id)
             if not (is_above and resumes(record) and self._is_signed(digest, sig)):
                 raise _StopReading
-            self.frozen = None
+            self.frozen_at = None
         if record.id <= self.head.id:
             self._check_old_number(record, digest, row)
         else:
             self._check_new_number(record, digest, row)
 
     def _check_old_number(self, record: Record, digest: bytes, row: Row) -> None:
-        """Checks a record whose number is not above the newest one here."""
+        """Checks a record at or below the head, which may be a duplicate, prove a fork or fill a hole."""
         number = record.id
-        if number <= self.base.id or any(
-            n == number and record_hash(b) == digest for n, b, _, _ in self.pending
-        ):
+        if number <= self.base.id:
             return
-        ours = self.held(number)
-        if ours is not None:
-            mine = record_hash(ours[0])
-            if mine == digest:
-                return
-            if not self._is_signed(mine, ours[1]):
-                self.verdict.damaged.append(number)
-            elif self._is_signed(digest, row[1]):
-                self._freeze_at_fork(ours, row)
-                raise _StopReading
+        if any(other == number and record_hash(blob) == digest for other, blob, _, _ in self.pending):
             return
-        if not any(first <= number <= last for first, last in self.holes):
+
+        stored = self.read_row(number)
+        if stored is not None:
+            self._compare_with_stored(number, digest, row, stored)
+        elif any(first <= number <= last for first, last in self.holes):
+            self._fill_hole(record, digest, row)
+
+    def _compare_with_stored(self, number: int, digest: bytes, row: Row, stored: Row) -> None:
+        """Detects local damage or a fork if a received record differs from the stored record with its number."""
+        stored_blob, stored_sig = stored
+        stored_digest = record_hash(stored_blob)
+        if stored_digest == digest:
             return
-        if not self._is_signed(digest, row[1]):
+        _, sig = row
+        if not self._is_signed(stored_digest, stored_sig):
+            self.verdict.damaged.append(number)
+        elif self._is_signed(digest, sig):
+            self._freeze_at_fork(stored, row)
+            raise _StopReading
+
+    def _fill_hole(self, record: Record, digest: bytes, row: Row) -> None:
+        """Accepts a missing record if it is signed, and matches the hash in the next stored record."""
+        number = record.id
+        _, sig = row
+        if not self._is_signed(digest, sig):
             self.verdict.error = f"record {number}: its bytes don't fit the writer's signature"
             raise _StopReading
-        after = self.head.hash if number == self.head.id else None
-        following = self.held(number + 1)
+
+        expected_hash = self.head.hash if number == self.head.id else None
+        following = self.read_row(number + 1)
         if following is not None and is_readable(following[0]):
-            after = decode(following[0]).prev
-        if after is not None and after != digest and record.kind != "chain.damage":
+            expected_hash = decode(following[0]).prev
+        if expected_hash is not None and expected_hash != digest and record.kind != DAMAGE_KIND:
             self.verdict.error = f"record {number}: not the one that record {number + 1} follows"
             raise _StopReading
+
         self._accept_pending()
         self.verdict.rows.append((number, *row, record.emitted_at_ms))
         self.holes = subtract_span(self.holes, (number, number))
 
     def _check_new_number(self, record: Record, digest: bytes, row: Row) -> None:
-        """Checks a record that is newer than the newest one here."""
+        """Checks a record above the head, and adds it to the pending rows."""
         number = record.id
         lost_numbers = _lost_numbers(record)
         if not self.pending:
-            self.pending_from = (self.head, list(self.holes))
+            self.before_pending = (self.head, list(self.holes))
         if number != self.head.id + 1 or record.prev != self.head.hash:
             self._accept_pending()
-            gap = (self.head.id + 1, number - 1)
-            declared = _covers(gap, [*self.sender_holes, *([lost_numbers] if lost_numbers else [])])
-            if lost_numbers is None and number == self.head.id + 1:
-                self.verdict.diverged = self._is_signed(digest, row[1])
-                raise _StopReading
-            if not declared:
-                self.verdict.has_gap = True
-                raise _StopReading
-            if not self._is_signed(digest, row[1]):
-                self.verdict.error = f"record {number}: its bytes don't fit the writer's signature"
-                raise _StopReading
-            if gap[0] <= gap[1]:
-                self.holes.append(gap)
+            self._check_broken_link(number, digest, row, lost_numbers)
         if lost_numbers is not None:
             self.holes = subtract_span(self.holes, lost_numbers)
         self.pending.append((number, *row, record.emitted_at_ms))
         self.head = RecordRef(number, digest)
 
+    def _check_broken_link(self, number: int, digest: bytes, row: Row, lost_numbers: Span | None) -> None:
+        """Checks a new record that doesn't link to the head, and marks the skipped numbers as a hole.
+
+        Raises _StopReading unless the record is signed, and the sender or the writer has declared the gap.
+        """
+        _, sig = row
+        next_number = self.head.id + 1
+        if lost_numbers is None and number == next_number:
+            # The number is right but the previous hash isn't, so a signed record belongs to another branch.
+            self.verdict.diverged = self._is_signed(digest, sig)
+            raise _StopReading
+
+        gap = (next_number, number - 1)
+        declared_gaps = list(self.sender_holes)
+        if lost_numbers is not None:
+            declared_gaps.append(lost_numbers)
+        if not _covers(gap, declared_gaps):
+            self.verdict.has_gap = True
+            raise _StopReading
+        if not self._is_signed(digest, sig):
+            self.verdict.error = f"record {number}: its bytes don't fit the writer's signature"
+            raise _StopReading
+        if number > next_number:
+            self.holes.append(gap)
+
     def _accept_pending(self) -> None:
         """Accepts the pending rows up to the last one with a valid signature."""
         if not self.pending:
-            self.pending_from = (self.head, list(self.holes))
+            self.before_pending = (self.head, list(self.holes))
             return
         while self.pending:
             number, blob, sig, _ = self.pending[-1]
@@ -327,21 +381,25 @@ class _Verifier:
             self.pending.pop()
         if self.pending:
             self.verdict.rows += self.pending
-            self.head = RecordRef(self.pending[-1][0], record_hash(self.pending[-1][1]))
+            number, blob, _, _ = self.pending[-1]
+            self.head = RecordRef(number, record_hash(blob))
         else:
-            self.head, self.holes = self.pending_from
+            self.head, self.holes = self.before_pending
         self.pending = []
-        self.pending_from = (self.head, list(self.holes))
+        self.before_pending = (self.head, list(self.holes))
 
     def _freeze_at_fork(self, one: Row, other: Row) -> None:
-        """Freezes the feed if these two records prove a fork below the known one, and none that is over."""
-        found = forked_number(one, other, self.parcel.writer, self.verify)
-        if found is not None and (self.frozen is None or found < self.frozen) and found >= self.resumed_at():
-            self.frozen = found
-            self.verdict.fork = Fork(found, (one, other))
+        """Freezes the feed if two records prove an unresolved fork that is earlier than any known fork."""
+        number = forked_number(one, other, self.run.writer, self.verify)
+        if number is None:
+            return
+        is_earliest = self.frozen_at is None or number < self.frozen_at
+        if is_earliest and number >= self.resumed_at():
+            self.frozen_at = number
+            self.verdict.fork = Fork(number, (one, other))
 
     def _is_signed(self, digest: bytes, sig: bytes) -> bool:
-        return self.verify(self.parcel.writer, SIGNATURE_CONTEXT + digest, sig)
+        return self.verify(self.run.writer, SIGNATURE_CONTEXT + digest, sig)
 
 
 def forked_number(one: Row, other: Row, pub: bytes, verify: Verify) -> int | None:
@@ -358,43 +416,47 @@ def forked_number(one: Row, other: Row, pub: bytes, verify: Verify) -> int | Non
 
 
 def _lost_numbers(record: Record) -> Span | None:
-    """Returns the numbers that the writer itself lost, as a `chain.damage` record of its journal explains them."""
-    if record.kind != "chain.damage" or not record.body:
+    """Returns the range of numbers that a `chain.damage` record declares lost, or None for any other record."""
+    if record.kind != DAMAGE_KIND or not record.body:
         return None
-    first, last = record.body.get("first"), record.body.get("last")
+    first = record.body.get("first")
+    last = record.body.get("last")
     if not isinstance(last, int) or not 0 <= last < record.id:
         return None
-    return (first if isinstance(first, int) and first > 0 else 1), last
+    if isinstance(first, int) and first > 0:
+        return first, last
+    return 1, last
 
 
 def _covers(gap: Span, spans: Iterable[Span]) -> bool:
     first, last = gap
-    for a, b in sorted(spans):
-        if a <= first <= b:
-            first = b + 1
+    for span_first, span_last in sorted(spans):
+        if span_first <= first <= span_last:
+            first = span_last + 1
     return first > last
 
 
-def subtract_span(spans: Iterable[Span], taken: Span) -> list[Span]:
-    """Returns the same spans without the numbers of `taken`, which includes its first and its last number."""
-    left = []
+def subtract_span(spans: Iterable[Span], removed: Span) -> list[Span]:
+    """Returns `spans` without the numbers in the inclusive range `removed`."""
+    removed_first, removed_last = removed
+    remaining = []
     for first, last in spans:
-        if taken[1] < first or last < taken[0]:
-            left.append((first, last))
+        if removed_last < first or last < removed_first:
+            remaining.append((first, last))
             continue
-        if first < taken[0]:
-            left.append((first, taken[0] - 1))
-        if taken[1] < last:
-            left.append((taken[1] + 1, last))
-    return left
+        if first < removed_first:
+            remaining.append((first, removed_first - 1))
+        if removed_last < last:
+            remaining.append((removed_last + 1, last))
+    return remaining
 
 
 def merge_spans(spans: Iterable[Span]) -> tuple[Span, ...]:
-    """Returns the same numbers in as few spans as possible, in ascending order."""
-    found: list[Span] = []
+    """Sorts ranges of numbers, and merges those that overlap or are adjacent."""
+    merged: list[Span] = []
     for first, last in sorted(spans):
-        if found and first <= found[-1][1] + 1:
-            found[-1] = (found[-1][0], max(last, found[-1][1]))
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
         else:
-            found.append((first, last))
-    return tuple(found)
+            merged.append((first, last))
+    return tuple(merged)

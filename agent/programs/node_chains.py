@@ -112,7 +112,7 @@ class NodeChains:
             self.store,
             me=me.id,
             members=lambda: swim.members,
-            there=lambda: swim.present,
+            present_peers=lambda: swim.present,
             call=connections.call_queued,
             journal=self.journal,
         )
@@ -236,12 +236,12 @@ class NodeChains:
             [GENESIS, self._genesis],
             [PROCESS, process],
             [TWINS, self.duplicates.findings()],
-            *self.replicas.note(),
+            *self.replicas.checksums(),
         ]
 
     def heard(self, node: int, note: object, *, act: bool = False) -> None:
         """Takes a member's part of a push/pull."""
-        self.replicas.heard(node, note, act=act)
+        self.replicas.handle_checksums(node, note, act=act)
         match note:
             case [[str(first), bytes(mark)], *rest] if first == GENESIS:
                 self._compare_rosters(node, mark)

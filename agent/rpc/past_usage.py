@@ -70,7 +70,7 @@ class PastUsage:
                 await asyncio.sleep(0)
             else:
                 reader.add(record)
-        if (minute := reader.found) is None:
+        if (minute := reader.best_match) is None:
             return []
         return [
             ListedUsage(

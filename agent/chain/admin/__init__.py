@@ -1,1 +1,1 @@
-"""The mesh's admin chain: signed operations, folded into the desired state, and the audit."""
+"""The admin chain: the mesh's replicated log of signed ops, from which the desired state and the audit log derive."""

@@ -1,11 +1,11 @@
-"""The admin chain of a mesh on one node: reads and folds its records, and commits new ones.
+"""One node's copy of the admin chain: computes the state from its records (the fold), and commits new records.
 
-The fold judges each commit before it is written, so an op that would be void is refused with the reason.
-Records that arrive late, or after damage, are read when they arrive and folded at their place in the order.
+Each op is validated before it is written, so an op that would be void is refused with the reason. Records that arrive
+late, or are restored after damage, are applied at their position in the order.
 
-The fold holds only the newest records, and checkpoints of it are stored on disk. For a record that belongs
-before the held ones, the chain is folded again from the newest checkpoint that stands before it, or from the
-beginning. Until that is done the state does not include the record.
+Only the newest records stay in memory, and checkpoints of the state are stored on disk. If a record sorts before
+those in memory, the chain is replayed from the newest checkpoint before that record, or from the beginning (a
+refold). Until then, the state doesn't include the record.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
@@ -43,15 +44,22 @@ from agent.chain.replication.feed_store import FeedStore
 from agent.core.ops.message import decode_op
 from agent.core.quantities import KEEP_BYTES_MAX
 from agent.process.event_log import wall_ms
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError
 from discovery.identity import Identity
 
+logger = logging.getLogger(__name__)
+
 HELD_EVENTS_MIN = 64
-"""Minimum number of events that the fold holds, so that an event that is a little late costs next to nothing.
-So many new records also justify a checkpoint on disk when the process ends."""
+"""Minimum number of recent events that stay in memory, so that a slightly late event is cheap to insert.
+
+`save` also writes a checkpoint once this many records are new.
+"""
 CHECKPOINT_FACTOR = 4
-"""Number of held events, as a multiple of the minimum, between two checkpoints while the process runs. If more
-records than that are new, they are read in their order and not in that of the file."""
+"""Number of records between two checkpoints, as a multiple of HELD_EVENTS_MIN.
+
+A larger backlog is sorted by position before it is read.
+"""
 QUIET_S = 0.1
 """Time without new records before a long refold starts."""
 VERIFIED_NOTE = "admin checked"
@@ -84,12 +92,13 @@ class AdminChain:
     ) -> None:
         self._limit_bytes = limit_bytes
         self._genesis = genesis
-        self._held_min, self._checkpoint_after = hold, CHECKPOINT_FACTOR * hold
+        self._held_min = hold
+        self._checkpoint_after = CHECKPOINT_FACTOR * hold
         self.reader = AdminReader(store, mesh)
         self._checkpoints = CheckpointStore(store, checkpoint_key(mesh, genesis))
         self.fold = self._fold_from(None, {}, {})
         self._mark = ReadMark()
-        """The records that were read into the fold."""
+        """Tracks which records have been read into the fold."""
         self._store = store
         self._commits = commits
         self._pub = identity.pub
@@ -103,17 +112,20 @@ class AdminChain:
         """Duration of the last refold."""
 
     async def load(self) -> AdminState:
-        """Reads the chain when a process starts and returns the state. Signatures that an earlier process
-        verified are not verified again, and records below the checkpoint are not read."""
+        """Reads the chain when a process starts and returns the state.
+
+        Signatures that an earlier process verified are not verified again, and records below the checkpoint are not
+        read.
+        """
         self._stored_verified = self._store.read_note(VERIFIED_NOTE) or b""
         self.reader.verified = VerifiedRecords(self._stored_verified)
         async with self._catching_up:
             await self._refold()
-        for feed in self._store.feeds(
-            ADMIN
-        ):  # records below the checkpoint are not read, but they advance the clock too
+
+        # Records before the checkpoint aren't read, but they must advance the clock too.
+        for feed in self._store.feeds(ADMIN):
             for stored in self._store.tail(ADMIN, feed.writer, 1):
-                with contextlib.suppress(RemoteError):
+                with log_and_ignore(logger, "reading the newest stamp of a feed", RemoteError):
                     stamp = parse_stamp((stored.record.body or {}).get("hlc"))
                     self._commits.clock.observe(stamp, self._now_ms())
         state = await self.catch_up()
@@ -121,51 +133,56 @@ class AdminChain:
         return state
 
     async def catch_up(self) -> AdminState:
-        """Reads and folds new records in short steps, so that the event loop is not blocked, and returns the
-        state."""
+        """Reads and folds new records in short steps, so that the event loop is not blocked, and returns the state."""
         async with self._catching_up:
             while True:
                 if self.fold.needs_refold or self.reader.unread_count(self._mark) > self._checkpoint_after:
                     await self._refold()
-                taken = 0
-                while taken < self._checkpoint_after and (found := self._read_new(RECORDS_PER_STEP)):
-                    taken += found
+                read_count = 0
+                while read_count < self._checkpoint_after and (
+                    batch_size := self._read_new(RECORDS_PER_STEP)
+                ):
+                    read_count += batch_size
                     await asyncio.sleep(0)
                 self._advance()
-                if not taken and not self.fold.needs_refold:
+                if not read_count and not self.fold.needs_refold:
                     break
             if self.fold.count - self._stored_count >= self._checkpoint_after:
                 await self._store_checkpoint()
         return self.fold.state
 
     async def save(self) -> None:
-        """Stores which signatures were verified, and a checkpoint if enough records are new. Call it from time
-        to time and before the process ends."""
+        """Stores which signatures were verified, and a checkpoint if enough records are new.
+
+        Call it from time to time and before the process ends.
+        """
         async with self._catching_up:
             packed = self.reader.verified.packed()
             if packed != self._stored_verified:
-                with contextlib.suppress(Refused):
+                with log_and_ignore(logger, "storing the list of verified records", Refused):
                     await self._store.write_note(VERIFIED_NOTE, packed)
                     self._stored_verified = packed
             if self.fold.count - self._stored_count >= self._held_min:
                 await self._store_checkpoint()
 
     def state(self) -> AdminState:
-        """Returns the current state. It reads and folds a few new records at once (0.3 ms each). Larger
-        numbers, and records that belong further back, are left to `catch_up`."""
+        """Returns the current state, after applying a small backlog of new records (0.3 ms each).
+
+        A large backlog, and records that require a refold, are left to `catch_up`.
+        """
         if self.reader.unread_count(self._mark) <= self._checkpoint_after:
             while self._read_new(self._checkpoint_after):
                 pass
         return self._advance()
 
-    def _read_new(self, most: int) -> int:
-        """Reads up to `most` new records into the fold and returns how many."""
-        found = self.reader.read_filled_gaps(self._mark) or self.reader.read_next(self._mark, most)
-        for stored in found:
+    def _read_new(self, limit: int) -> int:
+        """Reads up to `limit` new records into the fold, and returns their count."""
+        records = self.reader.read_filled_gaps(self._mark) or self.reader.read_next(self._mark, limit)
+        for stored in records:
             event = self.reader.event(stored)
             if event is not None:
                 self._add_event(stored, event)
-        return len(found)
+        return len(records)
 
     def _add_event(self, stored: StoredRecord, event: AdminEvent) -> None:
         self._commits.clock.observe(event.position.stamp, self._now_ms())
@@ -182,18 +199,20 @@ class AdminChain:
     # --- refold
 
     async def _refold(self) -> None:
-        """Folds again from the newest checkpoint that stands before all records which are not in it. Records
-        that arrive meanwhile are read afterwards."""
+        """Rebuilds the state by replaying records from the newest usable checkpoint.
+
+        Records that arrive meanwhile are read afterwards.
+        """
         await self._wait_until_quiet()
-        began = time.monotonic()
-        ends = self.reader.heads()
+        started_s = time.monotonic()
+        heads = self.reader.heads()
         forks = self.reader.forks()
         cuts: dict[str, Revocation] = {}
         while True:
-            kept, mark, places = await self._find_start(ends, cuts, forks)
-            fold = self._fold_from(kept, cuts, forks)
+            saved, mark, sort_keys = await self._find_start(heads, cuts, forks)
+            fold = self._fold_from(saved, cuts, forks)
             count = 0
-            async for _, event in self.reader.in_order(places, mark):
+            async for _, event in self.reader.in_order(sort_keys, mark):
                 self._commits.clock.observe(event.position.stamp, self._now_ms())
                 if event.defect is None:
                     fold.add([_without_signed_bytes(event)])
@@ -204,45 +223,56 @@ class AdminChain:
             state = fold.advance()
             if not fold.needs_refold:
                 break
+            logger.debug("admin chain: replaying again, because a revocation voids earlier records")
             cuts = state.cuts
-        if kept is not None:
-            self._commits.clock.observe(kept.checkpoint.end.stamp, self._now_ms())
-        self.fold, self._mark = fold, mark
-        self._refold_s = time.monotonic() - began
-        self._stored_count = 0 if kept is None else kept.checkpoint.count
+
+        logger.debug("admin chain: replayed %d records, from a checkpoint: %s", count, saved is not None)
+        if saved is not None:
+            self._commits.clock.observe(saved.checkpoint.end.stamp, self._now_ms())
+        self.fold = fold
+        self._mark = mark
+        self._refold_s = time.monotonic() - started_s
+        self._stored_count = 0 if saved is None else saved.checkpoint.count
 
     async def _wait_until_quiet(self) -> None:
-        """Waits while more records arrive, at most as long as the last refold took. So a long chain that
-        arrives feed by feed is not folded again for each piece."""
+        """Waits until records stop arriving, at most as long as the last refold took.
+
+        This avoids one refold per batch while a long chain is replicated.
+        """
         if self._refold_s <= QUIET_S:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._refold_s):
-                seen, now = None, self.reader.heads()
-                while seen != now:
+                previous_heads = None
+                heads = self.reader.heads()
+                while previous_heads != heads:
                     await asyncio.sleep(QUIET_S)
-                    seen, now = now, self.reader.heads()
+                    previous_heads = heads
+                    heads = self.reader.heads()
 
     def _fold_from(
-        self, kept: StoredCheckpoint | None, cuts: Mapping[str, Revocation], forks: Mapping[int, int]
+        self, saved: StoredCheckpoint | None, cuts: Mapping[str, Revocation], forks: Mapping[int, int]
     ) -> AdminFold:
-        base = None if kept is None else kept.checkpoint
-        every = max(1, self._held_min // 2)
-        return AdminFold(self._genesis, base=base, cuts=cuts, forks=forks, checkpoint_every=every)
+        base = None if saved is None else saved.checkpoint
+        interval = max(1, self._held_min // 2)
+        return AdminFold(self._genesis, base=base, cuts=cuts, forks=forks, checkpoint_every=interval)
 
     async def _find_start(
-        self, ends: Mapping[bytes, Any], cuts: Mapping[str, Revocation], forks: Mapping[int, int]
+        self, heads: Mapping[bytes, Any], cuts: Mapping[str, Revocation], forks: Mapping[int, int]
     ) -> tuple[StoredCheckpoint | None, ReadMark, list[SortKey]]:
-        """Returns the checkpoint to continue from (None: the beginning), the read mark at that point, and the
-        records to fold."""
-        for kept in self._checkpoints.newest_first():
-            if kept.checkpoint.fits(cuts, forks):
-                mark = kept.read_mark()
-                places = await self.reader.sort_keys(mark, ends)
-                if not places or position_of(places[0]) > kept.checkpoint.end:
-                    return kept, mark, places
+        """Returns (checkpoint, mark, sort_keys) for a refold.
+
+        The checkpoint is None if the refold must start at the beginning. The sort keys identify the records to
+        replay, and the mark is the read progress including those records.
+        """
+        for saved in self._checkpoints.newest_first():
+            if saved.checkpoint.fits(cuts, forks):
+                mark = saved.read_mark()
+                sort_keys = await self.reader.sort_keys(mark, heads)
+                if not sort_keys or position_of(sort_keys[0]) > saved.checkpoint.end:
+                    return saved, mark, sort_keys
         mark = ReadMark()
-        return None, mark, await self.reader.sort_keys(mark, ends)
+        return None, mark, await self.reader.sort_keys(mark, heads)
 
     async def _store_checkpoint(self) -> None:
         """Stores a checkpoint of the fold on disk."""
@@ -251,18 +281,28 @@ class AdminChain:
             return
         held = [event.position for event in self.fold.held_events()]
         writers = {position.node: self.reader.writer_of(position.node) for position in held}
-        again = [(w, p.number, p.number) for p in held if (w := writers[p.node]) is not None]
-        if await self._checkpoints.store(checkpoint, self._mark, again):
+        # The held events were read but aren't in the checkpoint, so the next process must read them again.
+        excluded = []
+        for position in held:
+            writer = writers[position.node]
+            if writer is not None:
+                excluded.append((writer, position.number, position.number))
+        if await self._checkpoints.store(checkpoint, self._mark, excluded):
             self._stored_count = checkpoint.count
 
     # --- queries
 
     async def verdicts(self) -> list[tuple[AdminEvent, VoidReason | None]]:
-        """Returns every record that may count, in order, with the reason why it is void, or None."""
+        """Returns (event, void reason) for each record that can change the state, in order.
+
+        The reason is None for a valid record.
+        """
         await self.catch_up()
-        judge = self.fold.authority_check()
-        places = await self.reader.sort_keys(ReadMark(), self.reader.heads())
-        return [(event, judge.void_reason(event)) async for _, event in self.reader.in_order(places)]
+        authority_check = self.fold.authority_check()
+        sort_keys = await self.reader.sort_keys(ReadMark(), self.reader.heads())
+        return [
+            (event, authority_check.void_reason(event)) async for _, event in self.reader.in_order(sort_keys)
+        ]
 
     def spec_bytes(self, spec: Spec) -> bytes | None:
         """Returns the bytes of a spec from its record, or None while that record is missing here."""
@@ -270,43 +310,46 @@ class AdminChain:
             if feed.node != spec.position.node:
                 continue
             for stored in self._store.records(ADMIN, feed.writer, spec.position.number - 1):
-                found = (stored.record.body or {}).get("content")
-                whole = isinstance(found, bytes) and hashlib.sha256(found).hexdigest() == spec.sha256
-                return found if whole and stored.record.id == spec.position.number else None
+                content = (stored.record.body or {}).get("content")
+                is_intact = isinstance(content, bytes) and hashlib.sha256(content).hexdigest() == spec.sha256
+                return content if is_intact and stored.record.id == spec.position.number else None
         return None
 
     def size_warning(self) -> str | None:
-        """Returns a line for people if the chain is nearly full."""
+        """Returns a warning message if the chain is nearly full."""
         return size_warning(self._size(), self._limit_bytes)
 
     def _size(self) -> int:
         return sum(feed.bytes for feed in self._store.feeds_by_writer(ADMIN).values())
 
     def last_position(self, fingerprint: str) -> Position | None:
-        """Returns the position of the newest valid record of a key, which a revocation should name."""
+        """Returns the position of the newest valid record that a key signed, for use as a revocation's cutoff."""
         self.state()
         return self.fold.last_position(fingerprint)
 
     async def commit_op(
         self, message: bytes, signature: str, by: str, content: bytes | None = None, *, timeout_s: float = 2.0
     ) -> Any:
-        """Commits an operator's op whose signature this node has verified; `by` is the name of the signer.
+        """Commits an op whose signature this node has verified. `by` is the name of the signer.
 
-        Returns the result of `Replicator.commit`. Refused with the reason for which the fold would call the op
-        void, or as by `decode_op`, `check_room` or the store.
+        Returns the result of `Replicator.commit`. Raises Refused if the op is malformed or would be void, or if the
+        chain or the disk is full.
         """
         await self.catch_up()
         op = decode_op(message)
         body = admin_record.op_body(op, message, signature, by, content)
         refusal = self._refusal(body)
         if refusal is not None:
+            logger.debug("op %s (%s): refused with %s", op.op_id, op.verb, refusal.code)
             raise refusal
         check_room(op.verb, self._size() + len(message) + len(content or b""), self._limit_bytes)
         return await self._commits.commit(ADMIN, OP, self._with_order_stamp(body), timeout_s=timeout_s)
 
     async def commit_own_state(self, verb: str, **fields: Any) -> Any:
-        """Commits a statement of this node about itself: the verb `maintenance` with `state` and `reason`. Only a
-        window needs room: all other statements follow from a command."""
+        """Commits a record that no operator signs, such as this node's maintenance state.
+
+        The size limit applies only to patch windows, because all other such records result from an accepted op.
+        """
         if verb == WINDOW:
             check_room(verb, self._size(), self._limit_bytes)
         return await self._commits.commit(
@@ -320,18 +363,17 @@ class AdminChain:
         )
 
     def _with_order_stamp(self, body: dict[str, Any]) -> dict[str, Any]:
-        """Returns the body of the next commit, with an `after` stamp if its place is later than now. That
-        happens if the clock of a node was ahead at an earlier commit: a later decision has to count all the
-        same."""
+        """Adds an `after` stamp to the body if the new record would otherwise sort before an existing record.
+
+        That happens if a node's clock was ahead at an earlier commit. The later decision must still take precedence.
+        """
         end = stamp_after(self.fold.end)
-        return (
-            {**body, "after": list(end)}
-            if end > next_stamp(self._commits.clock.last, self._now_ms())
-            else body
-        )
+        if end > next_stamp(self._commits.clock.last, self._now_ms()):
+            return {**body, "after": list(end)}
+        return body
 
     def _refusal(self, body: dict[str, Any]) -> Refused | None:
-        """Returns the reason why the fold would not count a record with this body now, or None."""
+        """Returns the error that would void an op record with this body, or None if the record would be valid."""
         self.state()
         now_ms = self._now_ms()
         stamp = next_stamp(self._commits.clock.last, now_ms)

@@ -1,25 +1,24 @@
-"""The fold of the admin chain: the same records give the same state on every node, in whatever order they
-arrive.
+"""Computes the state from the admin chain's records. The result is independent of their order of arrival.
 
-Records count in the order of their positions, as soon as they are here. Whatever a clock said, a later decision
-stands behind everything that its node knew. A late record is put at its place, and the following ones are
-folded again from an earlier snapshot. The state only says what is desired, so it is safe to fold again.
+Records are applied in the order of their positions. Regardless of clocks, a record sorts after all records that its
+node had received. A late record is inserted at its position, and the following records are replayed from a snapshot.
+Replaying is safe, because it only computes the desired state and has no side effects.
 
-A revocation names a position and also voids earlier commits: whatever the key signed beyond that position is
-void, even if it stands before the revocation. The fold then starts again from before that position, with this
-cut known. A cut stays even if it voids the grant that allowed its author to make it: the first one in the order
-wins. So the state is that of one pass over all records with the final cuts known from the start, which is what
-`verdicts` computes.
+A revocation has a cutoff position (a "cut"). All records that the key signed after the cut are void, even if they
+precede the revocation, so the fold replays from before the cut. A cut remains even if it voids the grant of its own
+author: the first cut in the order wins. The state therefore equals that of a single pass with all final cuts known in
+advance, which `verdicts` computes.
 
-The fold holds only the newest records (`trim`), and a checkpoint stands for the earlier ones. A record that
-belongs before the checkpoint sets `needs_refold`. The fold then continues with its records, and its owner
-builds another fold from an older checkpoint.
+Only the newest events are held in memory (see `trim`), and a checkpoint summarises the earlier ones. A record that
+sorts before the checkpoint sets `needs_refold`. The fold then continues without it, and the caller must build a new
+fold from an older checkpoint.
 """
 
 from __future__ import annotations
 
 import bisect
 import hashlib
+import logging
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -33,16 +32,20 @@ from agent.chain.hlc import BEGINNING, Position, is_too_far_ahead, stamp_after
 from agent.core.ops.message import VERBS, ulid_bytes
 from discovery.errors import Refused
 
+logger = logging.getLogger(__name__)
+
 FOLD_VERSION = 16
-"""Version of the result. A change that gives the same records another state needs a new version, which makes
-all stored checkpoints void."""
+"""Version of the fold's rules.
+
+Raise it whenever the same records would give a different state, which invalidates all stored checkpoints.
+"""
 CHECKPOINT_EVERY = 32
 ID_BYTES = 16
 UNSORTED_IDS_MAX = 1024
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """The fold of exactly the first `count` records, up to the position `end`."""
+    """The state after exactly the first `count` records, the last of which is at the position `end`."""
 
     count: int
     end: Position
@@ -52,35 +55,36 @@ class Checkpoint(msgspec.Struct, frozen=True):
     tops: dict[int, int] = {}
     """Highest record number of each node among these records."""
     forks: dict[int, int] = {}
-    """Forks that were known."""
+    """The forks known when the checkpoint was made: the first void record number, by node."""
 
     def fits(self, cuts: Mapping[str, Revocation], forks: Mapping[int, int]) -> bool:
-        """Returns True if a fold of all records with these cuts and forks goes through this checkpoint."""
-        forked = any(
+        """Returns True if none of these revocations and forks invalidates the checkpoint."""
+        has_new_fork = any(
             self.forks.get(node) != number and self.tops.get(node, 0) >= number
             for node, number in forks.items()
         )
-        return not forked and _cuts_leave(self.end, self.state, cuts)
+        return not has_new_fork and _is_unaffected_by_cuts(self.end, self.state, cuts)
 
 
 class _Snapshot(NamedTuple):
-    """The state before the held event with index `at`."""
+    """An in-memory copy of the state before the event at `event_index` was applied."""
 
-    at: int
+    event_index: int
     end: Position
     state: Folded
 
     @property
-    def final(self) -> bool:
-        """True if no record behind this snapshot made a cut in it, so that it is the fold of its records alone."""
+    def is_final(self) -> bool:
+        """True if the state includes no revocation from a later record, and so depends only on earlier records."""
         return all(cut.set_at <= self.end for cut in self.state.cuts.values())
 
 
 class AdminFold:
-    """Folds the admin chain of a mesh that began with the roster `genesis` (lines of `authorized_keys`).
+    """Incrementally computes the admin state of a mesh whose initial operators are `genesis` (`authorized_keys`
+    lines).
 
-    `add` takes each event once, in any order, and `advance` returns the state with them. The fold starts from
-    `base`, with `cuts` and `forks` known.
+    Pass each event to `add` once, in any order, and call `advance` to get the state. The fold starts from the
+    checkpoint `base`, with the revocations `cuts` and the `forks` already known.
     """
 
     def __init__(
@@ -93,92 +97,94 @@ class AdminFold:
         checkpoint_every: int = CHECKPOINT_EVERY,
     ) -> None:
         self._genesis = genesis
-        self._every = checkpoint_every
+        self._snapshot_interval = checkpoint_every
         base = base or Checkpoint(0, BEGINNING, first_state(genesis))
-        self._first = base.count
-        """Number of records before the held ones."""
-        self._tops = dict(base.tops)
+        self._trimmed_count = base.count
+        """Number of records that are part of the state but no longer in memory."""
+        self._highest_numbers = dict(base.tops)
         self._ids = _OpIds(base.ids)
-        """Ids of the valid ops before the held events."""
+        """Ids of the valid ops whose events are no longer in memory."""
         self._snapshots = [_Snapshot(0, base.end, base.state.copy())]
         self._events: list[AdminEvent] = []
-        """Held events, in order."""
+        """The recent events that are held in memory, sorted by position."""
         self._waiting: list[AdminEvent] = []
-        """Added events that are not in order yet."""
-        self._folded = 0
-        """Number of held events that are folded."""
+        """Events that the next `advance` will insert."""
+        self._folded_count = 0
+        """Number of entries of `_events` that have been applied to the state."""
         self._rules = Rules(forks)
         self._state = base.state.copy()
         self._state.cuts |= cuts or {}
         self._ops: dict[str, int] = {}
         """Ids of the valid ops among the held events, with the index of the event."""
         self.needs_refold = False
-        """True if a record belongs before the held ones, so that the state must be folded again from an older
-        checkpoint."""
+        """True if a change affects records that are no longer in memory, so the state must be rebuilt from a
+        checkpoint.
+        """
         self.refolded = 0
         """Number of events that were folded again because of late records."""
 
     # --- input
 
     def add(self, events: Iterable[AdminEvent]) -> None:
-        """Takes events for the next `advance`. Each event may be added only once."""
+        """Queues events for the next `advance`. Each event may be added only once."""
         self._waiting += events
 
     def add_fork(self, node: int, number: int) -> None:
-        """Notes that the feed of a node has two records with this number. No record of that feed counts from
-        there on."""
+        """Registers a fork in a node's feed, which voids the feed's records from `number` on."""
         if number >= self._rules.forks.get(node, number + 1):
             return
         self._rules.forks[node] = number
-        if self._tops.get(node, 0) >= number:
+        if self._highest_numbers.get(node, 0) >= number:
             self.needs_refold = True
             return
-        for index, event in enumerate(self._events[: self._folded]):
+        for index, event in enumerate(self._events[: self._folded_count]):
             if event.position.node == node and event.position.number >= number:
-                at = self._snapshot_before(index)
-                if at is None:
+                snapshot_index = self._snapshot_before(index)
+                if snapshot_index is None:
                     self.needs_refold = True
                 else:
-                    self._rewind(at)
+                    self._rewind(snapshot_index)
                 return
 
     def advance(self) -> AdminState:
         """Folds all added events and returns the state."""
-        ready, self._waiting = self._waiting, []
-        first = min((self._index_of(event) for event in ready), default=self._folded)
-        at = self._snapshot_before(first) if first < self._folded else None
-        for event in ready:
-            if at is None and self._index_of(event) < self._folded:
+        new_events = self._waiting
+        self._waiting = []
+        first_index = min((self._index_of(event) for event in new_events), default=self._folded_count)
+        snapshot_index = self._snapshot_before(first_index) if first_index < self._folded_count else None
+        for event in new_events:
+            if snapshot_index is None and self._index_of(event) < self._folded_count:
+                # No snapshot in memory is early enough to replay from.
                 self.needs_refold = True
             else:
                 self._events.insert(self._index_of(event), event)
-        if at is not None:
-            self._rewind(at)
-        self._run()
+        if snapshot_index is not None:
+            self._rewind(snapshot_index)
+        self._fold_remaining()
         return self.state
 
     @property
     def state(self) -> AdminState:
         """The state after the last `advance`."""
-        now = self._state
+        state = self._state
         return AdminState(
-            dict(now.nodes),
-            dict(now.roster),
-            dict(now.cuts),
-            now.spec,
+            dict(state.nodes),
+            dict(state.roster),
+            dict(state.cuts),
+            state.spec,
             dict(self.forks),
-            dict(now.unseen),
-            dict(now.acks),
-            dict(now.silences),
-            now.specs,
-            dict(now.jobs),
-            dict(now.orders),
-            now.secrets,
-            now.contacts,
-            now.contacts_since_ms,
-            now.forgotten_meshes,
-            now.lock_out,
-            now.stolen,
+            dict(state.unseen),
+            dict(state.acks),
+            dict(state.silences),
+            state.specs,
+            dict(state.jobs),
+            dict(state.orders),
+            state.secrets,
+            state.contacts,
+            state.contacts_since_ms,
+            state.forgotten_meshes,
+            state.lock_out,
+            state.stolen,
         )
 
     @property
@@ -192,24 +198,23 @@ class AdminFold:
 
     @property
     def count(self) -> int:
-        """Number of records before the held ones."""
-        return self._first
+        """Number of records that are part of the state but no longer in memory."""
+        return self._trimmed_count
 
     def __contains__(self, op_id: object) -> bool:
         return op_id in self._ops or op_id in self._ids
 
     def last_position(self, fingerprint: str) -> Position | None:
-        """Returns the position of the newest valid record that a key signed, which a revocation may name."""
+        """Returns the position of the newest valid record that a key signed, for use as a revocation's cutoff."""
         return self._state.last.get(fingerprint)
 
     def refusal(self, event: AdminEvent, now_ms: int) -> Refused | None:
-        """Returns the reason why an event would not count if it were committed now, or None. It changes
-        nothing."""
+        """Returns the error that would void the event if it were committed now, or None. Doesn't change the state."""
         if event.defect is not None:
             return Refused(*event.defect)
         if event.op is not None and is_too_far_ahead(event.op.message.issued_at_ms, now_ms):
-            by_s = (event.op.message.issued_at_ms - now_ms) / 1000
-            return Refused("not_yet", f"the command is dated {by_s:.0f} s ahead of this node's clock")
+            ahead_s = (event.op.message.issued_at_ms - now_ms) / 1000
+            return Refused("not_yet", f"the command is dated {ahead_s:.0f} s ahead of this node's clock")
         try:
             self._rules.fold(self._state.copy(), event, self)
         except VoidRecord as error:
@@ -217,118 +222,143 @@ class AdminFold:
         return None
 
     def authority_check(self) -> AuthorityCheck:
-        """Returns a check of all records from the first on, with the cuts and forks known now."""
+        """Returns a validator for replaying the chain from its start, with the current revocations and forks."""
         return AuthorityCheck(self._genesis, self._state.cuts, self.forks)
 
     def verdicts(self) -> list[tuple[AdminEvent, VoidReason | None]]:
-        """Returns every event in order with the reason why it is void, or None. Works only for a fold that was
-        never trimmed."""
-        judge = self.authority_check()
-        return [(event, judge.void_reason(event)) for event in self._events]
+        """Returns every event in order with the reason why it is void, or None.
+
+        Works only for a fold that was never trimmed.
+        """
+        authority_check = self.authority_check()
+        return [(event, authority_check.void_reason(event)) for event in self._events]
 
     # --- memory
 
     def trim(self, keep: int) -> None:
-        """Drops the events before the last snapshot that leaves at least `keep` events."""
-        fit = [n for n, p in enumerate(self._snapshots) if p.at <= self._folded - keep and self._is_valid(p)]
-        if self.needs_refold or not fit or fit[-1] == 0:
+        """Frees memory by dropping old events up to a snapshot, retaining at least `keep` events."""
+        snapshot_index = 0
+        for index, snapshot in enumerate(self._snapshots):
+            if snapshot.event_index <= self._folded_count - keep and self._is_valid(snapshot):
+                snapshot_index = index
+        if self.needs_refold or snapshot_index == 0:
             return
-        at = fit[-1]
-        gone = self._snapshots[at].at
-        for event in self._events[:gone]:
-            node, number = event.position.node, event.position.number
-            self._tops[node] = max(number, self._tops.get(node, 0))
-        self._ids.add(op_id for op_id, index in self._ops.items() if index < gone)
-        self._ops = {op_id: index - gone for op_id, index in self._ops.items() if index >= gone}
-        del self._events[:gone]
-        self._snapshots = [point._replace(at=point.at - gone) for point in self._snapshots[at:]]
-        self._folded -= gone
-        self._first += gone
+
+        drop_count = self._snapshots[snapshot_index].event_index
+        for event in self._events[:drop_count]:
+            node = event.position.node
+            number = event.position.number
+            self._highest_numbers[node] = max(number, self._highest_numbers.get(node, 0))
+        self._ids.add(op_id for op_id, index in self._ops.items() if index < drop_count)
+        self._ops = {op_id: index - drop_count for op_id, index in self._ops.items() if index >= drop_count}
+        del self._events[:drop_count]
+        self._snapshots = [
+            snapshot._replace(event_index=snapshot.event_index - drop_count)
+            for snapshot in self._snapshots[snapshot_index:]
+        ]
+        self._folded_count -= drop_count
+        self._trimmed_count += drop_count
 
     def checkpoint(self) -> Checkpoint | None:
-        """Returns a checkpoint of the records before the held events, or None while a later record may still
-        change it."""
-        point = self._snapshots[0]
-        if self.needs_refold or not point.final:
+        """Returns a checkpoint of the records that `trim` has dropped, or None if a later record may still change it."""
+        snapshot = self._snapshots[0]
+        if self.needs_refold or not snapshot.is_final:
             return None
         ids = self._ids.packed()
-        return Checkpoint(self._first, point.end, point.state.copy(), ids, dict(self._tops), dict(self.forks))
+        return Checkpoint(
+            self._trimmed_count,
+            snapshot.end,
+            snapshot.state.copy(),
+            ids,
+            dict(self._highest_numbers),
+            dict(self.forks),
+        )
 
     def held_events(self) -> list[AdminEvent]:
-        """Returns the events that are in no checkpoint."""
+        """Returns the events in memory, which `checkpoint` doesn't include."""
         return [*self._events, *self._waiting]
 
     # --- folding
 
     def _index_of(self, event: AdminEvent) -> int:
-        """Returns the index of an event among the held ones, or -1 if it belongs before all of them."""
+        """Returns the event's insertion index in `_events`, or -1 if it sorts before the oldest snapshot."""
         if event.position <= self._snapshots[0].end:
             return -1
         return bisect.bisect(self._events, _order_key(event), key=_order_key)
 
     def _snapshot_before(self, index: int) -> int | None:
-        """Returns the last snapshot from which a change at this event can be folded again, or None if none is
-        held."""
-        for at in range(len(self._snapshots) - 1, -1, -1):
-            point = self._snapshots[at]
-            if point.at <= index and point.final and self._is_valid(point):
-                return at
+        """Returns the index of the newest usable snapshot before the event at `index`, or None if there is none."""
+        for snapshot_index in range(len(self._snapshots) - 1, -1, -1):
+            snapshot = self._snapshots[snapshot_index]
+            if snapshot.event_index <= index and snapshot.is_final and self._is_valid(snapshot):
+                return snapshot_index
         return None
 
-    def _is_valid(self, point: _Snapshot) -> bool:
-        return _cuts_leave(point.end, point.state, self._state.cuts)
+    def _is_valid(self, snapshot: _Snapshot) -> bool:
+        return _is_unaffected_by_cuts(snapshot.end, snapshot.state, self._state.cuts)
 
-    def _rewind(self, at: int) -> None:
-        """Drops everything that was folded after a snapshot."""
-        del self._snapshots[at + 1 :]
-        point = self._snapshots[at]
-        self.refolded += max(0, self._folded - point.at)
-        self._state = point.state.copy()
-        self._folded = point.at
-        self._ops = {op_id: index for op_id, index in self._ops.items() if index < point.at}
+    def _rewind(self, snapshot_index: int) -> None:
+        """Restores the state of a snapshot, so that the events after it are applied again."""
+        del self._snapshots[snapshot_index + 1 :]
+        snapshot = self._snapshots[snapshot_index]
+        self.refolded += max(0, self._folded_count - snapshot.event_index)
+        self._state = snapshot.state.copy()
+        self._folded_count = snapshot.event_index
+        self._ops = {op_id: index for op_id, index in self._ops.items() if index < snapshot.event_index}
 
-    def _run(self) -> None:
-        while self._folded < len(self._events):
-            done = self._folded
-            if done % self._every == 0 and done > self._snapshots[-1].at:
-                self._snapshots.append(_Snapshot(done, self._events[done - 1].position, self._state.copy()))
-            event = self._events[done]
-            end = self._events[done - 1].position if done else self._snapshots[0].end
-            before, last = self._state.cuts, dict(self._state.last) if _is_revocation(event) else {}
-            self._folded += 1
+    def _fold_remaining(self) -> None:
+        while self._folded_count < len(self._events):
+            index = self._folded_count
+            if index % self._snapshot_interval == 0 and index > self._snapshots[-1].event_index:
+                self._snapshots.append(_Snapshot(index, self._events[index - 1].position, self._state.copy()))
+
+            event = self._events[index]
+            previous_position = self._events[index - 1].position if index else self._snapshots[0].end
+            old_cuts = self._state.cuts
+            last_positions = dict(self._state.last) if _is_revocation(event) else {}
+            self._folded_count += 1
             try:
-                _check_order_stamp(event, end)
+                _check_order_stamp(event, previous_position)
                 self._rules.fold(self._state, event, self)
-            except VoidRecord:
+            except VoidRecord as error:
+                logger.debug(
+                    "admin record %d of node %016x is void: %s",
+                    event.position.number,
+                    event.position.node,
+                    error.code,
+                )
                 continue
             if event.op is not None:
-                self._ops[event.op.op_id] = done
-            if self._state.cuts is not before:
-                self._refold_for_cut(before, last)
+                self._ops[event.op.op_id] = index
+            # The rules replace this dict whenever a revocation changes it.
+            if self._state.cuts is not old_cuts:
+                self._refold_for_cut(old_cuts, last_positions)
 
-    def _refold_for_cut(self, before: Mapping[str, Revocation], last: Mapping[str, Position]) -> None:
-        """Folds again from before the records that the new cut voids, if any of them counted."""
+    def _refold_for_cut(
+        self, old_cuts: Mapping[str, Revocation], last_positions: Mapping[str, Position]
+    ) -> None:
+        """Rewinds the fold if a new revocation voids records that were already applied."""
         cuts = self._state.cuts
-        new = next(cut for key, cut in cuts.items() if before.get(key) != cut)
-        counted = last.get(new.fingerprint)
-        if counted is None or counted <= new.upto:
+        new_cut = next(cut for key, cut in cuts.items() if old_cuts.get(key) != cut)
+        last_applied = last_positions.get(new_cut.fingerprint)
+        if last_applied is None or last_applied <= new_cut.upto:
             return
-        for at in range(len(self._snapshots) - 1, -1, -1):
-            if self._is_valid(self._snapshots[at]):
-                self._rewind(at)
+        for snapshot_index in range(len(self._snapshots) - 1, -1, -1):
+            if self._is_valid(self._snapshots[snapshot_index]):
+                self._rewind(snapshot_index)
                 self._state.cuts = dict(cuts)
                 return
         self.needs_refold = True
 
 
 class AuthorityCheck:
-    """One pass over all records in order, with all `cuts` and `forks` known from the start, which gives the
-    reason why each record is void."""
+    """Validates all records in a single ordered pass, with all revocations (`cuts`) and `forks` known in advance."""
 
     def __init__(
         self, genesis: str | list[str], cuts: Mapping[str, Revocation], forks: Mapping[int, int]
     ) -> None:
-        self.cuts, self.forks = dict(cuts), dict(forks)
+        self.cuts = dict(cuts)
+        self.forks = dict(forks)
         self.end = BEGINNING
         self.state = first_state(genesis)
         self.state.cuts |= cuts
@@ -338,7 +368,7 @@ class AuthorityCheck:
         """Position of the last record that has no defect."""
 
     def void_reason(self, event: AdminEvent) -> VoidReason | None:
-        """Returns the reason why the next record is void, or None if it counts."""
+        """Applies the next event, and returns the reason why it is void, or None if it is valid."""
         self.end = event.position
         last = self._last
         if event.defect is None:
@@ -367,8 +397,8 @@ class _OpIds:
         if key in self._unsorted:
             return True
         count = len(self._packed) // ID_BYTES
-        at = bisect.bisect_left(range(count), key, key=self._at)
-        return at < count and self._at(at) == key
+        index = bisect.bisect_left(range(count), key, key=self._id_at)
+        return index < count and self._id_at(index) == key
 
     def add(self, op_ids: Iterable[str]) -> None:
         self._unsorted.update(map(ulid_bytes, op_ids))
@@ -378,34 +408,38 @@ class _OpIds:
     def packed(self) -> bytes:
         """Returns all ids, sorted."""
         if self._unsorted:
-            old = map(self._at, range(len(self._packed) // ID_BYTES))
+            old = map(self._id_at, range(len(self._packed) // ID_BYTES))
             self._packed = b"".join(sorted({*old, *self._unsorted}))
             self._unsorted.clear()
         return self._packed
 
-    def _at(self, index: int) -> bytes:
+    def _id_at(self, index: int) -> bytes:
         return self._packed[index * ID_BYTES : (index + 1) * ID_BYTES]
 
 
 def checkpoint_key(mesh: str, genesis: str | list[str]) -> bytes:
-    """Returns the key of a fold's stored checkpoints. It differs for another version of the fold, another mesh
-    or another first roster. It also differs for a build with other verbs, which has to read the records again
-    that the earlier build could not."""
+    """Returns the cache key under which stored checkpoints are valid.
+
+    The key covers the fold's version, the mesh, the genesis and the known verbs. A build with new verbs must read the
+    records again that the previous build couldn't apply.
+    """
     lines = sorted(grant.line for grant in genesis_roster(genesis).values())
     lines += saved_rows(genesis)
     verbs = " ".join(sorted(VERBS))
     return hashlib.sha256("\n".join([f"{FOLD_VERSION} {mesh}", verbs, *lines]).encode()).digest()[:16]
 
 
-def _check_order_stamp(event: AdminEvent, before: Position) -> None:
-    """Voids a record that claims a place later than its date without standing right behind another record. No
-    node can move itself further than that, so there is always a place behind every record."""
-    if event.position.wall_ms > event.dated_ms and event.position.stamp > stamp_after(before):
+def _check_order_stamp(event: AdminEvent, previous: Position) -> None:
+    """Raises VoidRecord if the event's `after` stamp moves it further than directly after the previous record.
+
+    This limit ensures that a later record can always be sorted after the event.
+    """
+    if event.position.wall_ms > event.dated_ms and event.position.stamp > stamp_after(previous):
         raise VoidRecord("out_of_place", "the command before it is missing")
 
 
-def _cuts_leave(end: Position, state: Folded, cuts: Mapping[str, Revocation]) -> bool:
-    """Returns True if no cut that is missing in this state reaches back to before its end."""
+def _is_unaffected_by_cuts(end: Position, state: Folded, cuts: Mapping[str, Revocation]) -> bool:
+    """Returns True if no revocation that is new to `state` has its cutoff before the position `end`."""
     return all(end <= cut.upto for key, cut in cuts.items() if state.cuts.get(key) != cut)
 
 

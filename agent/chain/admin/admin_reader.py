@@ -1,14 +1,13 @@
-"""Reads the admin chain: it knows which records were read and whose signatures were verified, and gives the
-records in their order.
+"""Reads the admin chain in order, and tracks which records have been read and verified.
 
-It holds no record in memory. For each feed it keeps the number of the last record that was read and the few
-gaps below. The order of any number of records is found from their sort keys, 32 bytes each, and then the
-records are read one after another.
+No records are held in memory: only the last number read from each feed, and the gaps below it. Ordering uses sort
+keys of 32 bytes, and the records are then read one at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import struct
 from array import array
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
@@ -25,14 +24,16 @@ from agent.chain.verify import RecordRef, Span, merge_spans, subtract_span
 from discovery.errors import RemoteError
 from discovery.identity import node_id
 
+logger = logging.getLogger(__name__)
+
 ADMIN = admin_record.ADMIN
 RECORDS_PER_STEP = 20
-"""Number of records that are read before other tasks get their turn: a few milliseconds of work."""
+"""Number of records to read before yielding to the event loop, which takes a few milliseconds."""
 UNVERIFIED_SPANS_MAX = 1000
 
 _SORT_KEY = struct.Struct(">QQQQ")
 SortKey = bytes
-"""A position in bytes that sort in the same order."""
+"""A `Position` encoded as bytes that have the same sort order."""
 
 
 def state_sort_key(stored: StoredRecord) -> SortKey | None:
@@ -42,9 +43,9 @@ def state_sort_key(stored: StoredRecord) -> SortKey | None:
 
 def sort_key(stored: StoredRecord) -> SortKey | None:
     """Returns the sort key of any record, as `read_event` orders it, or None if it has none."""
-    place = _stamped_sort_key(stored)
-    if place is not None or stored.record.kind not in (OP, OWN):
-        return place
+    key = _stamped_sort_key(stored)
+    if key is not None or stored.record.kind not in (OP, OWN):
+        return key
     return _SORT_KEY.pack(stored.record.emitted_at_ms, 0, node_id(stored.writer), stored.record.id)
 
 
@@ -56,13 +57,14 @@ def _stamped_sort_key(stored: StoredRecord) -> SortKey | None:
     return _SORT_KEY.pack(*stamp, node_id(stored.writer), stored.record.id)
 
 
-def position_of(place: SortKey) -> Position:
-    return Position(*_SORT_KEY.unpack(place))
+def position_of(key: SortKey) -> Position:
+    return Position(*_SORT_KEY.unpack(key))
 
 
 class ReadMark:
-    """Progress of a reader: the newest record of each feed that was read (`read`), and the numbers below it
-    that were not (`gaps`)."""
+    """Progress of a reader: the newest record of each feed that was read (`read`), and the numbers below it that were
+    not (`gaps`).
+    """
 
     def __init__(
         self, read: Iterable[tuple[bytes, RecordRef]] = (), gaps: Iterable[tuple[bytes, int, int]] = ()
@@ -75,18 +77,18 @@ class ReadMark:
         """Number of restored records when the gaps were last checked."""
 
     def mark_missing(self, writer: bytes, first: int, last: int) -> None:
-        """Marks numbers to be read as soon as they are there."""
+        """Marks a range of records as missing, so that they are read once they arrive."""
         self.gaps[writer] = list(merge_spans([*self.gaps.get(writer, ()), (first, last)]))
 
     def mark_read(self, writer: bytes, first: int, last: RecordRef, numbers: Iterable[int]) -> None:
-        """Marks the records from `first` to `last` as read; `numbers` are those that were there."""
-        at = first - 1
-        left = subtract_span(self.gaps.get(writer, ()), (first, last.id))
+        """Marks the range from `first` to `last` as read. Any number in it that isn't in `numbers` becomes a gap."""
+        previous = first - 1
+        gaps = subtract_span(self.gaps.get(writer, ()), (first, last.id))
         for number in [*numbers, last.id + 1]:
-            if number > at + 1:
-                left.append((at + 1, number - 1))
-            at = number
-        self.gaps[writer] = list(merge_spans(left))
+            if number > previous + 1:
+                gaps.append((previous + 1, number - 1))
+            previous = number
+        self.gaps[writer] = list(merge_spans(gaps))
         if not self.gaps[writer]:
             del self.gaps[writer]
         if last.id > self.last_number(writer):
@@ -98,40 +100,46 @@ class ReadMark:
         return 0 if link is None else link.id
 
     def gap_spans(self) -> list[tuple[bytes, int, int]]:
-        """Returns all gaps."""
+        """Returns (writer, first number, last number) for each range of unread records."""
         return [(writer, first, last) for writer, spans in self.gaps.items() for first, last in spans]
 
 
 class VerifiedRecords:
     """The records whose operator signature was verified, by this process or an earlier one."""
 
-    def __init__(self, kept: bytes | None = None) -> None:
+    def __init__(self, packed: bytes | None = None) -> None:
         self._upto: dict[bytes, int] = {}
         self._unverified: dict[bytes, list[Span]] = {}
-        try:
-            writers = msgspec.msgpack.decode(kept or b"\x90", type=list[tuple[bytes, int, list[Span]]])
-        except msgspec.MsgspecError:
+        if not packed:
             return
-        for writer, upto, doubts in writers:
-            self._upto[writer], self._unverified[writer] = upto, doubts
+        try:
+            writers = msgspec.msgpack.decode(packed, type=list[tuple[bytes, int, list[Span]]])
+        except msgspec.MsgspecError:
+            logger.debug("the list of verified records is unreadable; verifying all signatures again")
+            return
+        for writer, upto, unverified in writers:
+            self._upto[writer] = upto
+            self._unverified[writer] = unverified
 
     def packed(self) -> bytes:
-        return msgspec.msgpack.encode([(w, n, self._unverified.get(w, [])) for w, n in self._upto.items()])
+        return msgspec.msgpack.encode(
+            [(writer, upto, self._unverified.get(writer, [])) for writer, upto in self._upto.items()]
+        )
 
     def contains(self, writer: bytes, number: int) -> bool:
         if number > self._upto.get(writer, 0):
             return False
         return not any(first <= number <= last for first, last in self._unverified.get(writer, ()))
 
-    def add(self, writer: bytes, number: int, good: bool) -> None:
+    def add(self, writer: bytes, number: int, is_verified: bool) -> None:
         upto = self._upto.get(writer, 0)
         if number > upto:
             self._upto[writer] = number
-            if not good:
+            if not is_verified:
                 self._add_unverified(writer, upto + 1, number)
             elif number > upto + 1:
                 self._add_unverified(writer, upto + 1, number - 1)
-        elif good and writer in self._unverified:
+        elif is_verified and writer in self._unverified:
             self._unverified[writer] = subtract_span(self._unverified[writer], (number, number))
 
     def _add_unverified(self, writer: bytes, first: int, last: int) -> None:
@@ -156,38 +164,38 @@ class AdminReader:
         return {feed.writer: feed.head for feed in self._store.feeds(ADMIN)}
 
     def unread_count(self, mark: ReadMark) -> int:
-        """Returns the approximate number of records beyond a mark."""
+        """Returns the approximate number of records that are newer than the read progress `mark`."""
         feeds = self._store.feeds_by_writer(ADMIN).values()
         return sum(max(0, feed.head.id - mark.last_number(feed.writer)) for feed in feeds)
 
     def read_filled_gaps(self, mark: ReadMark) -> list[StoredRecord]:
-        """Reads the records that were restored in the gaps of a mark since they were last checked."""
+        """Returns previously missing records that have arrived since the last call, and marks them as read."""
         filled = self._store.counters["record_filled"]
         if mark.filled_count == filled:
             return []
         mark.filled_count = filled
-        found = []
+        records = []
         for writer, first, last in mark.gap_spans():
             for stored in self._store.records(ADMIN, writer, first - 1, last):
                 mark.mark_read(
                     writer, stored.record.id, RecordRef(stored.record.id, stored.digest), [stored.record.id]
                 )
-                found.append(stored)
-        return found
+                records.append(stored)
+        return records
 
-    def read_next(self, mark: ReadMark, most: int) -> list[StoredRecord]:
-        """Reads up to `most` records beyond a mark, all from one feed. Returns none at the end."""
+    def read_next(self, mark: ReadMark, limit: int) -> list[StoredRecord]:
+        """Returns up to `limit` unread records of one feed, and advances `mark`. The list is empty if all are read."""
         for feed in self._store.feeds_by_writer(ADMIN).values():
             first = mark.last_number(feed.writer) + 1
             if feed.head.id < first:
                 continue
-            found = list(islice(self._store.records(ADMIN, feed.writer, first - 1, feed.head.id), most))
+            records = list(islice(self._store.records(ADMIN, feed.writer, first - 1, feed.head.id), limit))
             last = feed.head
-            if len(found) == most:
-                last = RecordRef(found[-1].record.id, found[-1].digest)
-            mark.mark_read(feed.writer, first, last, [stored.record.id for stored in found])
-            if found:
-                return found
+            if len(records) == limit:
+                last = RecordRef(records[-1].record.id, records[-1].digest)
+            mark.mark_read(feed.writer, first, last, [stored.record.id for stored in records])
+            if records:
+                return records
         return []
 
     def record_at(self, writer: bytes, number: int) -> StoredRecord | None:
@@ -195,9 +203,9 @@ class AdminReader:
         return next(self._store.records(ADMIN, writer, number - 1, number), None)
 
     def event(self, stored: StoredRecord) -> AdminEvent | None:
-        """Returns the event of a record, or None if it has no place in the order. The signature is verified
-        only once."""
-        record, writer = stored.record, stored.writer
+        """Parses a record as an event, or returns None if it can't be ordered. Verifies each signature only once."""
+        record = stored.record
+        writer = stored.writer
         checked = self.verified.contains(writer, record.id)
         event = admin_record.read_event(record, stored.digest, writer, self._mesh, checked=checked)
         if not checked:
@@ -205,44 +213,50 @@ class AdminReader:
         return event
 
     def writer_of(self, node: int) -> bytes | None:
-        """Returns the key of a node's feed."""
+        """Returns the public key of a node, or None if the node has no feed in the admin chain."""
         return next((feed.writer for feed in self._store.feeds(ADMIN) if feed.node == node), None)
 
     async def sort_keys(
         self,
         mark: ReadMark,
-        ends: Mapping[bytes, RecordRef],
+        heads: Mapping[bytes, RecordRef],
         key_of: Callable[[StoredRecord], SortKey | None] = state_sort_key,
     ) -> list[SortKey]:
-        """Returns the sort keys of all records between a mark and `ends`, in order, and moves the mark there.
-        Works in short steps."""
-        found = [key_of(stored) for stored in self.read_filled_gaps(mark)]
-        for writer, last in ends.items():
+        """Returns the sorted keys of the unread records up to `heads`, and advances `mark`.
+
+        Regularly yields to the event loop.
+        """
+        keys = [key_of(stored) for stored in self.read_filled_gaps(mark)]
+        for writer, last in heads.items():
             first = mark.last_number(writer) + 1
             if last.id < first:
                 continue
             numbers = array("Q")
             for stored in self._store.records(ADMIN, writer, first - 1, last.id):
                 numbers.append(stored.record.id)
-                found.append(key_of(stored))
+                keys.append(key_of(stored))
                 if len(numbers) % RECORDS_PER_STEP == 0:
                     await asyncio.sleep(0)
             mark.mark_read(writer, first, last, numbers)
-        return sorted(place for place in found if place is not None)
+        return sorted(key for key in keys if key is not None)
 
     async def in_order(
-        self, places: Iterable[SortKey], mark: ReadMark | None = None
+        self, keys: Iterable[SortKey], mark: ReadMark | None = None
     ) -> AsyncIterator[tuple[StoredRecord, AdminEvent]]:
-        """Yields the records with these sort keys, in short steps. A record that is no longer here becomes a
-        gap of the mark."""
+        """Yields (record, event) for each sort key, and regularly yields to the event loop.
+
+        A record that is no longer stored is marked as missing in `mark`.
+        """
         writers = {feed.node: feed.writer for feed in self._store.feeds(ADMIN)}
-        for count, place in enumerate(places, 1):
-            position = position_of(place)
+        for count, key in enumerate(keys, 1):
+            position = position_of(key)
             writer = writers.get(position.node)
             stored = self.record_at(writer, position.number) if writer is not None else None
-            if stored is not None and (event := self.event(stored)) is not None:
-                yield stored, event
-            elif stored is None and writer is not None and mark is not None:
+            if stored is not None:
+                event = self.event(stored)
+                if event is not None:
+                    yield stored, event
+            elif writer is not None and mark is not None:
                 mark.mark_missing(writer, position.number, position.number)
             if count % RECORDS_PER_STEP == 0:
                 await asyncio.sleep(0)

@@ -1,11 +1,10 @@
-"""Records of the admin chain: an operator's signed op with the stamp of the node that commits it, or a node's
-statement about itself.
+"""Builds and parses the records of the admin chain: signed ops, their results, and nodes' own reports. Pure.
 
-The committing node signs the record, in its own feed, and the record contains the operator's message and
-signature unchanged. So it has two signatures, and every node that receives it verifies both. The other fields
-of the body serve lists only. If they differ from the signed bytes, the record is void. The verbs are those of
-`agent.core.ops.message`. The target of an op is a node, or for an op on the whole mesh the node that commits it.
-Pure.
+An op record contains the operator's message and signature unchanged, and the committing node signs the record. Every
+receiver verifies both signatures. The other body fields are copies for display, and void the record if they differ
+from the signed message.
+
+`agent.core.ops.message` defines the verbs. The target of a mesh-wide op is the node that commits it.
 """
 
 from __future__ import annotations
@@ -33,14 +32,13 @@ CONTENT_MAX_BYTES = 192 * 1024
 
 
 ONE_TIME_VERBS = frozenset(name for name, verb in VERBS.items() if verb.once)
-"""Verbs that the target executes once. The fold only lists them; all others change the desired state."""
+"""Verbs that the target executes once. All other verbs change the desired state."""
 
 
 def op_body(
     op: Op, message: bytes, signature: str, by: str, content: bytes | None = None
 ) -> dict[str, object]:
-    """Returns the body of an OP record without its stamp. `by` is the name of the signer at the committing
-    node."""
+    """Returns the body of an OP record without its stamp. `by` is the name of the signer at the committing node."""
     body: dict[str, object] = {
         "op_id": op.message.op_id,
         "verb": op.verb,
@@ -74,8 +72,10 @@ class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
     position: Position
     """Place of the record in the order."""
     dated_ms: int
-    """Time of the record by its node's clock. It is earlier than the position if the node knew records with
-    later dates."""
+    """Commit time by the writer's clock.
+
+    It is earlier than `position` if the writer had received future-dated records.
+    """
     digest: bytes
     """Hash of the record. Two events with the same hash are the same record."""
     kind: str
@@ -94,7 +94,7 @@ class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
     message: bytes | None = None
     signature: str | None = None
     level: int = 0
-    """For a spec or a silence: the level of the node that committed it; 0 before 0.6.0."""
+    """For a spec or a silence, the feature level of the committing node. It is 0 before version 0.6.0."""
     fields: dict[str, Any] = {}
     defect: tuple[str, str] | None = None
     """Code and reason if the record is malformed or a signature is wrong; otherwise None."""
@@ -103,9 +103,11 @@ class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
 def read_event(
     record: Record, digest: bytes, writer: bytes, mesh: str, *, checked: bool = False
 ) -> AdminEvent | None:
-    """Returns a record from the feed of `writer` (32-byte key) as an event. The operator's signature is
-    verified unless `checked` says that it was before. Never raises: `defect` holds the error. Returns None for
-    a record that has no place in the order."""
+    """Parses a record of the node with the public key `writer` as an event.
+
+    Returns None for a record of an unknown kind without a stamp. Errors are returned in the event's `defect`, and
+    never raised. `checked` skips the verification of an operator signature that was verified earlier.
+    """
     body = record.body or {}
     node = node_id(writer)
     try:
@@ -121,7 +123,8 @@ def read_event(
             kind=record.kind,
             defect=("malformed", "no stamp"),
         )
-    facts: dict[str, Any] = {
+
+    common: dict[str, Any] = {
         "position": Position(*order_stamp(body), node, record.id),
         "dated_ms": stamp.wall_ms,
         "digest": digest,
@@ -131,49 +134,45 @@ def read_event(
         "by": _text(body.get("by"), 256),
     }
     if record.kind != OP:
-        own = record.kind in (OWN, RESULT)
-        wrong = None if own else ("unsupported", f"kind {ascii(record.kind)[1:40]}")
-        return AdminEvent(**facts, targets=(id_text(node),), fields=body, defect=wrong)
+        is_supported = record.kind in (OWN, RESULT)
+        defect = None if is_supported else ("unsupported", f"kind {ascii(record.kind)[1:40]}")
+        return AdminEvent(**common, targets=(id_text(node),), fields=body, defect=defect)
     try:
-        return _read_op(facts, body, node, mesh, checked)
+        return _read_op(common, body, node, mesh, checked)
     except QuarterdeckError as error:
         code = error.code if isinstance(error, Refused) else "malformed"
-        message, signature = body.get("message"), body.get("signature")
+        message = body.get("message")
+        signature = body.get("signature")
         return AdminEvent(
-            **facts,
+            **common,
             message=message if isinstance(message, bytes) else None,
             signature=signature if isinstance(signature, str) else None,
             defect=(code, str(error)),
         )
 
 
-def _read_op(facts: dict[str, Any], body: dict[str, Any], node: int, mesh: str, checked: bool) -> AdminEvent:
-    message, signature, content = body.get("message"), body.get("signature"), body.get("content")
+def _read_op(common: dict[str, Any], body: dict[str, Any], node: int, mesh: str, checked: bool) -> AdminEvent:
+    """Verifies an op record, and returns its event with the `common` fields.
+
+    Raises QuarterdeckError if it is invalid.
+    """
+    message = body.get("message")
+    signature = body.get("signature")
     if not isinstance(message, bytes) or not isinstance(signature, str):
         raise Refused("malformed", "no signed message in it")
     signer = _signer_without_check(signature) if checked else None
     signer = signer or sshsig.verify(message, signature, NAMESPACE)
+
     op = decode_op(message)
-    if not VERBS[op.verb].on_admin_chain:
-        raise Refused("unknown_op", f"{op.verb} does not belong in the admin chain")
-    asked = op.message
-    if asked.mesh != mesh:
-        raise Refused("wrong_mesh", f"signed for mesh {asked.mesh}")
-    if op.mesh_wide and asked.target != id_text(node):
-        raise Refused("wrong_target", f"signed to be committed by node {asked.target}")
-    if facts["verb"] != op.verb or facts["op_id"] != asked.op_id or body.get("targets") != [asked.target]:
-        raise Refused("malformed", "its content differs from what was signed")
-    if isinstance(op.args, ApplySpec) and (
-        not isinstance(content, bytes) or hashlib.sha256(content).hexdigest() != op.args.sha256
-    ):
-        raise Refused("malformed", "its spec differs from the one that was signed")
+    _check_matches_record(op, common, body, node, mesh)
+
     keys: tuple[str, ...] = (signer.fingerprint,)
     if signer.certificate is not None:
         keys += (Certificate.parse(signer.certificate).ca.fingerprint,)
     level = body.get("level")
     return AdminEvent(
-        **facts,
-        targets=(asked.target,),
+        **common,
+        targets=(op.message.target,),
         fingerprint=signer.fingerprint,
         keys=keys,
         signer=signer.blob,
@@ -185,8 +184,29 @@ def _read_op(facts: dict[str, Any], body: dict[str, Any], node: int, mesh: str, 
     )
 
 
+def _check_matches_record(op: Op, common: dict[str, Any], body: dict[str, Any], node: int, mesh: str) -> None:
+    """Raises Refused if the op wasn't signed for this chain, mesh and node, or the body's unsigned fields differ."""
+    if not VERBS[op.verb].on_admin_chain:
+        raise Refused("unknown_op", f"{op.verb} does not belong in the admin chain")
+    signed = op.message
+    if signed.mesh != mesh:
+        raise Refused("wrong_mesh", f"signed for mesh {signed.mesh}")
+    if op.mesh_wide and signed.target != id_text(node):
+        raise Refused("wrong_target", f"signed to be committed by node {signed.target}")
+    if common["verb"] != op.verb or common["op_id"] != signed.op_id or body.get("targets") != [signed.target]:
+        raise Refused("malformed", "its content differs from what was signed")
+    if isinstance(op.args, ApplySpec):
+        content = body.get("content")
+        has_signed_spec = isinstance(content, bytes) and hashlib.sha256(content).hexdigest() == op.args.sha256
+        if not has_signed_spec:
+            raise Refused("malformed", "its spec differs from the one that was signed")
+
+
 def _signer_without_check(armored: str) -> sshsig.SignerKey | None:
-    """Returns the key that a signature names, without verifying it again, or None if that is not enough."""
+    """Extracts the signer's key from an SSH signature without verifying it.
+
+    Returns None for certificates and hardware keys, whose details only a full verification provides.
+    """
     try:
         reader = Reader(base64.b64decode("".join(armored.split("\n")[1:-2]), validate=True))
         reader.take(len(sshsig.MAGIC) + 4)
@@ -200,5 +220,5 @@ def _signer_without_check(armored: str) -> sshsig.SignerKey | None:
     return sshsig.SignerKey(line, blob, blob, key.fingerprint, None)
 
 
-def _text(value: Any, most: int) -> str | None:
-    return value[:most] if isinstance(value, str) else None
+def _text(value: Any, max_chars: int) -> str | None:
+    return value[:max_chars] if isinstance(value, str) else None

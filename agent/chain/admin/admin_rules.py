@@ -1,8 +1,7 @@
-"""The rules of the admin chain: they decide whether a record counts, and how a valid one changes the state.
-Pure.
+"""Decides whether a record of the admin chain is valid, and applies valid records to the state. Pure.
 
-A record is judged by the records before it and by the cuts: whatever a revoked key signed beyond its cut is
-void. A revocation is not voided by the cut that it makes itself.
+Validity depends on the preceding records and on the revocations ("cuts"): all records that a revoked key signed after
+its cutoff are void. The exception is the revocation itself.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ from agent.core.ops.message import (
     signed_ms,
 )
 from agent.core.ops.message import Grant as GrantLine
-from agent.core.ops.message import Silence as Silencing
+from agent.core.ops.message import Silence as SilenceArgs
 from agent.core.ops.operators_file import Line, LoginSource, match_operator
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
@@ -66,18 +65,18 @@ ACKS_MAX = 2_000
 SILENCES_MAX = 256
 FORGOTTEN_MESHES_MAX = 2_000
 SPECS_KEPT = 50
-"""Number of the last specs that stay listed, however old they are."""
+"""Minimum number of recent specs in the history, regardless of their age."""
 SPECS_KEPT_MS = 90 * 24 * 3_600_000
-"""Age up to which specs stay listed."""
+"""Retention time of the spec history."""
 SPECS_MAX = 1_000
 JOBS_KEPT = 50
-"""Number of the last jobs that stay listed."""
+"""Number of recent jobs that the state retains."""
 EVERY_INCARNATION = 2**62
 """The highest incarnation. A stolen node stays forgotten, however often it restarts."""
 
 
 class VoidRecord(Refused):
-    """Raised for a record that does not count."""
+    """Raised for an invalid record, which stays in the chain but doesn't change the state."""
 
 
 class VoidReason(NamedTuple):
@@ -91,15 +90,20 @@ class VoidReason(NamedTuple):
 
 
 class Rules:
-    """Judges and folds records by a roster and the known `forks` (first void record number by node)."""
+    """Authorizes records and applies them to the state.
+
+    `forks` has the first void record number of each forked node.
+    """
 
     def __init__(self, forks: Mapping[int, int] | None = None) -> None:
         self.forks: dict[int, int] = dict(forks or {})
         self._lines: dict[str, Line] = {}
 
-    def fold(self, state: Folded, event: AdminEvent, counted: Container[str]) -> None:
-        """Folds a record into the state. Raises VoidRecord and changes nothing if the record does not count.
-        `counted` holds the ids of the valid ops before it."""
+    def fold(self, state: Folded, event: AdminEvent, applied_ids: Container[str]) -> None:
+        """Applies a record to the state, or raises VoidRecord without changing anything.
+
+        `applied_ids` contains the ids of the earlier valid ops.
+        """
         if event.defect is not None:
             raise VoidRecord(*event.defect)
         position = event.position
@@ -112,110 +116,113 @@ class Rules:
             _apply_own_state(state, event)
         elif event.kind != RESULT:
             assert event.op is not None
-            self._judge(state, event, event.op, counted)
-            self._fold(state, event, event.op, counted)
+            self._authorize(state, event, event.op, applied_ids)
+            self._apply_op(state, event, event.op, applied_ids)
             for key in event.keys:
                 state.last[key] = position
 
-    def _judge(self, state: Folded, event: AdminEvent, op: Op, counted: Container[str]) -> None:
-        message, position = op.message, event.position
+    def _authorize(self, state: Folded, event: AdminEvent, op: Op, applied_ids: Container[str]) -> None:
+        """Raises VoidRecord if the op is a replay or outside its validity period, or its key is revoked or lacks the
+        role.
+        """
+        message = op.message
+        position = event.position
         for key in event.keys:
             cut = state.cuts.get(key)
             if cut is not None and position > cut.upto and not _is_revocation_of(cut, event):
                 raise VoidRecord("revoked", f"the key was revoked by {cut.by}")
-        if message.op_id in counted:
+        if message.op_id in applied_ids:
             raise VoidRecord("op_id_reused", "an earlier command has the same id")
         if event.dated_ms > message.expires_at_ms + FUTURE_MAX_MS:
             raise VoidRecord("expired", "committed after it had expired")
         if message.issued_at_ms > event.dated_ms + FUTURE_MAX_MS:
             raise VoidRecord("not_yet", "committed before it was issued")
-        at_host = not op.mesh_wide and message.target == id_text(position.node)
+        self._check_role(state, event, op)
+
+    def _check_role(self, state: Folded, event: AdminEvent, op: Op) -> None:
+        """Raises VoidRecord unless the roster allows the op, or the op's target has committed the op itself."""
+        is_committed_by_target = not op.mesh_wide and op.message.target == id_text(event.position.node)
         try:
             lines = [self._line(grant) for grant in state.roster.values()]
             operator = match_operator(lines, event.signer or b"", LoginSource.JUDGED, event.dated_ms)
             operator.check_presence(event.flags)
         except Refused as error:
-            if at_host:
-                # the operators file of that host accepts the key, and the node confirms this by its commit
+            if is_committed_by_target:
+                # By committing the op, the target confirms that its local operators file accepts the key.
                 return
             raise VoidRecord(error.code, error.sentence) from None
-        if not role_suffices(operator.role, op.role) and not at_host:
+        if not role_suffices(operator.role, op.role) and not is_committed_by_target:
             raise VoidRecord(
                 "role", f"{op.verb} needs role {op.role}, {operator.comment} has {operator.role}"
             )
 
-    def _fold(self, state: Folded, event: AdminEvent, op: Op, counted: Container[str]) -> None:
-        by, args, message = event.by or event.fingerprint or "", op.args, op.message
+    def _apply_op(self, state: Folded, event: AdminEvent, op: Op, applied_ids: Container[str]) -> None:
+        """Applies an authorized op to the state. Raises VoidRecord if the op conflicts with the state."""
+        by = event.by or event.fingerprint or ""
+        args = op.args
+        op_id = op.message.op_id
+        target = op.message.target
         at_ms = event.dated_ms
-        if isinstance(args, GrantLine):
-            self._grant(state, event, args, by)
-        elif isinstance(args, Revoke):
-            self._revoke(state, event, args, by)
-        elif isinstance(args, ApplySpec):
-            _apply_spec(
-                state,
-                Spec(
-                    message.op_id,
+        signer = event.signer or b""
+
+        match args:
+            case GrantLine():
+                self._grant(state, event, args, by)
+            case Revoke():
+                self._revoke(state, event, args, by)
+            case ApplySpec():
+                spec = Spec(
+                    op_id,
                     args.sha256,
                     by,
                     event.position,
                     at_ms,
                     event.fingerprint or "",
                     args.confirm,
-                    signer=event.signer or b"",
+                    signer=signer,
                     level=event.level,
-                ),
-                args.base,
-                counted,
-            )
-        elif isinstance(args, Service):
-            was = state.nodes.get(message.target, Desired())
-            stopped = {name: who for name, who in was.stopped.items() if name != args.plain}
-            if op.verb == "stop":
-                stopped[args.plain] = by
-            state.nodes[message.target] = msgspec.structs.replace(
-                was, stopped=stopped, changed=event.position
-            )
-        elif isinstance(args, Forget):
-            _forget_node(state, args.node, Ended(at_ms, args.incarnation), by)
-        elif isinstance(args, LockOutArgs):
-            state.lock_out = LockOut(message.op_id, frozenset(args.hosts))
-            state.stolen |= frozenset(args.stolen)
-            for node in args.stolen:
-                _forget_node(state, node, Ended(at_ms, EVERY_INCARNATION), by)
-        elif isinstance(args, FinishLockOutArgs):
-            if state.lock_out is None or state.lock_out.op_id != args.lock_out:
-                raise VoidRecord("superseded", "another lock-out was started in the meantime")
-            state.lock_out = msgspec.structs.replace(state.lock_out, generation=args.generation)
-        elif isinstance(args, ForgetMesh):
-            _forget_mesh(state, args.name, event.position)
-        elif isinstance(args, Ack):
-            acks = {**state.acks, **{alert: Acked(by, at_ms, args.reason) for alert in args.ids}}
-            state.acks = dict(list(acks.items())[-ACKS_MAX:])
-        elif isinstance(args, Silencing):
-            _add_silence(
-                state, Silence(args.locator, at_ms + args.for_ms, by, at_ms, args.reason, event.level)
-            )
-        elif isinstance(args, JobArgs):
-            _add_job(state, message.op_id, Job(args, by, at_ms, event.signer or b""))
-        elif isinstance(args, JobRef):
-            _change_job(state, op.verb, args, by, at_ms)
-        elif isinstance(args, OrderArgs):
-            state.orders = with_order(
-                state.orders, message.op_id, Order(args, by, at_ms, event.signer or b"")
-            )
-        elif isinstance(args, OrderRef):
-            if (orders := with_end(state.orders, args.order, "withdrawn", f"by {by}")) is None:
-                raise VoidRecord("ended", f"order {args.order} is not pending")
-            state.orders = orders
-        elif isinstance(args, SetSecret | AddContact | SecretRef):
-            _change_secrets(state, event, op, by)
-        elif op.verb == "kill":
-            was = state.nodes.get(message.target, Desired())
-            state.nodes[message.target] = msgspec.structs.replace(was, ended=Ended(at_ms))
-        elif op.verb not in ONE_TIME_VERBS:
-            given = {"deadline_ms": op.deadline_ms, "reason": op.reason, "for_ms": op.for_ms}
-            _change_desired(state, event, message.target, op.verb, given, by, message.op_id)
+                )
+                _apply_spec(state, spec, args.base, applied_ids)
+            case Service():
+                _update_stopped_services(state, event, op, args.plain, by)
+            case Forget():
+                _forget_node(state, args.node, Ended(at_ms, args.incarnation), by)
+            case LockOutArgs():
+                state.lock_out = LockOut(op_id, frozenset(args.hosts))
+                state.stolen |= frozenset(args.stolen)
+                for node in args.stolen:
+                    _forget_node(state, node, Ended(at_ms, EVERY_INCARNATION), by)
+            case FinishLockOutArgs():
+                if state.lock_out is None or state.lock_out.op_id != args.lock_out:
+                    raise VoidRecord("superseded", "another lock-out was started in the meantime")
+                state.lock_out = msgspec.structs.replace(state.lock_out, generation=args.generation)
+            case ForgetMesh():
+                _forget_mesh(state, args.name, event.position)
+            case Ack():
+                acks = state.acks | {alert: Acked(by, at_ms, args.reason) for alert in args.ids}
+                state.acks = dict(list(acks.items())[-ACKS_MAX:])
+            case SilenceArgs():
+                silence = Silence(args.locator, at_ms + args.for_ms, by, at_ms, args.reason, event.level)
+                _add_silence(state, silence)
+            case JobArgs():
+                _add_job(state, op_id, Job(args, by, at_ms, signer))
+            case JobRef():
+                _change_job(state, op.verb, args, by, at_ms)
+            case OrderArgs():
+                state.orders = with_order(state.orders, op_id, Order(args, by, at_ms, signer))
+            case OrderRef():
+                orders = with_end(state.orders, args.order, "withdrawn", f"by {by}")
+                if orders is None:
+                    raise VoidRecord("ended", f"order {args.order} is not pending")
+                state.orders = orders
+            case SetSecret() | AddContact() | SecretRef():
+                _change_secrets(state, event, op, by)
+            case _ if op.verb == "kill":
+                desired = state.nodes.get(target, Desired())
+                state.nodes[target] = msgspec.structs.replace(desired, ended=Ended(at_ms))
+            case _ if op.verb not in ONE_TIME_VERBS:
+                options = {"deadline_ms": op.deadline_ms, "reason": op.reason, "for_ms": op.for_ms}
+                _change_desired(state, event, target, op.verb, options, by, op_id)
 
     def _grant(self, state: Folded, event: AdminEvent, args: GrantLine, by: str) -> None:
         try:
@@ -225,8 +232,12 @@ class Rules:
         cut = state.cuts.get(grant.fingerprint)
         if cut is not None and cut.at < event.position:
             raise VoidRecord("revoked_key", "that key was revoked; a new one is needed")
+
         earlier = state.roster.get(grant.fingerprint)
-        granters = {*event.keys, *(earlier.granted_by if earlier else ())} - {grant.fingerprint}
+        granters = set(event.keys)
+        if earlier:
+            granters.update(earlier.granted_by)
+        granters.discard(grant.fingerprint)
         grant = msgspec.structs.replace(grant, granted_by=tuple(sorted(granters)))
         roster = {**state.roster, grant.fingerprint: grant}
         if not _has_admin(roster):
@@ -234,21 +245,28 @@ class Rules:
         state.roster = roster
 
     def _revoke(self, state: Folded, event: AdminEvent, args: Revoke, by: str) -> None:
-        key, here = args.fingerprint, event.position
-        upto = here
+        key = args.fingerprint
+        position = event.position
+        upto = position
         if args.last is not None:
             wall_ms, counter, node, number = args.last
-            upto = min(here, Position(wall_ms, counter, int(node, 16), number))
-        held = state.roster.get(key)
+            upto = min(position, Position(wall_ms, counter, int(node, 16), number))
+
+        revoked_grant = state.roster.get(key)
         roster = {name: grant for name, grant in state.roster.items() if name != key}
         if not _has_admin(roster):
             raise VoidRecord("last_admin", "no operator with the role admin would be left")
         state.roster = roster
-        known = state.cuts.get(key)
-        if known is None:
-            state.cuts = {**state.cuts, key: Revocation(key, upto, by, event.op_id, here, here, held)}
-        elif upto < known.upto:
-            state.cuts = {**state.cuts, key: msgspec.structs.replace(known, upto=upto, set_at=here)}
+
+        earlier_cut = state.cuts.get(key)
+        if earlier_cut is None:
+            state.cuts = {
+                **state.cuts,
+                key: Revocation(key, upto, by, event.op_id, position, position, revoked_grant),
+            }
+        elif upto < earlier_cut.upto:
+            # Revoking a key again can only move its cutoff further back.
+            state.cuts = {**state.cuts, key: msgspec.structs.replace(earlier_cut, upto=upto, set_at=position)}
 
     def _line(self, grant: Grant) -> Line:
         line = self._lines.get(grant.line)
@@ -258,38 +276,53 @@ class Rules:
 
 
 def _is_revocation_of(cut: Revocation, event: AdminEvent) -> bool:
-    """Returns True if the event is the revocation that made this cut. A cut from the genesis has no position."""
+    """Returns True if the event is the op that created the revocation `cut`.
+
+    A revocation from the genesis has no position, so it is matched by key and op id.
+    """
     if event.position == cut.set_at:
         return True
     args = event.op.args if event.op else None
     return isinstance(args, Revoke) and (args.fingerprint, event.op_id) == (cut.fingerprint, cut.op_id)
 
 
+def _update_stopped_services(state: Folded, event: AdminEvent, op: Op, service: str, by: str) -> None:
+    """Marks a service as stopped on the op's target if the verb is `stop`. Any other verb clears the mark."""
+    desired = state.nodes.get(op.message.target, Desired())
+    stopped = dict(desired.stopped)
+    stopped.pop(service, None)
+    if op.verb == "stop":
+        stopped[service] = by
+    state.nodes[op.message.target] = msgspec.structs.replace(desired, stopped=stopped, changed=event.position)
+
+
 def _forget_node(state: Folded, node: str, ended: Ended, by: str) -> None:
-    # the node's stopped daemons held their places there; now other nodes may run them
-    was = state.nodes.get(node, Desired())
-    state.nodes[node] = msgspec.structs.replace(was, stopped={}, ended=ended)
+    # Stopped daemons keep their placement. Clearing `stopped` lets other nodes run them.
+    desired = state.nodes.get(node, Desired())
+    state.nodes[node] = msgspec.structs.replace(desired, stopped={}, ended=ended)
     state.jobs = {job_id: _without_node(job, node) for job_id, job in state.jobs.items()}
     for op_id in waiting_for(state.orders, node, ended.at_ms):
-        why = f"{by} has forgotten or replaced its host"
-        state.orders = with_end(state.orders, op_id, "withdrawn", why) or state.orders
+        reason = f"{by} has forgotten or replaced its host"
+        state.orders = with_end(state.orders, op_id, "withdrawn", reason) or state.orders
 
 
-def _apply_spec(state: Folded, new: Spec, base: str | None, counted: Container[str]) -> None:
-    """Replaces the spec in force. If the author of the new one did not know the old one, that is noted: two
-    parts of the mesh had each accepted a spec."""
+def _apply_spec(state: Folded, new: Spec, base: str | None, applied_ids: Container[str]) -> None:
+    """Makes `new` the active spec. `base` is the op id of the spec that its author started from.
+
+    If the author hadn't seen the replaced spec, as after a network partition, the conflict is recorded in `unseen`.
+    """
     old = state.spec
-    before = old if old is None or old.confirm is None else old.before
+    last_confirmed = old if old is None or old.confirm is None else old.before
     if new.confirm is not None:
-        new = msgspec.structs.replace(new, before=before)
+        new = msgspec.structs.replace(new, before=last_confirmed)
     if old is not None:
         if old.position.node == new.position.node and old.position.number > new.position.number:
-            # the writer's own numbers say that it came first: its clock was set back, and 0.1.0 wrote no
-            # `after` stamp
+            # The record numbers show that `new` was written first: the writer's clock was set back, and version
+            # 0.1.0 wrote no `after` stamp. Only add it to the history.
             state.specs = (*state.specs[:-1], new, *state.specs[-1:])
             return
-        known = {old.op_id, before.op_id if before is not None else ""}
-        if base is not None and base not in known and (not base or base in counted):
+        current_ids = {old.op_id, last_confirmed.op_id if last_confirmed is not None else ""}
+        if base is not None and base not in current_ids and (not base or base in applied_ids):
             state.unseen = {**state.unseen, old.op_id: new.op_id}
     state.spec = new
     state.specs = _listed_specs((*state.specs, new))
@@ -298,19 +331,25 @@ def _apply_spec(state: Folded, new: Spec, base: str | None, counted: Container[s
 def _change_desired(
     state: Folded, event: AdminEvent, node: str, verb: str, args: Mapping[str, Any], by: str, op_id: str
 ) -> None:
-    """Changes the desired state of a node as an op does, at the time of the event."""
-    was, at_ms, for_ms = state.nodes.get(node, Desired()), event.dated_ms, args.get("for_ms")
-    now = _DESIRED[verb](was, args.get("deadline_ms"), at_ms, by, op_id)
-    planned = {name: each for name, each in was.planned.items() if name != _ENDS.get(verb)}
-    if (begun := _BEGINS.get(verb)) is not None:
-        other_ms = signed_ms(op_id) if abs(signed_ms(op_id) - at_ms) > SAME_TIME_MS else None
-        planned[begun] = Planned(by, at_ms, args.get("reason"), for_ms and at_ms + for_ms, other_ms)
-    state.nodes[node] = msgspec.structs.replace(now, planned=planned, changed=event.position)
+    """Starts or ends a cordon, a drain or a maintenance in a node's desired state, at the time of the event."""
+    desired = state.nodes.get(node, Desired())
+    at_ms = event.dated_ms
+    for_ms = args.get("for_ms")
+    updated = _DESIRED[verb](desired, args.get("deadline_ms"), at_ms, by, op_id)
+    planned = {name: each for name, each in desired.planned.items() if name != _ENDS.get(verb)}
+    activity = _BEGINS.get(verb)
+    if activity is not None:
+        clocks_differ = abs(signed_ms(op_id) - at_ms) > SAME_TIME_MS
+        operator_ms = signed_ms(op_id) if clocks_differ else None
+        until_ms = for_ms and at_ms + for_ms
+        planned[activity] = Planned(by, at_ms, args.get("reason"), until_ms, operator_ms)
+    state.nodes[node] = msgspec.structs.replace(updated, planned=planned, changed=event.position)
 
 
 def _end_order(state: Folded, event: AdminEvent) -> None:
-    """Ends an order that a host says it has obeyed, or refused."""
-    op_id, result = event.fields.get("order"), event.fields.get("result")
+    """Applies a host's report that it has executed or refused an order (an op queued while it was offline)."""
+    op_id = event.fields.get("order")
+    result = event.fields.get("result")
     order = state.orders.get(op_id) if isinstance(op_id, str) else None
     node = id_text(event.position.node)
     if order is None or order.args.node != node or result not in ("done", "refused"):
@@ -324,7 +363,7 @@ def _end_order(state: Folded, event: AdminEvent) -> None:
 
 
 def _undo_spec(state: Folded, event: AdminEvent) -> None:
-    """Puts the spec before in force again. The node says so that had committed the unconfirmed one."""
+    """Rolls an unconfirmed spec back to the previous spec. Only the node that committed the spec may do this."""
     spec = state.spec
     if spec is None or spec.confirm is None or event.fields.get("spec") != spec.op_id:
         raise VoidRecord("malformed", "no such spec waits to be confirmed")
@@ -338,7 +377,7 @@ def _undo_spec(state: Folded, event: AdminEvent) -> None:
 
 
 def _listed_specs(specs: tuple[Spec, ...]) -> tuple[Spec, ...]:
-    """Returns the specs without those that are too old to be listed. The records with their texts stay."""
+    """Applies the retention limits to the spec history. The records with the specs' texts aren't deleted."""
     since_ms = specs[-1].at_ms - SPECS_KEPT_MS
     first = 0
     while len(specs) - first > SPECS_KEPT and specs[first].at_ms < since_ms:
@@ -348,12 +387,12 @@ def _listed_specs(specs: tuple[Spec, ...]) -> tuple[Spec, ...]:
 
 def _add_silence(state: Folded, new: Silence) -> None:
     """Adds a silence, which replaces one with the same locator, and drops those that have ended."""
-    held = {**state.silences, new.locator: new}
-    lasting = sorted(
-        (each for each in held.values() if each.until_ms > new.at_ms),
+    silences = {**state.silences, new.locator: new}
+    active = sorted(
+        (each for each in silences.values() if each.until_ms > new.at_ms),
         key=lambda each: (each.until_ms, each.locator),
     )
-    state.silences = {each.locator: each for each in lasting[-SILENCES_MAX:]}
+    state.silences = {each.locator: each for each in active[-SILENCES_MAX:]}
 
 
 def _forget_mesh(state: Folded, name: str, position: Position) -> None:
@@ -369,7 +408,10 @@ def _add_job(state: Folded, job_id: str, job: Job) -> None:
 
 
 def _begin_window(state: Folded, event: AdminEvent) -> None:
-    """Adds the job of a window, under the signature of the spec. Each host checks it against that spec."""
+    """Adds the job of a patch window, authorized by the spec's signer.
+
+    Each host checks the job against that spec.
+    """
     try:
         record = msgspec.convert(event.fields, WindowRecord)
     except msgspec.ValidationError as error:
@@ -377,14 +419,17 @@ def _begin_window(state: Folded, event: AdminEvent) -> None:
     spec = next((each for each in reversed(state.specs) if each.op_id == record.spec), None)
     if spec is None or spec.confirm is not None:
         raise VoidRecord("malformed", "no such spec, or one that was not confirmed")
-    if (job_id := window_id(record.window.name, record.window.start_ms)) in state.jobs:
+    job_id = window_id(record.window.name, record.window.start_ms)
+    if job_id in state.jobs:
         raise VoidRecord("repeated", "another host has begun this window")
     job = Job(record.args, spec.by, event.dated_ms, spec.signer, window=record.window)
-    _add_job(state, job_id, msgspec.structs.replace(job, wanted="cancelled") if job.missed else job)
+    if job.missed:
+        job = msgspec.structs.replace(job, wanted="cancelled")
+    _add_job(state, job_id, job)
 
 
 def _change_job(state: Folded, verb: str, args: JobRef, by: str, at_ms: int) -> None:
-    """Pauses, resumes or cancels a job. One that was cancelled stays so."""
+    """Pauses, resumes or cancels a job. Cancellation is final."""
     job = state.jobs.get(args.job)
     if job is None or job.wanted == "cancelled":
         return
@@ -404,9 +449,12 @@ def _without_node(job: Job, node: str) -> Job:
 
 def _change_secrets(state: Folded, event: AdminEvent, op: Op, by: str) -> None:
     """Stores or removes a secret or a contact."""
-    args, at_ms = op.args, event.dated_ms
-    if why := past_limit(args, state.secrets, state.contacts):
-        raise VoidRecord("too_many", why)
+    args = op.args
+    at_ms = event.dated_ms
+    reason = past_limit(args, state.secrets, state.contacts)
+    if reason:
+        raise VoidRecord("too_many", reason)
+
     if isinstance(args, SetSecret):
         state.secrets = {**state.secrets, args.name: Secret(args.sha256, by, at_ms, event.keys)}
     elif isinstance(args, AddContact):
@@ -419,8 +467,13 @@ def _change_secrets(state: Folded, event: AdminEvent, op: Op, by: str) -> None:
         state.secrets = _without(state.secrets, op.args_as(SecretRef).name, "secret")
     else:
         state.contacts = _without(state.contacts, op.args_as(SecretRef).name, "contact")
-    notified = any(contact.ping_ms is None for contact in state.contacts.values())
-    state.contacts_since_ms = (state.contacts_since_ms or at_ms) if notified else None
+
+    # A contact with `ping_ms` receives only heartbeats, and no notifications.
+    has_receiver = any(contact.ping_ms is None for contact in state.contacts.values())
+    if has_receiver:
+        state.contacts_since_ms = state.contacts_since_ms or at_ms
+    else:
+        state.contacts_since_ms = None
 
 
 def _without(stored: Mapping[str, S], name: str, noun: str) -> dict[str, S]:
@@ -430,6 +483,7 @@ def _without(stored: Mapping[str, S], name: str, noun: str) -> dict[str, S]:
 
 
 def _apply_own_state(state: Folded, event: AdminEvent) -> None:
+    """Applies a record that a node wrote without an operator's signature."""
     if event.verb == "spec_undone":
         return _undo_spec(state, event)
     if event.verb == WINDOW:
@@ -437,7 +491,8 @@ def _apply_own_state(state: Folded, event: AdminEvent) -> None:
     if event.verb == "order":
         return _end_order(state, event)
     node = id_text(event.position.node)
-    outcome, reason = event.fields.get("state"), event.fields.get("reason")
+    outcome = event.fields.get("state")
+    reason = event.fields.get("reason")
     if event.verb != "maintenance" or outcome not in MAINTENANCE_STATES:
         raise VoidRecord("malformed", "not a valid record of a node about itself")
     state.nodes[node] = msgspec.structs.replace(
@@ -449,15 +504,15 @@ def _apply_own_state(state: Folded, event: AdminEvent) -> None:
 
 
 def _set_fields(**fields: Any) -> Callable[..., Desired]:
-    return lambda was, deadline_ms, at_ms, by, op_id: msgspec.structs.replace(was, **fields)
+    return lambda desired, deadline_ms, at_ms, by, op_id: msgspec.structs.replace(desired, **fields)
 
 
-def _start_drain(was: Desired, deadline_ms: int | None, at_ms: int, by: str, op_id: str) -> Desired:
-    return msgspec.structs.replace(was, drain=Drain(at_ms, deadline_ms, by, op_id))
+def _start_drain(desired: Desired, deadline_ms: int | None, at_ms: int, by: str, op_id: str) -> Desired:
+    return msgspec.structs.replace(desired, drain=Drain(at_ms, deadline_ms, by, op_id))
 
 
-def _enter_maintenance(was: Desired, deadline_ms: int | None, at_ms: int, by: str, op_id: str) -> Desired:
-    return msgspec.structs.replace(was, maintenance=True, maintenance_deadline_ms=deadline_ms)
+def _enter_maintenance(desired: Desired, deadline_ms: int | None, at_ms: int, by: str, op_id: str) -> Desired:
+    return msgspec.structs.replace(desired, maintenance=True, maintenance_deadline_ms=deadline_ms)
 
 
 _DESIRED: dict[str, Callable[..., Desired]] = {
@@ -468,7 +523,7 @@ _DESIRED: dict[str, Callable[..., Desired]] = {
     "maintenance_enter": _enter_maintenance,
     "maintenance_exit": _set_fields(maintenance=False, maintenance_deadline_ms=None),
 }
-"""Changes of the target's wanted state, for verbs without a branch of their own in `Rules._fold`."""
+"""Functions that update a node's desired state, for the verbs without their own case in `Rules._apply_op`."""
 _JOB_STATES: dict[str, Literal["running", "paused", "cancelled"]] = {
     "job_pause": "paused",
     "job_resume": "running",
@@ -476,8 +531,8 @@ _JOB_STATES: dict[str, Literal["running", "paused", "cancelled"]] = {
 }
 _BEGINS = {"cordon": "cordon", "drain": "drain", "maintenance_enter": "maintenance"}
 _ENDS = {"uncordon": "cordon", "resume": "drain", "maintenance_exit": "maintenance"}
-"""Verb → the planned work that it begins or ends: a key of `Desired.planned`."""
-_BRANCHES = (
+"""The key of `Desired.planned` that each verb removes. `_BEGINS` has the key that each verb adds."""
+_HANDLED_ARGS = (
     GrantLine,
     Revoke,
     ApplySpec,
@@ -487,7 +542,7 @@ _BRANCHES = (
     LockOutArgs,
     FinishLockOutArgs,
     Ack,
-    Silencing,
+    SilenceArgs,
     OrderArgs,
     OrderRef,
     JobArgs,
@@ -496,14 +551,16 @@ _BRANCHES = (
     AddContact,
     SecretRef,
 )
-"""Arguments for which `Rules._fold` has a branch."""
+"""The argument types for which `Rules._apply_op` has a case."""
 
 
 def check_verbs(verbs: Mapping[str, Verb]) -> None:
-    """Raises LocalError for a verb that the fold could not apply. Without this check every node would fail at the first
-    record of such a verb."""
+    """Raises LocalError for a verb that the fold could not apply.
+
+    Without this check every node would fail at the first record of such a verb.
+    """
     for name, verb in verbs.items():
-        if verb.on_admin_chain and not verb.once and name not in _DESIRED and verb.args not in _BRANCHES:
+        if verb.on_admin_chain and not verb.once and name not in _DESIRED and verb.args not in _HANDLED_ARGS:
             raise LocalError(
                 f"verb {name!r} changes the desired state, and the fold of the admin chain doesn't "
                 f"know how: add it to "

@@ -18,7 +18,7 @@ from discovery.sshkey import PublicKey
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """A key or certificate authority in the roster."""
+    """The role of one operator key or certificate authority in the roster, the mesh's list of operators."""
 
     fingerprint: str
     line: str
@@ -30,12 +30,14 @@ class Grant(msgspec.Struct, frozen=True):
     at_ms: int | None = None
     op_id: str | None = None
     granted_by: tuple[str, ...] = ()
-    """Fingerprints of all other keys that have granted this key a role. Earlier grants count too, so that a key can't
-    hide its origin by granting itself again."""
+    """Fingerprints of all other keys that have granted this key a role.
+
+    Earlier grants count too, so that a key can't hide its origin by granting itself again.
+    """
 
 
 class Revocation(msgspec.Struct, frozen=True):
-    """A revocation: what the key signed at a position later than `upto` is void."""
+    """The revocation of a key, also called a cut. Records that the key signed after the position `upto` are void."""
 
     fingerprint: str
     upto: Position
@@ -46,7 +48,7 @@ class Revocation(msgspec.Struct, frozen=True):
     set_at: Position = BEGINNING
     """Position of the revocation that set `upto`."""
     held: Grant | None = None
-    """Grant that the key had before."""
+    """The grant that the key had before it was revoked."""
 
 
 class Drain(msgspec.Struct, frozen=True):
@@ -58,7 +60,7 @@ class Drain(msgspec.Struct, frozen=True):
 
 
 SAME_TIME_MS = 120_000
-"""Clocks that differ by less count as agreeing."""
+"""Maximum difference at which the clocks of an operator and a node are considered to agree."""
 
 
 class Planned(msgspec.Struct, frozen=True):
@@ -73,22 +75,31 @@ class Planned(msgspec.Struct, frozen=True):
     """`at_ms` by the operator's clock, if that differed from the node's."""
 
     def as_of(self, now_ms: int) -> Planned:
-        """Returns it with the times of the clock that seems right now: the later of the two that isn't ahead."""
+        """Returns a copy whose times follow the more plausible clock, the node's or the operator's.
+
+        The later of the two start times is chosen, unless it is in the future.
+        """
         starts = sorted({self.at_ms, self.signed_ms or self.at_ms})
         at_ms = starts[-1] if starts[-1] <= now_ms + SAME_TIME_MS else starts[0]
         return Planned(self.by, at_ms, self.reason, self.until_ms and self.until_ms + at_ms - self.at_ms)
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """Operators killed a node, or forgot one that was away. Such a node is not reported as missing."""
+    """Marks a node that an operator has killed or forgotten, so that it isn't reported as missing."""
 
     at_ms: int
     incarnation: int | None = None
-    """The last incarnation that was forgotten. None: the node was killed, at a time by its own clock."""
+    """The last incarnation that was forgotten.
+
+    None if the node was killed; `at_ms` is then by the node's own clock.
+    """
 
 
 class Desired(msgspec.Struct, frozen=True):
-    """The desired state of one node. A drain also cordons the node, and its end lifts only that."""
+    """The desired state of one node.
+
+    A drain implies a cordon, but ending the drain doesn't lift an explicit cordon.
+    """
 
     cordoned: bool = False
     drain: Drain | None = None
@@ -100,15 +111,18 @@ class Desired(msgspec.Struct, frozen=True):
     maintenance_reason: str | None = None
     changed: Position | None = None
     stopped: dict[str, str] = {}
-    """Services that must not run there until they are started by name, with the operator who stopped each."""
+    """Maps each manually stopped service to the operator who stopped it.
+
+    It stays stopped until it is started by name.
+    """
     ended: Ended | None = None
     """The last time that operators killed or forgot the node."""
     planned: dict[str, Planned] = {}
-    """By `cordon`, `drain` and `maintenance`, for those that haven't been ended."""
+    """Details of the node's active cordon, drain and maintenance, under the keys `cordon`, `drain` and `maintenance`."""
 
 
 class Spec(msgspec.Struct, frozen=True):
-    """The spec in force. `AdminChain.spec_bytes` reads its bytes from the record."""
+    """Metadata of an applied spec. `AdminChain.spec_bytes` reads the spec's content."""
 
     op_id: str
     sha256: str
@@ -117,17 +131,17 @@ class Spec(msgspec.Struct, frozen=True):
     at_ms: int
     """Time at which it was applied, by the clock of the node that accepted it."""
     fingerprint: str = ""
-    """The key that signed it."""
+    """Fingerprint of the key that signed the spec."""
     confirm: Confirm | None = None
-    """Condition under which it stays in force."""
+    """If set, the spec is rolled back unless an operator confirms it in time."""
     before: Spec | None = None
-    """With `confirm`: the spec that is in force again if nobody confirms."""
+    """The spec to roll back to. Only set together with `confirm`."""
     undone: bool = False
-    """True if nobody confirmed it in time."""
+    """True if the spec was rolled back because it wasn't confirmed in time."""
     signer: bytes = b""
-    """The key or certificate that signed it. Hosts check its rights again before each turn in a window."""
+    """The key or certificate that signed the spec. Each host authorizes it again before patching in a window."""
     level: int = 0
-    """Level of the node that accepted it; 0 before 0.6.0."""
+    """Feature level of the node that accepted the spec. It is 0 before version 0.6.0."""
 
 
 class Acked(msgspec.Struct, frozen=True):
@@ -139,7 +153,7 @@ class Acked(msgspec.Struct, frozen=True):
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """No notifications are sent for the rows of a locator until a given time."""
+    """Mutes notifications about the rows that match `locator`, until `until_ms`."""
 
     locator: str
     until_ms: int
@@ -151,35 +165,35 @@ class Silence(msgspec.Struct, frozen=True):
 
 
 class Job(msgspec.Struct, frozen=True):
-    """A job of an operator, as it is wanted now. `agent.jobs` has its progress."""
+    """The definition and desired state of a job. `agent.jobs` tracks its progress."""
 
     args: JobArgs
     by: str
     at_ms: int
     signer: bytes
-    """The key that signed it. Each host checks its rights again."""
+    """The key that signed the job. Each host authorizes the key again."""
     wanted: Literal["running", "paused", "cancelled"] = "running"
     wanted_by: str | None = None
     """Operator who paused, resumed or cancelled it last."""
     skipped: tuple[str, ...] = ()
-    """Hosts that failed, and without which an operator had the job go on."""
+    """Failed hosts that an operator has skipped so that the job can continue."""
     retries: dict[str, int] = {}
-    """Number of times that operators had a host try again, by its id."""
+    """Number of retries that operators have requested, by host id."""
     retried_at_ms: int = 0
-    """Time of the last of these."""
+    """Time of the latest retry request."""
     forgotten: tuple[str, ...] = ()
-    """Nodes of the job that operators have forgotten since. They have no turn, and don't count for the majority."""
+    """Nodes that were forgotten after the job started. They don't run the job or count towards its quorum."""
     window: Window | None = None
-    """Given for a job that the hosts began by themselves. `by` and `signer` are then those of the spec."""
+    """The patch window that started this job automatically, if any. `by` and `signer` then come from the spec."""
 
     @property
     def missed(self) -> str | None:
-        """The reason why this window never began, or None."""
+        """The reason why the job's patch window was missed, or None."""
         return self.window.missed if self.window else None
 
     @property
     def level(self) -> int:
-        """The level that a node needs to read all that was signed for this job."""
+        """The minimum feature level that a node needs to understand all ops of this job."""
         return max(self.args.level, levels.SETTLING) if self.retries else self.args.level
 
 
@@ -194,8 +208,10 @@ class LockOut(msgspec.Struct, frozen=True):
 
 
 class AdminState(msgspec.Struct, frozen=True):
-    """The result of the admin chain's fold. `nodes` is keyed by id text, `roster` and `cuts` by fingerprint. It
-    is never changed after it was returned."""
+    """An immutable snapshot of the state that the admin chain defines.
+
+    `nodes` is keyed by node id. `roster` (the operators) and `cuts` (the revocations) are keyed by key fingerprint.
+    """
 
     nodes: dict[str, Desired] = {}
     roster: dict[str, Grant] = {}
@@ -204,22 +220,21 @@ class AdminState(msgspec.Struct, frozen=True):
     forks: dict[int, int] = {}
     """Forked feeds by node, with the record number at which each is frozen."""
     unseen: dict[str, str] = {}
-    """Specs that were replaced by an author who did not know them, with the op id of the new one."""
+    """Conflicting specs: maps the op id of a spec to that of a replacement whose author hadn't seen it."""
     acks: dict[str, Acked] = {}
     """Acknowledged alerts, by id."""
     silences: dict[str, Silence] = {}
     """Silences by locator; some may have ended."""
     specs: tuple[Spec, ...] = ()
-    """The specs that were applied, oldest first; the last one is in force."""
+    """The specs that were applied, oldest first; the last one is active."""
     jobs: dict[str, Job] = {}
     """The last jobs by op id, oldest first."""
-
     orders: dict[str, Order] = {}
-    """Orders for hosts that are or were away, by op id, oldest first."""
+    """Ops that were queued for offline hosts, by op id, oldest first."""
     secrets: dict[str, Secret] = {}
     contacts: dict[str, Contact] = {}
     contacts_since_ms: int | None = None
-    """Time since which the mesh has had a contact that gets messages; None if it has none."""
+    """Time since which the mesh has had a contact that receives notifications, or None if it has none."""
     forgotten_meshes: dict[str, int] = {}
     """Serial number of the last `forget_mesh` for each mesh name. A later op has a higher number."""
     lock_out: LockOut | None = None
@@ -238,8 +253,10 @@ class AdminState(msgspec.Struct, frozen=True):
 
 
 class Folded(msgspec.Struct):
-    """The state that the fold changes with each record, with the data that judges the next one. It is copied
-    before a refold; the values in it are never changed."""
+    """The mutable working state to which admin records are applied. `AdminState` documents the shared fields.
+
+    The values inside the dicts are immutable, so `copy` can be shallow.
+    """
 
     nodes: dict[str, Desired] = {}
     roster: dict[str, Grant] = {}
@@ -283,8 +300,7 @@ class Folded(msgspec.Struct):
 
 
 def genesis_roster(lines: str | list[str]) -> dict[str, Grant]:
-    """Returns the first roster of a mesh from lines of `authorized_keys`. Raises LocalError for the first void
-    line."""
+    """Parses the initial operators of a mesh from `authorized_keys` lines. Raises LocalError for an invalid line."""
     text = lines if isinstance(lines, str) else "\n".join(lines)
     roster: dict[str, Grant] = {}
     for raw in text.splitlines():
@@ -294,13 +310,15 @@ def genesis_roster(lines: str | list[str]) -> dict[str, Grant]:
     return roster
 
 
-def parse_grant(line: str, **how: Any) -> tuple[Grant, Line]:
-    """Returns the grant in a line of `authorized_keys`. Raises LocalError if the line would not mean the same
-    on every node."""
-    found, problems = parse_operators(line)
-    if problems or len(found) != 1:
+def parse_grant(line: str, **grant_fields: Any) -> tuple[Grant, Line]:
+    """Returns (grant, parsed line) for one `authorized_keys` line.
+
+    Raises LocalError if the line is invalid, or if nodes could interpret it differently.
+    """
+    lines, problems = parse_operators(line)
+    if problems or len(lines) != 1:
         raise LocalError(problems[0] if problems else "not one line with a key")
-    parsed = found[0]
+    parsed = lines[0]
     if parsed.expires_s is not None and not _is_in_utc(line):
         raise LocalError(
             "its expiry-time has no Z, so each host would read it in its own time zone; add the Z"
@@ -310,7 +328,7 @@ def parse_grant(line: str, **how: Any) -> tuple[Grant, Line]:
             f"older versions can't read {', '.join(parsed.newer)} in it; remove that, it has no effect"
         )
     key: PublicKey = parsed.key
-    return Grant(key.fingerprint, line, parsed.role, parsed.comment, **how), parsed
+    return Grant(key.fingerprint, line, parsed.role, parsed.comment, **grant_fields), parsed
 
 
 def _is_in_utc(line: str) -> bool:

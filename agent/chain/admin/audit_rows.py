@@ -1,8 +1,7 @@
-"""The rows of the audit, and its export to files that the standard `ssh-keygen -Y verify` checks.
+"""Builds the rows of the audit log, and exports them as files that `ssh-keygen -Y verify` can check.
 
-Rows come from the admin chain, with the verdict of the fold on each record, and from journals: ops that only
-one node accepted, and every refusal with its reason. The export contains the exact signed bytes, so a reader
-needs no trust in this program.
+Rows come from the admin chain, and from journals, which have the refusals and the ops that only one node recorded.
+The export contains the exact signed bytes, so an auditor needn't trust this program.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import base64
 import contextlib
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -63,7 +62,7 @@ Outcome = tuple[str | None, str | None, str | None, int | None]
 OutcomeLookup = Callable[[int, str], Outcome]
 """Returns the outcome of an op at a node. Only the op's target reports it."""
 REACH = "reach"
-"""Name under which the audit lists `qd reach`, which nobody signs."""
+"""The audit log's op name for `qd reach`, which is not a signed op."""
 ACCEPTED_KIND = "control.op"
 REFUSED_KIND = "control.refused"
 Signers = MutableMapping[bytes, str | None]
@@ -74,7 +73,7 @@ _SHARED_OUTCOMES: dict[Outcome, Outcome] = {
 
 
 class AuditEntry(NamedTuple):
-    """Place and time of one row, without its content."""
+    """An index entry that locates the record of one audit row."""
 
     at_ms: int
     op_id: str
@@ -86,8 +85,7 @@ class AuditEntry(NamedTuple):
 
 
 class AuditIndex:
-    """The list of an audit without any signed bytes. Each event of the admin chain and each journal record is
-    added once."""
+    """A compact index of the audit log. Each admin event and each journal record must be added only once."""
 
     def __init__(self) -> None:
         self._chain_outcomes: dict[tuple[int, str], Outcome] = {}
@@ -101,10 +99,12 @@ class AuditIndex:
         """Ids of the ops on the admin chain."""
 
     def add_event(self, event: AdminEvent, verdict: VoidReason | None) -> None:
-        """Adds a record of the admin chain that is no RESULT, with the reason why it is void."""
-        position, op_id = event.position, event.op_id or ""
-        where = (ADMIN, position.node, position.number)
-        self._chained.append(AuditEntry(event.dated_ms, op_id, *where, verdict))
+        """Adds an admin event other than a result. `verdict` is the reason why it is void, or None if it is valid."""
+        position = event.position
+        op_id = event.op_id or ""
+        self._chained.append(
+            AuditEntry(event.dated_ms, op_id, ADMIN, position.node, position.number, verdict)
+        )
         self._ids.add(op_id)
 
     def add_result(self, node: int, body: Mapping[str, Any]) -> None:
@@ -118,23 +118,25 @@ class AuditIndex:
         if record.kind == "control.result":
             self._journal_outcomes[node, op_id] = _outcome(body)
         elif record.kind == EFFECT_KIND:
+            # An effect can have a start record and an end record, but gets only one row.
             if (node, effect_key(body)) not in self._journal_outcomes:
                 self._effects.append(AuditEntry(record.emitted_at_ms, op_id, chain, node, record.id))
             self._journal_outcomes[node, effect_key(body)] = _outcome(body)
         elif record.kind in (ACCEPTED_KIND, REFUSED_KIND):
             entry = AuditEntry(record.emitted_at_ms, op_id, chain, node, record.id)
-            (self._accepted if record.kind == ACCEPTED_KIND else self._refused).append(entry)
+            entries = self._accepted if record.kind == ACCEPTED_KIND else self._refused
+            entries.append(entry)
 
     def outcome(self, node: int, op_id: str) -> Outcome:
-        """Returns the outcome that a node reported for an op, or None for all parts."""
+        """Returns the outcome that a node reported for an op. All fields are None if there is no report."""
         key = (node, op_id)
         return self._chain_outcomes.get(key) or self._journal_outcomes.get(key) or (None, None, None, None)
 
     def entries(self) -> list[AuditEntry]:
-        """Returns all entries, oldest first. An op on the admin chain is not listed a second time from a
-        journal."""
-        taken = (entry for entry in self._accepted if entry.op_id not in self._ids)
-        return sorted([*self._chained, *taken, *self._refused, *self._effects], key=lambda entry: entry[:2])
+        """Returns all entries, oldest first. An op on the admin chain is not listed a second time from a journal."""
+        journal_only = (entry for entry in self._accepted if entry.op_id not in self._ids)
+        entries = [*self._chained, *journal_only, *self._refused, *self._effects]
+        return sorted(entries, key=lambda entry: (entry.at_ms, entry.op_id))
 
 
 def without_bytes(row: AuditRecord) -> AuditRecord:
@@ -146,9 +148,11 @@ def without_bytes(row: AuditRecord) -> AuditRecord:
 
 
 def operator_rows(state: AdminState, last_of: Mapping[str, Position | None]) -> list[Row]:
-    """Returns the rows of `qd operators`: the roster with the role of each key and who granted it, then the
-    revoked keys. `last` is the position of a key's newest valid record, as a revocation names it."""
-    listed: list[Row] = [
+    """Returns the rows of `qd operators`: the active keys, and then the revoked keys.
+
+    `last_of` has the position of each key's newest valid record, by fingerprint.
+    """
+    rows: list[Row] = [
         {
             "fingerprint": grant.fingerprint,
             "role": grant.role,
@@ -160,22 +164,33 @@ def operator_rows(state: AdminState, last_of: Mapping[str, Position | None]) -> 
             "revoked": None,
             "granted_by": list(grant.granted_by),
         }
-        for grant in sorted(state.roster.values(), key=lambda g: (g.comment, g.fingerprint))
+        for grant in sorted(state.roster.values(), key=lambda grant: (grant.comment, grant.fingerprint))
         if grant.fingerprint not in state.cuts  # a rebuilt mesh has cuts for keys of its genesis
     ]
-    for cut in sorted(state.cuts.values(), key=lambda c: c.at):
-        gone = {"by": cut.by, "at_ms": _revoked_ms(cut), "op_id": cut.op_id, "upto": position_json(cut.upto)}
-        listed.append(
+    for cut in sorted(state.cuts.values(), key=lambda cut: cut.at):
+        revocation = {
+            "by": cut.by,
+            "at_ms": _revoked_ms(cut),
+            "op_id": cut.op_id,
+            "upto": position_json(cut.upto),
+        }
+        rows.append(
             dict.fromkeys(("role", "line", "by", "at_ms", "last"))
-            | {"fingerprint": cut.fingerprint, "comment": cut.held and cut.held.comment, "revoked": gone}
+            | {
+                "fingerprint": cut.fingerprint,
+                "comment": cut.held and cut.held.comment,
+                "revoked": revocation,
+            }
             | {"granted_by": list(cut.held.granted_by) if cut.held else []}
         )
-    return listed
+    return rows
 
 
 def _revoked_ms(cut: Revocation) -> int:
-    """Returns the time when a revocation was signed, from its op id. Its position may be later, because it
-    stands behind everything that its node knew."""
+    """Returns the time at which a revocation was signed, from its op id.
+
+    The time in its position may be later, if the chain has future-dated records.
+    """
     return signed_ms(str(cut.op_id)) if is_op_id(cut.op_id) else cut.at.wall_ms
 
 
@@ -189,22 +204,34 @@ def position_json(position: Position | None) -> list[int | str] | None:
 # --- rows of records
 
 
-def row_of_event(event: AdminEvent, verdict: VoidReason | None, outcomes: OutcomeLookup) -> AuditRecord:
-    """Returns the row of an admin chain record."""
-    target = event.targets[0] if event.targets else None
-    by = int(target, 16) if target is not None else -1
-    result, reason, code, _ = outcomes(by, event.op_id or "")
+def _event_outcome(
+    event: AdminEvent, target: str | None, verdict: VoidReason | None, outcomes: OutcomeLookup
+) -> tuple[str | None, str | None, str | None]:
+    """Returns the (result, reason, code) columns of an admin event's row."""
+    target_id = int(target, 16) if target is not None else -1
+    result, reason, code, _ = outcomes(target_id, event.op_id or "")
     if verdict is not None:
-        result, reason, code = "void", str(verdict), verdict.code
-    elif event.kind == OWN:
+        return "void", str(verdict), verdict.code
+    if event.kind == OWN:
         result = _text(event.fields.get("state") or event.fields.get("result") or "done")
-        reason = _text(event.fields.get("reason"))
-    elif result is None or (event.verb == "job" and result == "done"):  # the job has only begun
+        return result, _text(event.fields.get("reason")), code
+    # For a job, "done" only means that the job has started.
+    if result is None or (event.verb == "job" and result == "done"):
         result = "accepted"
-    if event.op is not None and event.op.reason is not None:
-        reason = "; ".join(filter(None, (event.op.reason, reason)))
-    own = "".join(f"{key} {event.fields[key]}" for key in ("order", "spec") if key in event.fields)
-    subject = own if event.op is None else _subject(event.op.args)
+    return result, reason, code
+
+
+def row_of_event(event: AdminEvent, verdict: VoidReason | None, outcomes: OutcomeLookup) -> AuditRecord:
+    """Returns the audit row of an admin chain record."""
+    target = event.targets[0] if event.targets else None
+    result, reason, code = _event_outcome(event, target, verdict, outcomes)
+    if event.op is None:
+        subject = "".join(f"{key} {event.fields[key]}" for key in ("order", "spec") if key in event.fields)
+    else:
+        subject = _subject(event.op.args)
+        if event.op.reason is not None:
+            reason = "; ".join(filter(None, (event.op.reason, reason)))
+
     return {
         "at_ms": event.dated_ms,
         "op_id": event.op_id,
@@ -225,7 +252,10 @@ def row_of_event(event: AdminEvent, verdict: VoidReason | None, outcomes: Outcom
 
 
 def _subject(args: Args) -> str:
-    """Returns what an op is about, where its target and its result don't say that."""
+    """Describes the object of an op, such as a job, a key or a secret.
+
+    Returns "" if the target and result suffice.
+    """
     match args:
         case JobArgs():
             return f"{str(args) or args.verb}, on {counted(len(args.hosts), 'host')}"
@@ -237,7 +267,7 @@ def _subject(args: Args) -> str:
             return f"order {args.order}"
         case Grant():
             with contextlib.suppress(QuarterdeckError):
-                grant = parse_grant(args.line)[0]
+                grant, _ = parse_grant(args.line)
                 return f"role {grant.role} for {grant.comment} ({grant.fingerprint})"
         case Revoke():
             return args.fingerprint
@@ -276,15 +306,18 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup, signers: S
     if record.kind == REFUSED_KIND:
         row["result"] = "refused"
         row["reason"] = ": ".join(filter(None, (_text(body.get("code")), _text(body.get("reason")))))
-        if command := _text(body.get("command")):
+        command = _text(body.get("command"))
+        if command:
             row["reason"] = f"{row['reason']}; command: {command}"
         return row
+
     is_effect = record.kind == EFFECT_KIND
     key = effect_key(body) if is_effect else row["op_id"] or ""
     row["result"], reason, row["code"], row["status"] = outcomes(node, key)
     row["reason"] = ": ".join(filter(None, (_text(body.get("command")), reason))) or None
     if is_effect:
         return row | {"target": row["node"]}
+
     row["message"], row["signature"] = _signed_bytes(body)
     signer = _signer_fingerprint(row["message"], row["signature"], signers)
     row["verified"] = None if row["op"] == REACH else signer is not None
@@ -293,7 +326,8 @@ def row_of_record(node: int, record: Record, outcomes: OutcomeLookup, signers: S
 
 
 def _signed_bytes(body: Mapping[str, Any]) -> tuple[bytes | None, str | None]:
-    message, signature = body.get("message"), body.get("signature")
+    message = body.get("message")
+    signature = body.get("signature")
     if isinstance(signature, bytes):
         signature = signature.decode("ascii", "replace")
     return message if isinstance(message, bytes) else None, signature if isinstance(signature, str) else None
@@ -308,22 +342,24 @@ def _verify_signature(message: object, signature: object) -> sshsig.SignerKey | 
         return None
 
 
-def _signer_fingerprint(message: bytes | None, signature: str | None, known: Signers) -> str | None:
-    """Returns the fingerprint of the key that signed these bytes, or None if the signature is invalid. The
-    result is kept in `known`, because a console asks for the audit again and again."""
+def _signer_fingerprint(message: bytes | None, signature: str | None, cache: Signers) -> str | None:
+    """Returns the fingerprint of the signing key, or None if the signature is invalid.
+
+    The result is cached, because consoles poll the audit log.
+    """
     if message is None or signature is None:
         return None
     key = hashlib.sha256(b"%d " % len(message) + message + signature.encode()).digest()
-    if key not in known:
+    if key not in cache:
         signer = _verify_signature(message, signature)
-        known[key] = None if signer is None else signer.fingerprint
-    return known[key]
+        cache[key] = None if signer is None else signer.fingerprint
+    return cache[key]
 
 
 def _outcome(body: Mapping[str, Any]) -> Outcome:
     status = body["status"] if isinstance(body.get("status"), int) else None
-    found = (_text(body.get("result")), _text(body.get("reason")), _text(body.get("code")), status)
-    return _SHARED_OUTCOMES.get(found, found)
+    outcome = (_text(body.get("result")), _text(body.get("reason")), _text(body.get("code")), status)
+    return _SHARED_OUTCOMES.get(outcome, outcome)
 
 
 def _text(value: object) -> str | None:
@@ -333,56 +369,67 @@ def _text(value: object) -> str | None:
 # --- export
 
 
-def export(found: Iterable[AuditRecord], place: Path) -> int:
-    """Writes rows, read `with_bytes`, to a directory and returns the number of exported ops. The files are
-    `<op_id>.json`, `<op_id>.json.sig`, `allowed_signers`, a README and `audit.json`. An op with an invalid
-    signature, or by a key that no roster and no host knew, appears only in `audit.json`. Raises LocalError if
-    the directory can't be written."""
-    listed: list[AuditRecord] = []
+def export(rows: Iterable[AuditRecord], directory: Path) -> int:
+    """Writes audit rows that include their signed bytes to a directory, and returns the number of exported ops.
+
+    The files are `<op_id>.json`, `<op_id>.json.sig`, `allowed_signers`, a README and `audit.json`. An op with an
+    invalid signature or an unknown key appears only in `audit.json`. Raises LocalError if writing fails.
+    """
+    files = _export_files(rows)
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        for name, content in files.items():
+            (directory / name).write_bytes(content)
+    except OSError as error:
+        raise LocalError(
+            f"export {directory}: {error.strerror}; specify a directory that you can write to"
+        ) from error
+    return sum(1 for name in files if name.endswith(".sig"))
+
+
+def _export_files(rows: Iterable[AuditRecord]) -> dict[str, bytes]:
+    """Returns the content of each file of an export, by file name."""
+    summary: list[AuditRecord] = []
     signers: dict[str, set[str]] = {}
     files: dict[str, bytes] = {}
-    for row in found:
-        message, signature = row.get("message"), row.get("signature")
-        listed.append(without_bytes(row))
-        op_id, key = row.get("op_id"), _verify_signature(message, signature)
+    for row in rows:
+        summary.append(without_bytes(row))
+        message = row.get("message")
+        signature = row.get("signature")
+        op_id = row.get("op_id")
+        key = _verify_signature(message, signature)
         if key is None or not isinstance(message, bytes) or not is_op_id(op_id) or _is_unknown_key(row):
             continue
-        name = next(_file_names(str(op_id), files, message))
+        name = _file_name(str(op_id), files, message)
         if name in files:
             continue
         files[name] = message
         files[f"{name}.sig"] = str(signature).encode()
         signers.setdefault(_allowed_signer(key), set()).update(_principals(row.get("operator")))
-    files[ALLOWED_SIGNERS] = "".join(
-        f"{','.join(sorted(names))} {line}\n" if "cert-authority" not in line else f"* {line}\n"
-        for line, names in sorted(signers.items())
-    ).encode()
+
+    signer_lines = []
+    for line, names in sorted(signers.items()):
+        principals = "*" if "cert-authority" in line else ",".join(sorted(names))
+        signer_lines.append(f"{principals} {line}\n")
+    files[ALLOWED_SIGNERS] = "".join(signer_lines).encode()
     files["README"] = README.encode()
-    files["audit.json"] = msgspec.json.format(msgspec.json.encode(listed), indent=1)
-    try:
-        place.mkdir(parents=True, exist_ok=True)
-        for name, content in files.items():
-            (place / name).write_bytes(content)
-    except OSError as error:
-        raise LocalError(
-            f"export {place}: {error.strerror}; specify a directory that you can write to"
-        ) from error
-    return sum(1 for name in files if name.endswith(".sig"))
+    files["audit.json"] = msgspec.json.format(msgspec.json.encode(summary), indent=1)
+    return files
 
 
-def _file_names(op_id: str, files: Mapping[str, bytes], message: bytes) -> Iterator[str]:
-    """Yields the file name of a message: always the same for the same bytes, and a different one for other
-    bytes with the same op id."""
+def _file_name(op_id: str, files: Mapping[str, bytes], message: bytes) -> str:
+    """Returns the file name for a message, with a numeric suffix if a different message has the same op id."""
+    name = f"{op_id}.json"
     number = 1
-    while True:
-        name = f"{op_id}.json" if number == 1 else f"{op_id}-{number}.json"
-        if files.get(name, message) == message:
-            yield name
+    while files.get(name, message) != message:
         number += 1
+        name = f"{op_id}-{number}.json"
+    return name
 
 
 def _is_unknown_key(row: AuditRecord) -> bool:
-    """Versions up to 0.3.0 send the code only at the start of the reason."""
+    """Returns True if the row's op is void because an unknown key signed it."""
+    # Versions up to 0.3.0 send the code only at the start of the reason.
     code = row.get("code", str(row.get("reason")).partition(":")[0])
     return row.get("result") == "void" and code == "unknown_key"
 
@@ -404,7 +451,6 @@ def _openssh_key(blob: bytes) -> str:
 
 
 def _principals(operator: object) -> set[str]:
-    """Returns the names with which `ssh-keygen -Y verify -I` finds a key: one common name, and the operator's
-    own."""
+    """Returns a key's principals for `allowed_signers`: the generic `operator`, and the operator's sanitised name."""
     own = re.sub(r"[^A-Za-z0-9@._+-]", "_", operator) if isinstance(operator, str) else ""
     return {PRINCIPAL, own} - {""}

@@ -9,6 +9,7 @@ of every 2ⁿ-th checkpoint.
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterator
 
 import msgspec
@@ -18,15 +19,21 @@ from agent.chain.admin.admin_reader import ReadMark
 from agent.chain.admin.admin_record import ADMIN
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.verify import RecordRef
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
 
 CHECKPOINT_SLOTS = 8
 NOTE_PREFIX = "admin fold"
 
 
 class StoredCheckpoint(msgspec.Struct, frozen=True):
-    """A checkpoint as it is stored. `of` is the key of its fold; `read` and `again` name the records that it
-    contains and lacks."""
+    """The on-disk form of a checkpoint.
+
+    `of` is its `checkpoint_key`. `read` has the newest record read from each writer. `again` has the ranges (writer,
+    first, last) that the checkpoint excludes, and that must be read again.
+    """
 
     of: bytes
     serial: int
@@ -40,51 +47,55 @@ class StoredCheckpoint(msgspec.Struct, frozen=True):
 
 
 class CheckpointStore:
-    """The stored checkpoints of the fold with the key `of`."""
+    """Reads and writes checkpoints of the admin state. Checkpoints with a different `checkpoint_key` are ignored."""
 
-    def __init__(self, store: FeedStore, of: bytes) -> None:
+    def __init__(self, store: FeedStore, key: bytes) -> None:
         self._store = store
-        self._of = of
+        self._key = key
         self._serials: dict[int, int] = {}
         """Serial number of the checkpoint in each slot."""
         for slot in range(CHECKPOINT_SLOTS):
-            if (kept := self._read(slot)) is not None:
-                self._serials[slot] = kept.serial
+            saved = self._read(slot)
+            if saved is not None:
+                self._serials[slot] = saved.serial
 
     def newest_first(self) -> Iterator[StoredCheckpoint]:
         """Yields the checkpoints that match the feeds, newest first."""
         for slot in sorted(self._serials, key=lambda slot: -self._serials[slot]):
-            kept = self._read(slot)
-            if kept is not None and self._fits(kept):
-                yield kept
+            saved = self._read(slot)
+            if saved is not None and self._matches_feeds(saved):
+                yield saved
 
     async def store(
-        self, checkpoint: Checkpoint, mark: ReadMark, again: list[tuple[bytes, int, int]]
+        self, checkpoint: Checkpoint, mark: ReadMark, excluded: list[tuple[bytes, int, int]]
     ) -> bool:
-        """Stores a checkpoint that was made when a reader was at `mark` without the records in `again`. Returns
-        False if the disk refused."""
+        """Stores a checkpoint of the records up to `mark`, except the `excluded` ranges.
+
+        Returns False if writing fails.
+        """
         serial = max(self._serials.values(), default=0) + 1
+        # The lowest set bit selects the slot, so each slot is overwritten half as often as the previous one.
         slot = min((serial & -serial).bit_length(), CHECKPOINT_SLOTS) - 1
-        kept = StoredCheckpoint(
-            self._of, serial, checkpoint, list(mark.read.items()), [*mark.gap_spans(), *again]
+        saved = StoredCheckpoint(
+            self._key, serial, checkpoint, list(mark.read.items()), [*mark.gap_spans(), *excluded]
         )
-        with contextlib.suppress(Refused):
-            await self._store.write_note(f"{NOTE_PREFIX} {slot}", msgspec.msgpack.encode(kept))
+        with log_and_ignore(logger, "storing a checkpoint", Refused):
+            await self._store.write_note(f"{NOTE_PREFIX} {slot}", msgspec.msgpack.encode(saved))
             self._serials[slot] = serial
             return True
         return False
 
     def _read(self, slot: int) -> StoredCheckpoint | None:
         with contextlib.suppress(msgspec.MsgspecError):
-            kept = msgspec.msgpack.decode(
+            saved = msgspec.msgpack.decode(
                 self._store.read_note(f"{NOTE_PREFIX} {slot}") or b"", type=StoredCheckpoint
             )
-            return kept if kept.of == self._of else None
+            return saved if saved.of == self._key else None
         return None
 
-    def _fits(self, kept: StoredCheckpoint) -> bool:
+    def _matches_feeds(self, saved: StoredCheckpoint) -> bool:
         feeds = {feed.writer: feed for feed in self._store.feeds(ADMIN)}
-        for writer, link in kept.read:
+        for writer, link in saved.read:
             feed = feeds.get(writer)
             if feed is None or feed.head.id < link.id:
                 return False

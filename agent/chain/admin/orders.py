@@ -1,4 +1,4 @@
-"""Orders for hosts that are away, as the admin chain keeps them. A host obeys its orders when it is back. Pure."""
+"""Orders: ops that are queued in the admin chain for an offline host, which executes them when it returns. Pure."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from msgspec.structs import replace
 from agent.core.ops.order_args import OrderArgs
 
 ORDERS_MAX = 1_000
-"""Number of orders that stay listed. Those that wait are kept longest."""
+"""Maximum number of retained orders. Pending orders are dropped last."""
 REASON_CHARS = 256
 Ended = Literal["done", "refused", "withdrawn"]
 
 
 class Order(msgspec.Struct, frozen=True):
-    """An operator's order for one host."""
+    """An op that is queued for one offline host."""
 
     args: OrderArgs
     by: str
     at_ms: int
     signer: bytes
-    """The key that signed it. The host checks the rights of this key when it is back."""
+    """The key that signed the order. The host authorizes this key when it returns."""
     ended: Ended | None = None
-    """None while it waits, or has lapsed."""
+    """The final result, or None if the order is pending or has expired."""
     reason: str | None = None
-    """Why the host refused it, or what it said."""
+    """Details of the result, such as the reason why the host refused the order."""
 
     @property
     def until_ms(self) -> int:
@@ -45,7 +45,7 @@ Orders = Mapping[str, Order]
 
 
 def waiting_for(orders: Orders, node: str, now_ms: int) -> dict[str, Order]:
-    """Returns the orders that a node has to obey now, in the order in which they were given."""
+    """Returns a node's pending orders by op id, oldest first."""
     return {
         op_id: order
         for op_id, order in orders.items()
@@ -54,16 +54,20 @@ def waiting_for(orders: Orders, node: str, now_ms: int) -> dict[str, Order]:
 
 
 def with_order(orders: Orders, op_id: str, order: Order) -> dict[str, Order]:
-    """Adds an order. Drops the oldest that has ended if there are too many, else the oldest."""
-    found = {**orders, op_id: order}
-    while len(found) > ORDERS_MAX:
-        ended = (name for name, each in found.items() if each.state(order.at_ms) != "waiting")
-        del found[next(ended, next(iter(found)))]
-    return found
+    """Returns a copy with the order added.
+
+    Above ORDERS_MAX, the oldest order is dropped, preferring those that are no longer pending.
+    """
+    updated = {**orders, op_id: order}
+    while len(updated) > ORDERS_MAX:
+        ended = (name for name, each in updated.items() if each.state(order.at_ms) != "waiting")
+        oldest = next(iter(updated))
+        del updated[next(ended, oldest)]
+    return updated
 
 
 def with_end(orders: Orders, op_id: str, ended: Ended, reason: Any = None) -> dict[str, Order] | None:
-    """Ends an order that waits. Returns None if there is none with this id."""
+    """Returns a copy in which an order has its final result, or None if the order is unknown or already has one."""
     order = orders.get(op_id)
     if order is None or order.ended is not None:
         return None

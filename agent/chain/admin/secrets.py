@@ -1,4 +1,4 @@
-"""Secrets and contacts as the admin chain knows them: without their values. Pure."""
+"""The metadata of secrets and contacts in the admin chain, which never contains their values. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agent.core.ops.secret_args import CONTACTS_MAX, SECRETS_MAX, AddContact, Re
 
 
 class Secret(msgspec.Struct, frozen=True):
-    """A stored value. `agent.secrets.secret_store` has its bytes."""
+    """The metadata of a secret. `agent.secrets.secret_store` stores its value."""
 
     sha256: str
     """Hash of the encrypted value."""
@@ -25,13 +25,13 @@ class Contact(Secret, frozen=True):
 
     service: str
     builtin: bool
-    """True if the built-in alerts go there."""
+    """True if the contact receives the built-in alerts."""
     ping_ms: int | None = None
     report: ReportTimes | None = None
 
 
 def past_limit(args: object, secrets: Collection[str], contacts: Collection[str]) -> str:
-    """Returns why the mesh has no room for the secret or contact of an op; empty if it has."""
+    """Returns an error message if an op would exceed the maximum number of secrets or contacts, and "" otherwise."""
     if isinstance(args, SetSecret) and args.name not in secrets and len(secrets) >= SECRETS_MAX:
         return f"a mesh holds {SECRETS_MAX} secrets at most; remove one with `qd secrets remove NAME`"
     if isinstance(args, AddContact) and args.name not in contacts and len(contacts) >= CONTACTS_MAX:

@@ -17,8 +17,8 @@ async def read_stored_state(path: Path, identity: Identity, mesh: str, genesis: 
     try:
         reader = AdminReader(store, mesh)
         fold = AdminFold(genesis, forks=reader.forks())
-        places = await reader.sort_keys(ReadMark(), reader.heads())
-        fold.add([event async for _, event in reader.in_order(places) if event.defect is None])
+        sort_keys = await reader.sort_keys(ReadMark(), reader.heads())
+        fold.add([event async for _, event in reader.in_order(sort_keys) if event.defect is None])
         return fold.advance()
     finally:
         await store.close()

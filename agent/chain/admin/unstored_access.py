@@ -80,6 +80,7 @@ class UnstoredAccess:
                 try:
                     record = decode(blob)
                 except RemoteError:
+                    logger.debug("skipping an unstored record that can't be decoded")
                     continue
                 is_about_access = record.kind == OP and (record.body or {}).get("verb") in ACCESS_VERBS
                 if not is_about_access or self._is_stored(run.writer, record.id):
@@ -108,6 +109,7 @@ class UnstoredAccess:
             try:
                 grant, _ = parse_grant(args.line)
             except LocalError:
+                logger.debug("operation %s: ignoring an invalid grant", event.op_id)
                 return
             if grant.role == "admin":
                 self._new_admins.add(grant.fingerprint)

@@ -1,4 +1,4 @@
-"""The record with which a host begins a window of `[[patch]]`. Pure."""
+"""The admin record with which a host starts a scheduled patch window (`[[patch]]` in the spec). Pure."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from agent.core.ops.job_args import JobArgs, Window
 from agent.core.ops.message import new_ulid
 
 WINDOW = "window"
-"""Verb of the record."""
+"""The verb of the admin record that starts a patch window."""
 
 
 class WindowRecord(msgspec.Struct, frozen=True):
     spec: str
-    """Id of the spec that has the entry."""
+    """Op id of the spec that defines the window."""
     window: Window
     args: JobArgs
 

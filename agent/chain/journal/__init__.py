@@ -1,2 +1,1 @@
-"""The journal of one node: its file, the facts and ops in it, and the summaries that are computed from its
-records."""
+"""A node's journal: its own chain of records, a key-value store, its accepted ops, and summaries of the records."""

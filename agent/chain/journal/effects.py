@@ -1,6 +1,6 @@
-"""Records of what an op causes on a host later: the steps of a job, an order that is obeyed, an undo.
+"""Journal records for the delayed effects of an op on a host, such as job steps, queued orders and rollbacks.
 
-The audit and the changes of a host list them beside the ops that the host got directly.
+The audit log and a host's change history list them next to the ops that the host received directly.
 """
 
 from __future__ import annotations
@@ -24,14 +24,17 @@ def record_effect(
     result: str | None,
     reason: str | None = None,
     command: str = "",
-    **ending: object,
+    **exit_fields: object,
 ) -> None:
-    """Records that `op` was done here because of the signed op `op_id`. One that takes time is recorded at its start,
-    without a result, and again at its end. `ending`: the `status` and `code` of a command."""
+    """Records that the action `op` ran on this host as a result of the signed op `op_id`.
+
+    A long action is recorded twice: at its start without a result, and at its end. `exit_fields` are a command's
+    `status` and `code`.
+    """
     body = {"op": op, "op_id": op_id, "operator": by, "command": command, "result": result, "reason": reason}
-    journal.append(EFFECT_KIND, body | ending, at_ms=wall_ms())
+    journal.append(EFFECT_KIND, body | exit_fields, at_ms=wall_ms())
 
 
 def effect_key(body: Mapping[str, object]) -> str:
-    """Returns what the records of one effect have in common."""
+    """Returns the key that pairs the start record of an effect with its end record."""
     return f"{body.get('op_id')} {body.get('op')}"

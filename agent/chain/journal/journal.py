@@ -1,14 +1,14 @@
-"""A node's durable journal: its chain of records, the ops that it accepted, and a few facts that must outlive
-the process.
+"""A node's durable journal: its chain of records, its accepted ops, and "facts", which are small JSON values by key.
 
-`journal_log` handles writes, crashes and damage; this module defines what is stored. Ops are kept for a day, so
-that a repeated one gets the recorded answer and is never applied twice, also after a restart.
+This module defines the stored data, and `journal_log` handles writes, crashes and damage. Ops are retained for a day,
+so that a repeated op gets the recorded response and is never applied twice, even after a restart.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import sqlite3
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -22,12 +22,16 @@ from agent.chain.journal.journal_tables import Statement
 from agent.chain.journal.journal_writer import Change
 from agent.process.system.disk_reserve import DiskReserve
 from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
 
 OPS_KEPT_MS = 24 * 3600 * 1000
 OPS_MAX = 20_000
+OP_CLEANUP_EVERY_RECORDS = 128
 OPS_NEVER_YOUNGER_MS = 600_000
-"""Minimum age at which an op may be forgotten: five times the longest lifetime of a signed op."""
+"""Minimum retention of an op, even above OPS_MAX: five times the longest validity of a signed op."""
 
 INCARNATION = "incarnation"
 OVERRIDE = "override"
@@ -42,14 +46,14 @@ TAGS = "tags"
 
 
 FACTS_KEPT_ON_REKEY = (STANDING, OVERRIDE, CRASHES, LAST_PORT, REMEMBERED, TAGS)
-"""Facts that a node with a new key takes over from its former journal."""
+"""Keys of the values that a node copies from its old journal when it gets a new identity key."""
 
 
 def read_facts(journal: Path) -> dict[str, Any]:
-    """Returns the facts in a journal file, whichever key wrote it. Returns none if the file can't be read."""
+    """Returns the key-value store of any node's journal file, or an empty dict if the file can't be read."""
     uri = f"{journal.absolute().as_uri()}?mode=ro"
     with (
-        contextlib.suppress(sqlite3.Error, ValueError, TypeError),
+        log_and_ignore(logger, "reading the facts of a journal", sqlite3.Error, ValueError, TypeError),
         contextlib.closing(sqlite3.connect(uri, uri=True)) as db,
     ):
         return {str(key): json.loads(value) for key, value in db.execute("SELECT key, value FROM facts")}
@@ -57,8 +61,10 @@ def read_facts(journal: Path) -> dict[str, Any]:
 
 
 class OpEntry(msgspec.Struct, frozen=True):
-    """An op that this node accepted. `result` is None while the op is applied, or if the node ended before the
-    result was known."""
+    """An op that this node accepted.
+
+    `result` is None while the op is applied, or if the node ended before the result was known.
+    """
 
     op_id: str
     content: bytes
@@ -85,19 +91,24 @@ class Journal(JournalLog):
     """The journal of one node. Raises LocalError if its path can't be used."""
 
     disk_reserve: DiskReserve | None = None
-    """Space kept free on the disk for ops that relieve a full one."""
+    """Reserved disk space, which lets the node record ops that free space when the disk is full."""
 
     # -- facts: small values that outlive the process
 
     def get(self, key: str, default: Any = None, kind: object = None) -> Any:
-        """Returns the JSON value stored under a key, as the type `kind` or that of `default`. A value of another type is
-        one of `problems`, and gives the default."""
-        if (text := self._facts.get(key)) is None:
+        """Returns the value stored under a key, decoded as the type `kind`, or else as the type of `default`.
+
+        Returns `default` if the value is missing or has the wrong type. The latter is reported in `problems`.
+        """
+        text = self._facts.get(key)
+        if text is None:
             return default
         try:
             return msgspec.json.decode(text, type=kind or (Any if default is None else type(default)))
         except msgspec.ValidationError:
-            if (problem := f"journal fact {key!r}: not readable, ignored") not in self.problems:
+            problem = f"journal fact {key!r}: not readable, ignored"
+            if problem not in self.problems:
+                logger.debug("journal fact %s: wrong type, using the default", key)
                 self.problems.append(problem)
             return default
 
@@ -118,8 +129,10 @@ class Journal(JournalLog):
         self._commit_soon()
 
     def set_urgently(self, values: Mapping[str, Any]) -> None:
-        """Sets facts, and starts a durable commit without waiting for it. If the commit fails, the values stay in force,
-        and `on_refused` is called."""
+        """Stores several values, and starts a durable commit without waiting for it.
+
+        If the commit fails, the values remain in memory and `on_refused` is called.
+        """
         changed = {key: value for key, value in values.items() if self._facts.get(key) != _fact_text(value)}
         if not changed:
             return
@@ -129,12 +142,17 @@ class Journal(JournalLog):
         self.start_commit()
 
     async def set_durably(self, key: str, value: Any) -> None:
-        """Stores a JSON value, which is on disk when this returns. Refused `journal_full`; then nothing has changed."""
+        """Stores a JSON value and waits until it is on disk.
+
+        On failure, raises Refused `journal_full` and changes nothing.
+        """
         await self._write(Change(facts={key: _fact_text(value)}, durable=True))
 
     def next_incarnation(self) -> int:
-        """Returns the last incarnation + 1 for a process that starts now. Blocks until it is on disk, unless the
-        journal is read-only: the next process then learns from the other members that its number is used."""
+        """Increments and returns the incarnation for a starting process, and blocks until it is on disk.
+
+        A read-only journal can't store the number. The next process then detects the reuse through gossip.
+        """
         incarnation = int(self.get(INCARNATION, 0)) + 1
         if self.read_only:
             self.set(INCARNATION, incarnation)
@@ -143,18 +161,22 @@ class Journal(JournalLog):
         return incarnation
 
     def next_start_ms(self, wall_ms: int) -> int:
-        """Returns the start time of this process by the wall clock, but always later than the start of the
-        process before it, even if the clock was set back. Other nodes drop packets of a process that began
-        before the newest one they know. The next durable write brings the time to disk."""
+        """Returns this process's start time, adjusted to be later than the previous start even if the clock was set
+        back.
+
+        Other nodes drop packets from a process that started before the newest one they have seen. The next durable
+        write stores the time.
+        """
         start_ms = max(wall_ms, int(self.get(START_MS, 0)) + 1)
         self.set(START_MS, start_ms)
         return start_ms
 
     def set_incarnation(self, incarnation: int) -> None:
-        """Raises the stored incarnation; a lower value changes nothing.
+        """Increases the stored incarnation, without waiting for the disk. A lower value is ignored.
 
-        A refutation can't wait for the disk, so a power cut may lose the number. That is safe: the next process refutes
-        any record of its own that isn't older than its newest one, and so takes a higher number."""
+        A refutation can't wait, so a power cut may lose the number. That is safe: when the next process receives
+        gossip about itself that is at least as new as its own, it refutes that with a higher number.
+        """
         if incarnation > int(self.get(INCARNATION, 0)):
             self.set_urgently({INCARNATION: incarnation})
 
@@ -164,7 +186,7 @@ class Journal(JournalLog):
         return handover
 
     async def set_handover(self, handover: Handover) -> None:
-        """Stores the state for the next process, on disk when this returns. Refused `journal_full`."""
+        """Stores the state for the next process, on disk when this returns. Raises Refused `journal_full`."""
         await self.set_durably(HANDOVER, msgspec.to_builtins(handover))
 
     def clear_handover(self) -> None:
@@ -185,39 +207,46 @@ class Journal(JournalLog):
         body: dict[str, Any] | None = None,
         relieving: bool = False,
     ) -> OpEntry | None:
-        """Records an op before it is applied, with one fsync, and returns None. If the op id is known, it
-        returns the earlier entry and changes nothing. Calls for the same op id must not overlap.
+        """Durably records an op before it is applied, and returns None. For a repeated op id, returns the earlier
+        entry.
 
-        `content` is the hash of the exact signed bytes, and `body` goes into the `control.op` record. On a full
-        disk a `relieving` op uses the space that was kept free.
+        Calls for the same op id must not overlap. `content` is the hash of the signed bytes, and `body` has extra
+        fields for the `control.op` record. `relieving` marks an op that frees disk space, and so may use the disk
+        reserve.
         """
-        known = self.find_op(op_id)
-        if known is not None:
-            return known
+        earlier = self.find_op(op_id)
+        if earlier is not None:
+            logger.debug("op %s: already accepted", op_id)
+            return earlier
+
         refuse_if_stalled("journal_full")  # else the op would be applied long after its operator has given up
-        facts = {"op_id": op_id, "op": verb, "target": target, "operator": operator}
-        records = [self._draft("control.op", facts | (body or {}), at_ms=at_ms)]
+        fields = {"op_id": op_id, "op": verb, "target": target, "operator": operator}
+        records = [self._draft("control.op", fields | (body or {}), at_ms=at_ms)]
         row = (op_id, content, verb, target, operator, at_ms)
         statements: list[Statement] = [(journal_tables.INSERT_OP, row)]
-        if (self._head.id + 1) % 128 == 0:
+        if (self._head.id + 1) % OP_CLEANUP_EVERY_RECORDS == 0:
             statements += journal_tables.forget_ops(at_ms, OPS_KEPT_MS, OPS_MAX, OPS_NEVER_YOUNGER_MS)
+
         try:
             await self._write(Change(records=records, statements=statements, durable=True))
         except Refused:
             if not relieving or not await self.release_reserve():
                 raise
+            logger.debug("op %s: retrying the write with space from the disk reserve", op_id)
             await self._write(Change(records=records, statements=statements, durable=True))
         return None
 
     async def release_reserve(self) -> bool:
-        """Frees a piece of the reserve. Returns False if that can't help."""
+        """Frees part of the reserved disk space. Returns False if none is left, or the journal is read-only."""
         if self.disk_reserve is None or self.read_only:
             return False
         return await write_in_order(self.disk_reserve.release)
 
     def finish_op(self, op_id: str, result: dict[str, Any], *, at_ms: int, durable: bool = False) -> None:
-        """Starts to store the result of an op; `commit` waits for that. Without `durable` the result survives the end of
-        the process but no power cut."""
+        """Starts to store an op's result.
+
+        Await `commit` for completion. Without `durable`, the result survives a process exit but not a power cut.
+        """
         if self._closed:
             self.counters["append_after_close"] += 1
             return
@@ -227,7 +256,7 @@ class Journal(JournalLog):
         self.start_commit(durable=durable)
 
     def find_op(self, op_id: str) -> OpEntry | None:
-        """Returns the op accepted under an id, if any. Refused `journal_full` if the journal can't be read."""
+        """Returns the op accepted under an id, if any. Raises Refused `journal_full` if the journal can't be read."""
         try:
             row = self._db.execute(journal_tables.SELECT_OP, (op_id,)).fetchone()
         except sqlite3.Error as error:
@@ -236,8 +265,10 @@ class Journal(JournalLog):
         for sql, values in self._pending_statements:
             if sql == journal_tables.INSERT_WHOLE_OP and values[0] == op_id:
                 row = values
-            elif sql == journal_tables.FINISH_OP and values[2] == op_id and row is not None:
-                row = (*row[:6], *values[:2])
+            elif sql == journal_tables.FINISH_OP and row is not None:
+                finished_ms, result_json, finished_id = values
+                if finished_id == op_id:
+                    row = (*row[:-2], finished_ms, result_json)
         return None if row is None else _entry(row)
 
 
@@ -246,9 +277,9 @@ def _fact_text(value: Any) -> str | None:
 
 
 def _entry(row: Sequence[Any]) -> OpEntry:
+    op_id, content, verb, target, operator, received_ms, finished_ms, result_json = row
     result = None
-    if isinstance(row[7], str):
-        with contextlib.suppress(msgspec.DecodeError):
-            result = msgspec.json.decode(row[7], type=dict[str, Any])
-    op_id, content, verb, target, operator, received_ms, finished_ms = row[:7]
+    if isinstance(result_json, str):
+        with log_and_ignore(logger, "decoding the result of an op", msgspec.DecodeError):
+            result = msgspec.json.decode(result_json, type=dict[str, Any])
     return OpEntry(op_id, content, verb, target, operator, received_ms, finished_ms, result)

@@ -1,12 +1,12 @@
-"""The blocking half of a journal: opens, writes and replaces its SQLite file.
+"""The journal's blocking I/O: opens, writes and replaces its SQLite file.
 
-The disk's writer thread calls `write` and `replace_after`. The event loop reads through a second connection, because a
-reader in WAL mode doesn't wait for the writer, and `ChainFile` spares it all writes.
+The writer thread calls `write` and `replace_after`. The event loop reads through a second connection, which in WAL
+mode doesn't wait for the writer. `ChainFile` ensures that these reads cause no disk writes.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import sqlite3
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -16,14 +16,20 @@ import msgspec
 from agent.chain.journal import journal_tables
 from agent.chain.journal.journal_tables import OpenedFile, SalvagedRows, Statement
 from agent.chain.sqlite_file import ChainFile, NewerFormat, is_damaged, move_aside
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
+
+logger = logging.getLogger(__name__)
 
 TAIL_CHECKED = 64
 CHECKPOINT_COMMITS = 64
 
 
 class Replacement(msgspec.Struct):
-    """A damaged file was moved to `aside`, and an empty one has taken its place. `rows` could still be read."""
+    """The result of replacing a damaged file with an empty one.
+
+    `aside` is the old file's new path, and `rows` is the data recovered from it.
+    """
 
     reason: str
     aside: Path
@@ -38,11 +44,11 @@ class Transaction(msgspec.Struct):
     durable: bool
     error: Exception | None = None
     replacement: Replacement | Exception | None = None
-    """The result of `replace_after`."""
+    """The result or error of replacing the file, if this transaction found it damaged."""
 
 
 class JournalFile:
-    """The file at `path`, with the chain of the key `pub`."""
+    """The read and write connections to the journal file of the node with the public key `pub`."""
 
     reader: sqlite3.Connection
 
@@ -58,9 +64,10 @@ class JournalFile:
         self.writer.create()
         db = self.writer.connect(any_thread=True)
         try:
-            found = journal_tables.open_tables(db, self._pub, TAIL_CHECKED)
+            opened = journal_tables.open_tables(db, self._pub, TAIL_CHECKED)
         except sqlite3.Error as error:
             db.close()
+            # SQLITE_ERROR, such as a missing table, also means that the content is unusable.
             if not is_damaged(error) and getattr(error, "sqlite_errorcode", 1) != sqlite3.SQLITE_ERROR:
                 raise LocalError(
                     f"journal {self._path}: {error}; check the disk and the file's owner"
@@ -75,7 +82,7 @@ class JournalFile:
                 f"journal {self._path}: {error}; start the newer build, or move the file away"
             ) from error
         self._open_reader()
-        return found
+        return opened
 
     def write(self, transaction: Transaction) -> None:
         """Commits a transaction, or sets its `error`."""
@@ -95,7 +102,10 @@ class JournalFile:
             journal_tables.checkpoint(self._path)
 
     def replace_after(self, transaction: Transaction) -> None:
-        """Replaces the file that a transaction has found damaged, and sets its `replacement`. Call `close_reader` first."""
+        """Replaces the file after a transaction failed on corruption, and sets `transaction.replacement`.
+
+        Call `close_reader` first.
+        """
         self.writer.close()
         try:
             transaction.replacement = self._replace(str(transaction.error))
@@ -103,8 +113,8 @@ class JournalFile:
             transaction.replacement = error
 
     def close_reader(self) -> None:
-        """Closes the reading connection, which writes nothing while the other one is open."""
-        with contextlib.suppress(sqlite3.Error):
+        """Closes the read connection. This causes no disk write while the write connection is open."""
+        with log_and_ignore(logger, "closing the journal's read connection", sqlite3.Error):
             self.reader.close()
 
     def close(self) -> None:
@@ -121,6 +131,7 @@ class JournalFile:
             raise LocalError(
                 f"journal {self._path}: {reason}, and can't be moved: {error.strerror}"
             ) from error
+        logger.debug("moved the unusable journal to %s", aside.name)
         rows = journal_tables.salvage(aside, self._pub) if salvage else SalvagedRows()
         db = self.writer.connect(any_thread=True)
         self._path.chmod(0o600)

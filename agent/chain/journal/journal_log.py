@@ -1,4 +1,4 @@
-"""The file below a node's journal: a signed chain of records that survives crashes, full disks and damage.
+"""The record log of a node's journal: a signed chain that survives crashes, full disks and corruption.
 
 It is one SQLite file in WAL mode. This class belongs to the event loop, and never makes the loop wait for a write: one
 transaction at a time runs in the disk's writer thread (`journal_writer`). The caller chooses between two guarantees:
@@ -9,13 +9,13 @@ transaction at a time runs in the disk's writer thread (`journal_writer`). The c
   they survive the end of the process. They cost an idle node nothing and never fail the caller; `counters`
   counts the losses. `start_commit` skips the delay and can add the fsync, and `commit` waits for the result.
 
-The constructor, `append_blocking`, `flush`, `verify` and `close` block. They are for the start and the end of a node,
-and for commands.
+The constructor, `append_blocking`, `flush`, `verify` and `close` block. Use them only during start-up and shutdown,
+and in CLI commands.
 
-Damage never ends the agent. A torn, altered or missing record is reported and moved to the table `quarantine`.
+Damage never stops the agent. A torn, altered or missing record is reported and moved to the table `quarantine`.
 The chain then continues with a `chain.damage` record that follows the last valid one. A file that SQLite can't
-read is moved aside, and its readable facts and ops are copied to a new one. `problems` has a line for people
-about each damage.
+read is moved aside, and its readable facts and ops are copied to a new one. `problems` has a user-facing message
+for each case.
 
 Long chains lose their oldest records. A `chain.pruned` record and `base` keep the number and hash of the last
 deleted record, so the rest can still be verified.
@@ -23,7 +23,7 @@ deleted record, so the rest can still be verified.
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -34,6 +34,7 @@ from agent.chain.journal.journal_file import Replacement
 from agent.chain.journal.journal_tables import Damage, Report, Statement
 from agent.chain.journal.journal_writer import Change, JournalWriter
 from agent.chain.record import (
+    DAMAGE_KIND,
     DISPATCHED,
     Disposition,
     Record,
@@ -41,20 +42,26 @@ from agent.chain.record import (
 )
 from agent.chain.verify import FORKED, RecordRef
 from agent.process.event_log import wall_ms
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity
 
+logger = logging.getLogger(__name__)
+
 PENDING_MAX = 1024
-"""Maximum of records that wait while writes fail."""
+"""Maximum number of buffered records while writes fail."""
 BACKLOG_MAX = 16_384
-"""Maximum of records that wait for a slow disk; about 7 MB."""
+"""Maximum number of buffered records while the disk is slow, which is about 7 MB."""
 SEARCH_BATCH = 32
 KEEP_RECORDS = 75_000
-"""About 15 MB. A calm node writes 1,500 records a day, so the changes of a host are kept for 30 days and more."""
+"""Number of retained records, about 15 MB. An idle node writes 1,500 a day, so this covers more than 30 days."""
 
 
 class JournalLog(JournalWriter):
-    """The chain of `identity` in the file `path`. Raises LocalError if the path can't be used."""
+    """The log of records that `identity` has signed, stored at `path`.
+
+    Raises LocalError if the path can't be used.
+    """
 
     def __init__(
         self,
@@ -66,8 +73,11 @@ class JournalLog(JournalWriter):
         wrote_before: bool = False,
         read_only: str = "",
     ) -> None:
-        """`wrote_before`: this identity has written here before, so an empty file means that records were lost.
-        `read_only`: why the file is opened only to be read; all writes fail with this reason."""
+        """Opens or creates the journal.
+
+        If `wrote_before` is True, an empty file means that records were lost. A non-empty `read_only` opens the file
+        read-only, and is the reason with which all writes fail.
+        """
         super().__init__(path, identity, now_ms, keep_records, read_only)
         self._open()
         if wrote_before and self._head.id == 0:
@@ -83,13 +93,17 @@ class JournalLog(JournalWriter):
         *,
         at_ms: int | None = None,
     ) -> int:
-        """Appends a record, which is committed soon. Returns its number, which changes if a durable write before it fails.
-        Raises LocalError if the body can't be encoded."""
+        """Appends a record, which is committed soon.
+
+        Returns its number, which changes if a durable write before it fails. Raises LocalError if the body can't be
+        encoded.
+        """
         if self._closed:
             self.counters["append_after_close"] += 1
             return self._head.id
         if len(self._pending) >= (PENDING_MAX if self._failing else BACKLOG_MAX):
             being_written = len(self._running.transaction.records) if self._running else 0
+            logger.debug("journal buffer is full: dropping %d records", len(self._pending) - being_written)
             self.counters["append_dropped"] += len(self._pending) - being_written
             self._drop_pending(being_written)
         self._add_pending(self._draft(kind, body, disposition, at_ms))
@@ -100,11 +114,11 @@ class JournalLog(JournalWriter):
     async def append_durably(
         self, kind: str, body: dict[str, Any] | None = None, *, at_ms: int | None = None
     ) -> None:
-        """Appends a record, which is on disk when this returns. Refused `journal_full`."""
+        """Appends a record, which is on disk when this returns. Raises Refused `journal_full`."""
         await self._write(Change(records=[self._draft(kind, body, at_ms=at_ms)], durable=True))
 
     def append_blocking(self, kind: str, body: dict[str, Any] | None = None) -> None:
-        """Blocks until a record is on disk. Refused `journal_full`."""
+        """Blocks until a record is on disk. Raises Refused `journal_full`."""
         self._write_blocking(Change(records=[self._draft(kind, body)], durable=True))
 
     def tail(self, count: int) -> list[Record]:
@@ -112,15 +126,18 @@ class JournalLog(JournalWriter):
         return list(self.each_of_tail(count))
 
     def each_of_tail(self, count: int) -> Iterator[Record]:
-        """Yields the records of `tail`. Each is decoded when its turn comes, because it then takes five times the memory."""
+        """Yields the newest `count` records, oldest first.
+
+        They are decoded lazily, because a decoded record takes five times the memory.
+        """
         pending = [blob for _, blob, _ in self._pending[-count:]] if count > 0 else []
-        wanted = count - len(pending)
+        stored_count = count - len(pending)
         stored: list[bytes] = []
-        if wanted > 0:
-            with contextlib.suppress(sqlite3.Error):
+        if stored_count > 0:
+            with log_and_ignore(logger, "reading the newest records", sqlite3.Error):
                 rows = self._db.execute(
                     "SELECT blob FROM records WHERE id <= ? ORDER BY id DESC LIMIT ?",
-                    (self._committed.id, wanted),
+                    (self._committed.id, stored_count),
                 ).fetchall()
                 stored = [row[0] for row in reversed(rows)]
         yield from _decode_valid(stored + pending)
@@ -141,16 +158,14 @@ class JournalLog(JournalWriter):
     def newest_of(self, kinds: Sequence[str], count: int) -> list[Record]:
         """Returns the newest `count` committed records of these kinds, oldest first, however far back they are."""
         condition = " OR ".join("instr(blob, ?)" for _ in kinds)
-        found = []
-        with contextlib.suppress(sqlite3.Error):
+        with log_and_ignore(logger, "searching the journal", sqlite3.Error):
             rows = self._db.execute(
                 f"SELECT blob FROM records WHERE {condition} ORDER BY id DESC LIMIT ?",
                 (*(kind.encode() for kind in kinds), count),
             ).fetchall()
-            for (blob,) in reversed(rows):
-                with contextlib.suppress(RemoteError, TypeError):
-                    found.append(decode(blob))
-        return [record for record in found if record.kind in kinds]
+            records = _decode_valid(blob for (blob,) in reversed(rows))
+            return [record for record in records if record.kind in kinds]
+        return []
 
     @property
     def head(self) -> RecordRef:
@@ -169,34 +184,37 @@ class JournalLog(JournalWriter):
 
     @property
     def base(self) -> RecordRef:
-        """Returns number and hash of the last deleted record at the old end."""
+        """Returns the number and hash of the newest record that has been pruned."""
         return self._base
 
     def rows(
-        self, first: int, last: int, most: int, containing: bytes = b""
+        self, first: int, last: int, limit: int, containing: bytes = b""
     ) -> list[tuple[int, bytes, bytes]]:
-        """Returns number, bytes and signature of the committed records `first`…`last`, at most `most` of them. With
-        `containing` only records with these bytes."""
+        """Returns (number, bytes, signature) for up to `limit` committed records from `first` to `last`.
+
+        `containing` selects the records that contain this byte string.
+        """
         sql = "SELECT id, blob, sig FROM records WHERE id BETWEEN ? AND ? AND instr(blob, ?) ORDER BY id LIMIT ?"
-        with contextlib.suppress(sqlite3.Error):
-            found = self._db.execute(sql, (first, last, containing, most)).fetchall()
-            return [row for row in found if isinstance(row[1], bytes) and isinstance(row[2], bytes)]
+        with log_and_ignore(logger, "reading journal records", sqlite3.Error):
+            rows = self._db.execute(sql, (first, last, containing, limit)).fetchall()
+            return [row for row in rows if isinstance(row[1], bytes) and isinstance(row[2], bytes)]
         return []
 
     def missing(self) -> list[tuple[int, int]]:
         """Returns the first and last number of each gap. Other nodes may still hold these records."""
-        with contextlib.suppress(sqlite3.Error):
+        with log_and_ignore(logger, "listing missing journal records", sqlite3.Error):
             return journal_tables.missing_spans(self._db, self._base, self._committed)
         return []
 
     async def fill(self, rows: Sequence[tuple[bytes, bytes]]) -> int:
-        """Restores lost records from the bytes and signatures that another node held. Returns how many matched."""
+        """Restores lost records from a replica's (bytes, signature) pairs. Returns the number of restored records."""
         missing = self.missing()
         statements: list[Statement] = []
         for blob, sig in rows:
             try:
                 number = journal_tables.lost_record_number(self._db, self._identity.pub, blob, sig)
-            except (RemoteError, sqlite3.Error, TypeError):
+            except (RemoteError, sqlite3.Error, TypeError) as error:
+                logger.debug("not restoring a journal record: %s", type(error).__name__)
                 self.counters["fill_refused"] += 1
                 continue
             if any(first <= number <= last for first, last in missing):
@@ -206,13 +224,17 @@ class JournalLog(JournalWriter):
         try:
             await self._write(Change(statements=statements))
         except Refused:
+            logger.debug("writing %d restored journal records failed", len(statements))
             return 0
         self.append("chain.mended", {"records": len(statements)})
         return len(statements)
 
     async def resume_above(self, number: int) -> None:
-        """Continues the chain above a record of this writer that other nodes hold and this file never had, and records
-        that. They have frozen the chain, or would. Refused `journal_full`."""
+        """Resolves a fork by continuing the journal above `number`, with a `chain.damage` record.
+
+        `number` identifies a record of this node that replicas have and this file lacks, as after a restore from a
+        snapshot. The replicas would otherwise stay frozen. Raises Refused `journal_full`.
+        """
         reason = (
             "other nodes hold other records of this node, as after its disk was restored from an old copy"
         )
@@ -222,7 +244,7 @@ class JournalLog(JournalWriter):
             body["last"] = last = max(head.id, number)
             return RecordRef(last, head.hash)
 
-        await self._write(Change(records=[self._draft("chain.damage", body)], durable=True, follows=follows))
+        await self._write(Change(records=[self._draft(DAMAGE_KIND, body)], durable=True, follows=follows))
 
     def verify(self, *, repair: bool = False) -> Report:
         """Verifies every record: bytes, signature, links and gaps. Takes about 0.1 ms a record. `repair` moves
@@ -245,41 +267,45 @@ class JournalLog(JournalWriter):
     # -- opening and damage
 
     def _open(self) -> None:
-        found = self._file.open()
-        if isinstance(found, Replacement):
-            self._continue_in(found)
+        opened = self._file.open()
+        if isinstance(opened, Replacement):
+            self._continue_in(opened)
             self._store_new_start()
             return
-        self._facts = found.facts
-        self._base = found.base
-        self._head = self._committed = found.head
-        self.problems += found.notes
-        if found.damage:
-            self._quarantine(found.damage)
+        self._facts = opened.facts
+        self._base = opened.base
+        self._head = self._committed = opened.head
+        self.problems += opened.notes
+        if opened.damage:
+            self._quarantine(opened.damage)
 
     def _quarantine(self, damage: Sequence[Damage]) -> None:
-        """Moves damaged records to the quarantine, records that in the chain, and continues after the last
-        valid record."""
+        """Moves damaged records to the quarantine, records that in the chain, and continues after the last valid
+        record.
+        """
         self.flush()
-        taken = [d.seq for d in damage if d.present and d.seq is not None]
+        logger.debug("quarantining %d damaged ranges of the journal", len(damage))
+        damaged_numbers = [entry.seq for entry in damage if entry.present and entry.seq is not None]
         try:
-            good = journal_tables.newest_except(self._db, set(taken)) or self._base
-            self.problems += [f"journal record {d.name}: {d.reason}" for d in damage]
+            last_valid = journal_tables.newest_except(self._db, set(damaged_numbers)) or self._base
+            self.problems += [f"journal record {entry.name}: {entry.reason}" for entry in damage]
             self.counters["records_damaged"] += len(damage)
-            bodies = [{"first": d.seq, "last": d.last, "reason": d.reason} for d in damage]
+            bodies = [{"first": entry.seq, "last": entry.last, "reason": entry.reason} for entry in damage]
             change = Change(
-                records=[self._draft("chain.damage", body) for body in bodies],
+                records=[self._draft(DAMAGE_KIND, body) for body in bodies],
                 statements=journal_tables.quarantine(damage, self._now_ms()),
                 durable=True,
-                follows=lambda head: RecordRef(max(head.id, good.id), good.hash),
+                follows=lambda head: RecordRef(max(head.id, last_valid.id), last_valid.hash),
             )
             self._write_blocking(change)
         except (Refused, sqlite3.Error) as error:
             self.problems.append(f"damaged records of the journal could not be moved aside: {error}")
 
     def _start_after_loss(self) -> None:
-        """Starts a lost chain above every number that its records can have had, and records the loss. A second
-        record with an old number would freeze this chain at the nodes that hold the lost ones."""
+        """Restarts a lost journal above any record number that it can have used, and records the loss.
+
+        Reusing a number would be a fork, which would freeze the journal's replicas.
+        """
         reason = "the file was missing, though this node had written one"
         self.problems.append(f"journal {self.path}: {reason}; started a new one")
         self._restart_chain(None, {"reason": reason})

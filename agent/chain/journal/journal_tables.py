@@ -1,8 +1,9 @@
-"""The SQLite tables of the journal: statements, checks, and the rescue of rows from a damaged file."""
+"""The journal's SQLite schema, with its statements, integrity checks and recovery from a damaged file."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import sqlite3
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import msgspec
 
 from agent.chain.record import (
+    DAMAGE_KIND,
     UnsupportedVersion,
     decode,
     genesis_hash,
@@ -20,8 +22,11 @@ from agent.chain.record import (
 )
 from agent.chain.sqlite_file import QUARANTINE_MAX, WAL_PAGES_MAX, NewerFormat
 from agent.chain.verify import RecordRef
+from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
 from discovery.identity import verify as verify_signature
+
+logger = logging.getLogger(__name__)
 
 SCHEMA_VERSION = 1
 NUMBER_MAX = 2**53
@@ -43,14 +48,17 @@ FILL_RECORD = "INSERT OR IGNORE INTO records (id, blob, sig) VALUES (?, ?, ?)"
 INSERT_OP = "INSERT INTO ops (op_id, content, verb, target, operator, received_ms) VALUES (?, ?, ?, ?, ?, ?)"
 INSERT_WHOLE_OP = "INSERT OR IGNORE INTO ops VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 FINISH_OP = "UPDATE ops SET finished_ms = ?, result = ? WHERE op_id = ?"
-_OP = "SELECT op_id, content, verb, target, operator, received_ms, finished_ms, result FROM ops"
-SELECT_OP = f"{_OP} WHERE op_id = ?"
+_SELECT_OPS = "SELECT op_id, content, verb, target, operator, received_ms, finished_ms, result FROM ops"
+SELECT_OP = f"{_SELECT_OPS} WHERE op_id = ?"
 
 Statement = tuple[str, Sequence[Any]]
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """A record, or several up to `last`, that failed a check, and the reason. `present`: its bytes exist."""
+    """The records `seq` to `last` that failed an integrity check.
+
+    `seq` is None if the file itself is damaged, and `present` is False if the records are missing.
+    """
 
     seq: int | None
     reason: str
@@ -65,8 +73,7 @@ class Damage(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """Result of a check of the whole chain. `first` and `last` are record numbers, or None if the chain is
-    empty."""
+    """Result of a check of the whole chain. `first` and `last` are record numbers, or None if the chain is empty."""
 
     records: int
     first: int | None
@@ -103,57 +110,80 @@ class SalvagedRows(msgspec.Struct):
 def put_fact(key: str, text: str | None) -> Statement:
     if text is None:
         return "DELETE FROM facts WHERE key = ?", (key,)
-    return "INSERT INTO facts VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value", (
-        key,
-        text,
-    )
+    sql = "INSERT INTO facts VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+    return sql, (key, text)
 
 
 def put_link(name: str, link: RecordRef) -> Statement:
     value = msgspec.msgpack.encode(link)
-    return "INSERT INTO meta VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value", (
-        name,
-        value,
-    )
+    sql = "INSERT INTO meta VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+    return sql, (name, value)
 
 
-def forget_ops(now_ms: int, kept_ms: int, most: int, never_younger_ms: int) -> list[Statement]:
-    """Returns statements that delete the ops older than `kept_ms`, and the oldest ones beyond `most`. No op
-    younger than `never_younger_ms` falls under the second rule."""
+def forget_ops(now_ms: int, retention_ms: int, max_ops: int, min_age_ms: int) -> list[Statement]:
+    """Returns statements that delete ops older than `retention_ms`, and the oldest ops beyond `max_ops`.
+
+    The count limit never deletes an op younger than `min_age_ms`.
+    """
     return [
-        ("DELETE FROM ops WHERE received_ms < ?", (now_ms - kept_ms,)),
+        ("DELETE FROM ops WHERE received_ms < ?", (now_ms - retention_ms,)),
         (
             "DELETE FROM ops WHERE received_ms < ? AND op_id NOT IN"
             " (SELECT op_id FROM ops ORDER BY received_ms DESC LIMIT ?)",
-            (now_ms - never_younger_ms, most),
+            (now_ms - min_age_ms, max_ops),
         ),
     ]
 
 
 def quarantine(damage: Iterable[Damage], now_ms: int) -> list[Statement]:
-    """Returns statements that move damaged records to the quarantine, where people can look at their bytes."""
-    moves: list[Statement] = []
-    for d in damage:
-        if d.present and d.seq is not None:
-            moves.append(
+    """Returns statements that move damaged records to the `quarantine` table for later inspection."""
+    statements: list[Statement] = []
+    for entry in damage:
+        if entry.present and entry.seq is not None:
+            statements.append(
                 (
                     "INSERT INTO quarantine (id, blob, sig, reason, found_ms)"
                     " SELECT id, blob, sig, ?, ? FROM records WHERE id = ?",
-                    (d.reason, now_ms, d.seq),
+                    (entry.reason, now_ms, entry.seq),
                 )
             )
-            moves.append(("DELETE FROM records WHERE id = ?", (d.seq,)))
-    moves.append(
+            statements.append(("DELETE FROM records WHERE id = ?", (entry.seq,)))
+    statements.append(
         (
             "DELETE FROM quarantine WHERE n <= (SELECT coalesce(max(n), 0) FROM quarantine) - ?",
             (QUARANTINE_MAX,),
         )
     )
-    return moves
+    return statements
 
 
 def open_tables(db: sqlite3.Connection, pub: bytes, tail: int) -> OpenedFile:
     """Creates the missing tables, reads the facts, and verifies the newest `tail` records."""
+    meta = _prepare_schema(db, pub)
+    base = _parse_link(meta.get("base")) or RecordRef(0, genesis_hash(pub))
+    facts, notes = _read_facts(db)
+
+    newest_first = "SELECT id, blob, sig FROM records WHERE id > ? ORDER BY id DESC LIMIT ?"
+    rows = db.execute(newest_first, (base.id, tail)).fetchall()[::-1]
+    is_whole_chain = len(rows) < tail
+    damage = check_records(rows, pub, base if is_whole_chain else None)
+    strays = db.execute("SELECT id FROM records WHERE id <= ? LIMIT 1000", (base.id,)).fetchall()
+    damage += [Damage(number, "before the beginning of the chain", number) for (number,) in strays]
+    notes += _version_warnings(rows)
+
+    # Hash links can't reveal a truncated or replaced end, so compare it with the separately stored head.
+    newest = _newest_intact(rows, damage) or base
+    head = _parse_link(meta.get("head")) or newest
+    missing = _missing_at_end(db, base, head)
+    if missing is not None:
+        damage.append(missing)
+    elif head.id == newest.id and head.hash != newest.hash:
+        damage.append(Damage(newest.id, "not the record that was written", newest.id))
+    return OpenedFile(RecordRef(max(head.id, newest.id), newest.hash), base, facts, damage, notes)
+
+
+def _prepare_schema(db: sqlite3.Connection, pub: bytes) -> dict[str, Any]:
+    """Creates the tables of a new file, and returns the existing metadata. Raises NewerFormat or AnotherWriter."""
     db.execute("PRAGMA journal_mode=WAL")
     db.execute(f"PRAGMA wal_autocheckpoint={WAL_PAGES_MAX}")
     meta = _meta(db) if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'meta'").fetchone() else {}
@@ -166,8 +196,12 @@ def open_tables(db: sqlite3.Connection, pub: bytes, tail: int) -> OpenedFile:
     if not meta:
         db.executescript(f"BEGIN; {TABLES} COMMIT;")
         db.execute("INSERT OR IGNORE INTO meta VALUES ('schema', ?), ('writer', ?)", (SCHEMA_VERSION, pub))
+    return meta
+
+
+def _read_facts(db: sqlite3.Connection) -> tuple[dict[str, str], list[str]]:
+    """Returns (facts, notes): the valid JSON texts by key, and a warning for each invalid one."""
     notes: list[str] = []
-    base = _parse_link(meta.get("base")) or RecordRef(0, genesis_hash(pub))
     facts = {}
     for key, value in db.execute("SELECT key, value FROM facts").fetchall():
         try:
@@ -175,61 +209,72 @@ def open_tables(db: sqlite3.Connection, pub: bytes, tail: int) -> OpenedFile:
             facts[key] = value
         except (msgspec.DecodeError, TypeError):
             notes.append(f"journal fact {key!r}: not readable, dropped")
-    newest_first = "SELECT id, blob, sig FROM records WHERE id > ? ORDER BY id DESC LIMIT ?"
-    rows = db.execute(newest_first, (base.id, tail)).fetchall()[::-1]
-    whole = len(rows) < tail
-    damage = check_records(rows, pub, base if whole else None)
-    strays = db.execute("SELECT id FROM records WHERE id <= ? LIMIT 1000", (base.id,)).fetchall()
-    damage += [Damage(number, "before the beginning of the chain", number) for (number,) in strays]
-    for blob in (blob for _, blob, _ in rows if isinstance(blob, bytes) and blob and not is_readable(blob)):
-        if (note := f"journal: {UnsupportedVersion(blob[0])}") not in notes:
-            notes.append(note)
-    bad = {d.seq for d in damage}
-    good = [row for row in rows if row[0] not in bad]
-    newest = RecordRef(good[-1][0], _row_hash(good[-1][1])) if good else base
-    head = _parse_link(meta.get("head")) or newest
-    if (missing := _missing_at_end(db, base, head)) is not None:
-        damage.append(missing)
-    elif head.id == newest.id and head.hash != newest.hash:
-        damage.append(Damage(newest.id, "not the record that was written", newest.id))
-    return OpenedFile(RecordRef(max(head.id, newest.id), newest.hash), base, facts, damage, notes)
+    return facts, notes
+
+
+def _version_warnings(rows: Iterable[tuple[int, object, object]]) -> list[str]:
+    """Returns one warning for each unsupported record format among the rows."""
+    warnings = []
+    for _, blob, _ in rows:
+        if isinstance(blob, bytes) and blob and not is_readable(blob):
+            warning = f"journal: {UnsupportedVersion(blob[0])}"
+            if warning not in warnings:
+                warnings.append(warning)
+    return warnings
+
+
+def _newest_intact(rows: Sequence[tuple[int, object, object]], damage: Iterable[Damage]) -> RecordRef | None:
+    damaged_numbers = {entry.seq for entry in damage}
+    for number, blob, _ in reversed(rows):
+        if number not in damaged_numbers:
+            return RecordRef(number, _row_hash(blob))
+    return None
 
 
 def check_records(rows: Iterable[tuple[int, Any, Any]], pub: bytes, before: RecordRef | None) -> list[Damage]:
-    """Returns the damage in these rows, which must be in ascending order. `before` is the link that the first
-    row must follow, or None if that is unknown."""
+    """Returns the damage in these rows, which must be in ascending order.
+
+    `before` is the link that the first row must follow, or None if that is unknown.
+    """
     damage: list[Damage] = []
-    missing_spans: list[tuple[int, int]] = []
+    gaps: list[tuple[int, int]] = []
     explained: list[tuple[int, int]] = []
-    at = before.id if before else None
+    previous = before.id if before else None
     link = before
     for number, blob, sig in rows:
-        next_one = at is None or number == at + 1
+        is_consecutive = previous is None or number == previous + 1
         try:
-            digest, problem = _check_row(number, blob, sig, pub, link if next_one else None)
+            digest, lost_span = _check_row(number, blob, sig, pub, link if is_consecutive else None)
         except RemoteError as error:
             damage.append(Damage(number, str(error), number))
             explained.append((number, number))
             link = None
-            at = number if next_one else at
+            if is_consecutive:
+                previous = number
             continue
-        if problem is not None:
-            explained.append(problem)
-        if at is not None and not next_one:
-            missing_spans.append((at + 1, number - 1))
-        at, link = number, RecordRef(number, digest)
-    for gap in missing_spans:
+        if lost_span is not None:
+            explained.append(lost_span)
+        if previous is not None and not is_consecutive:
+            gaps.append((previous + 1, number - 1))
+        previous = number
+        link = RecordRef(number, digest)
+
+    # A gap is new damage only where no `chain.damage` record and no damaged row accounts for it.
+    for gap in gaps:
         while (missing := _first_unexplained(*gap, explained)) is not None:
             damage.append(Damage(missing[0], "missing", missing[1], present=False))
             explained.append(missing)
-    return sorted(damage, key=lambda d: d.seq or 0)
+    return sorted(damage, key=lambda entry: entry.seq or 0)
 
 
 def _check_row(
     number: int, blob: Any, sig: Any, pub: bytes, follows: RecordRef | None
 ) -> tuple[bytes, tuple[int, int] | None]:
-    """Returns the hash of a valid row, and the numbers whose absence the record explains. Raises RemoteError
-    with the reason if the row is damaged."""
+    """Verifies a row, and returns (hash, lost span).
+
+    The span is the range that a `chain.damage` record declares lost, and otherwise None. Raises RemoteError if the
+    row is damaged.
+    """
     if not (isinstance(blob, bytes) and isinstance(sig, bytes)):
         raise RemoteError("not bytes")
     try:
@@ -238,30 +283,31 @@ def _check_row(
         return record_hash(blob), None
     if record.id != number:
         raise RemoteError(f"it calls itself record {record.id}")
-    if record.kind != "chain.damage":
+    if record.kind != DAMAGE_KIND:
         if follows is not None and record.prev != follows.hash:
             raise RemoteError(f"doesn't follow record {follows.id}")
         return digest, None
-    if (
-        not record.body
-    ):  # it follows the last valid record of its time, and the lost ones may have been restored since
+
+    # The link of a damage record isn't checked: it skips the lost records, which may have been restored since.
+    if not record.body:
         return digest, None
-    first, last = record.body.get("first"), record.body.get("last")
+    first = record.body.get("first")
+    last = record.body.get("last")
     return digest, (first if isinstance(first, int) else 0, last if isinstance(last, int) else 0)
 
 
 def _first_unexplained(first: int, last: int, explained: Iterable[tuple[int, int]]) -> tuple[int, int] | None:
     """Returns the first part of `first`…`last` that no explained range covers, or None."""
-    for a, b in sorted(explained):
-        if a <= first <= b:
-            first = b + 1
-        elif first < a <= last:
-            last = a - 1
+    for span_first, span_last in sorted(explained):
+        if span_first <= first <= span_last:
+            first = span_last + 1
+        elif first < span_first <= last:
+            last = span_first - 1
     return (first, last) if first <= last else None
 
 
 def _missing_at_end(db: sqlite3.Connection, base: RecordRef, head: RecordRef) -> Damage | None:
-    """Returns the records missing at the end, by the head that was stored with them."""
+    """Returns the damage if the stored records end before `head`, and otherwise None."""
     row = db.execute("SELECT max(id) FROM records WHERE id BETWEEN ? AND ?", (base.id, head.id)).fetchone()
     newest = base.id if row[0] is None else row[0]
     if newest >= head.id:
@@ -270,44 +316,48 @@ def _missing_at_end(db: sqlite3.Connection, base: RecordRef, head: RecordRef) ->
 
 
 def missing_spans(db: sqlite3.Connection, base: RecordRef, head: RecordRef) -> list[tuple[int, int]]:
-    """Returns the numbers between base and head that no record has."""
+    """Returns the inclusive ranges of record numbers that are missing between `base` and `head`."""
     span = (base.id + 1, head.id)
-    if (
-        db.execute("SELECT count(*) FROM records WHERE id BETWEEN ? AND ?", span).fetchone()[0]
-        == head.id - base.id
-    ):
+    (count,) = db.execute("SELECT count(*) FROM records WHERE id BETWEEN ? AND ?", span).fetchone()
+    if count == head.id - base.id:
         return []
-    found, at = [], base.id
+    gaps = []
+    previous = base.id
     for (number,) in db.execute("SELECT id FROM records WHERE id BETWEEN ? AND ? ORDER BY id", span):
-        if number > at + 1:
-            found.append((at + 1, number - 1))
-        at = number
-    return [*found, (at + 1, head.id)] if at < head.id else found
+        if number > previous + 1:
+            gaps.append((previous + 1, number - 1))
+        previous = number
+    if previous < head.id:
+        gaps.append((previous + 1, head.id))
+    return gaps
 
 
 def lost_record_number(db: sqlite3.Connection, pub: bytes, blob: bytes, sig: bytes) -> int:
-    """Returns the number of a lost record that another node still had. Raises RemoteError unless it is signed
-    by this writer and linked to the records beside the gap."""
+    """Verifies a lost record that a replica has sent, and returns its number.
+
+    Raises RemoteError unless `pub` signed the record and its hash links match the adjacent records.
+    """
     record, digest = verify_record(blob, sig, pub=pub, verify=verify_signature)
-    beside = dict(
+    neighbours = dict(
         db.execute(
             "SELECT id, blob FROM records WHERE id IN (?, ?)", (record.id - 1, record.id + 1)
         ).fetchall()
     )
-    before, after = beside.get(record.id - 1), beside.get(record.id + 1)
-    if before is not None and record.kind != "chain.damage" and record.prev != _row_hash(before):
+    before = neighbours.get(record.id - 1)
+    after = neighbours.get(record.id + 1)
+    if before is not None and record.kind != DAMAGE_KIND and record.prev != _row_hash(before):
         raise RemoteError(f"doesn't follow record {record.id - 1}")
     if after is not None and is_readable(after):
         following = decode(after)
-        if following.kind != "chain.damage" and following.prev != digest:
+        if following.kind != DAMAGE_KIND and following.prev != digest:
             raise RemoteError(f"not the one that record {record.id + 1} follows")
     return record.id
 
 
-def newest_except(db: sqlite3.Connection, without: set[int]) -> RecordRef | None:
-    """Returns the newest record whose number is not in `without`."""
+def newest_except(db: sqlite3.Connection, excluded: set[int]) -> RecordRef | None:
+    """Returns the newest record whose number is not in `excluded`."""
     for number, blob in db.execute("SELECT id, blob FROM records ORDER BY id DESC"):
-        if number not in without:
+        if number not in excluded:
             return RecordRef(number, _row_hash(blob))
     return None
 
@@ -330,7 +380,8 @@ def verify_file(path: Path, pub: bytes) -> Report:
             base = _parse_link(meta.get("base")) or RecordRef(0, genesis_hash(pub))
             damage += check_records(db.execute("SELECT id, blob, sig FROM records ORDER BY id"), pub, base)
             head = _parse_link(meta.get("head"))
-            if head is not None and (missing := _missing_at_end(db, base, head)) is not None:
+            missing = _missing_at_end(db, base, head) if head is not None else None
+            if missing is not None:
                 damage.append(missing)
             return Report(count, first, last, damage)
     except sqlite3.Error as error:
@@ -339,26 +390,34 @@ def verify_file(path: Path, pub: bytes) -> Report:
 
 def checkpoint(path: Path) -> None:
     """Moves the WAL into the file without blocking a writer."""
-    with contextlib.suppress(sqlite3.Error), contextlib.closing(sqlite3.connect(path, timeout=1.0)) as db:
+    with (
+        log_and_ignore(logger, "checkpointing the journal", sqlite3.Error),
+        contextlib.closing(sqlite3.connect(path, timeout=1.0)) as db,
+    ):
         db.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
 
 def salvage(path: Path, pub: bytes) -> SalvagedRows:
     """Returns the facts, the ops and the head of a damaged file, each as far as SQLite can read them."""
     saved = SalvagedRows()
-    with contextlib.suppress(sqlite3.Error), contextlib.closing(sqlite3.connect(path, timeout=1.0)) as db:
+    with (
+        log_and_ignore(logger, "opening the damaged journal", sqlite3.Error),
+        contextlib.closing(sqlite3.connect(path, timeout=1.0)) as db,
+    ):
         meta: dict[str, Any] = {}
-        with contextlib.suppress(sqlite3.Error):
+        with log_and_ignore(logger, "recovering the journal's metadata", sqlite3.Error):
             meta = _meta(db)
         if meta.get("writer", pub) != pub:
             return saved
         saved.head = _parse_link(meta.get("head"))
-        with contextlib.suppress(sqlite3.Error, msgspec.DecodeError, TypeError):
+        with log_and_ignore(
+            logger, "recovering the journal's facts", sqlite3.Error, msgspec.DecodeError, TypeError
+        ):
             for key, value in db.execute("SELECT key, value FROM facts"):
                 msgspec.json.decode(value)
                 saved.facts[str(key)] = value
-        with contextlib.suppress(sqlite3.Error):
-            for row in db.execute(_OP):
+        with log_and_ignore(logger, "recovering the journal's ops", sqlite3.Error):
+            for row in db.execute(_SELECT_OPS):
                 saved.ops.append(row)
     return saved
 

@@ -1,13 +1,12 @@
-"""The commits of a journal: collects writes on the event loop, and runs one transaction at a time in the writer thread.
+"""Buffers the journal's writes on the event loop, and commits them in the writer thread, one transaction at a time.
 
-All state belongs to the event loop. The thread gets a `Transaction`, and the loop takes over its result. Records that are
-appended meanwhile follow those being written, and are numbered again if a record before them is undone.
+All state belongs to the event loop. The thread receives a `Transaction`, and the loop processes its result. Records
+appended meanwhile link to those being written, and are renumbered if an earlier record is rolled back.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import sqlite3
 from collections import Counter, deque
@@ -21,6 +20,7 @@ from agent.chain.journal import journal_tables
 from agent.chain.journal.journal_file import JournalFile, Replacement, Transaction
 from agent.chain.journal.journal_tables import Statement
 from agent.chain.record import (
+    DAMAGE_KIND,
     DISPATCHED,
     Disposition,
     Record,
@@ -33,6 +33,7 @@ from agent.chain.record import (
 from agent.chain.sqlite_file import is_damaged
 from agent.chain.verify import RecordRef, unused_number
 from agent.process.system.disk_threads import block_until_writes_done, running_loop, write_in_order
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import Identity
 
@@ -46,15 +47,15 @@ PRUNE_SLACK_RECORDS = 500
 
 
 class Change(msgspec.Struct, kw_only=True):
-    """Writes that are stored together or not at all. Their transaction also takes along all writes that wait."""
+    """A group of writes that are committed atomically. The transaction also includes all buffered writes."""
 
     records: Sequence[Record] = ()
-    """Drafts, which are numbered when the transaction starts."""
+    """The records to append, which get their numbers when the transaction starts."""
     facts: dict[str, str | None] = {}
     statements: Sequence[Statement] = ()
     durable: bool = False
     follows: Callable[[RecordRef], RecordRef] | None = None
-    """Given the head, returns the link that the records follow instead."""
+    """Maps the current head to the number and hash that the new records link to. Used to skip damaged records."""
     base: RecordRef | None = None
     """The new `base`, if the statements delete old records."""
     may_replace_file: bool = True
@@ -68,18 +69,21 @@ class Change(msgspec.Struct, kw_only=True):
 
 
 class _Commit(msgspec.Struct):
-    """A running transaction. Its records are the first ones of `_pending`; those from `own_start` on belong to `change`."""
+    """A transaction in progress.
+
+    Its records are a prefix of `_pending`, and those from the index `change_start` on belong to `change`.
+    """
 
     change: Change
     transaction: Transaction
-    own_start: int
+    change_start: int
     facts: dict[str, str | None]
     statement_count: int
-    owed_fsync: bool
+    needed_fsync: bool
 
 
 class JournalWriter:
-    """The writing half of `JournalLog`, which describes the arguments and opens the file."""
+    """The base class of `JournalLog` that buffers and commits writes. `JournalLog` documents the arguments."""
 
     def __init__(
         self, path: Path, identity: Identity, now_ms: Callable[[], int], keep_records: int, read_only: str
@@ -88,21 +92,21 @@ class JournalWriter:
         self.read_only = read_only
         self.counters: Counter[str] = Counter()
         self.problems: list[str] = []
-        """A line for people about each damage found since the journal was opened."""
+        """A user-facing message for each case of damage found since the journal was opened."""
         self.on_commit: Callable[[], None] = lambda: None
         """Called after records were committed."""
         self.on_refused: Callable[[Refused], None] = lambda error: None
-        """Called if a commit has failed that `start_commit` asked to be durable."""
+        """Called when a durable background commit fails."""
         self._identity = identity
         self._now_ms = now_ms
-        self._keep = keep_records
+        self._keep_records = keep_records
         self._pending: list[tuple[int, bytes, bytes]] = []
         self._pending_facts: dict[str, str | None] = {}
         self._pending_statements: list[Statement] = []
-        self._owes_fsync = False
+        self._needs_fsync = False
         """True if the waiting writes need an fsync."""
         self._is_refusal_reported = False
-        """True once `on_refused` was called for the writes that owe an fsync."""
+        """True once `on_refused` has been called for the buffered durable writes."""
         self._facts: dict[str, str] = {}
         self._changes: deque[Change] = deque()
         """Changes whose transactions haven't started."""
@@ -118,22 +122,26 @@ class JournalWriter:
         return self._file.reader
 
     def start_commit(self, *, durable: bool = False) -> None:
-        """Commits the waiting writes without the usual delay, and with an fsync if `durable`. Doesn't wait for the commit;
-        a timer repeats one that fails."""
+        """Commits the waiting writes without the usual delay, and with an fsync if `durable`.
+
+        Doesn't wait for the commit; a timer repeats one that fails.
+        """
         self._cancel_timer()
         if durable and self._has_pending():
             self._require_fsync()
-        if not self._changes:  # any queued change takes the waiting writes along
+        if not self._changes:  # a queued change would commit the buffered writes anyway
             self._submit(Change())
 
     async def commit(self) -> None:
-        """Returns when all earlier writes are committed, with the fsync that `start_commit` asked for. Refused
-        `journal_full`."""
+        """Waits until all earlier writes are committed, including any requested fsync. Raises Refused `journal_full`."""
         await self._write(Change())
 
     async def catch_up(self) -> None:
-        """Commits the waiting writes for a reader. If the disk is slow or full, the reader does without them."""
-        with contextlib.suppress(Refused, TimeoutError):
+        """Tries to commit the buffered writes so that a following read sees them.
+
+        Gives up if the disk is slow or full.
+        """
+        with log_and_ignore(logger, "committing the journal before a read", Refused, TimeoutError):
             await asyncio.wait_for(self.commit(), CATCH_UP_TIMEOUT_S)
 
     def flush(self) -> bool:
@@ -169,12 +177,12 @@ class JournalWriter:
         disposition: Disposition = DISPATCHED,
         at_ms: int | None = None,
     ) -> Record:
-        """Returns a record that has no place in the chain yet."""
-        when = self._now_ms() if at_ms is None else at_ms
+        """Returns a record with a placeholder number and link, which `_add_pending` replaces."""
+        emitted_at_ms = self._now_ms() if at_ms is None else at_ms
         return Record(
             id=journal_tables.NUMBER_MAX,
             kind=kind,
-            emitted_at_ms=max(0, when),
+            emitted_at_ms=max(0, emitted_at_ms),
             disposition=disposition,
             prev=self._head.hash,
             body=body,
@@ -187,16 +195,17 @@ class JournalWriter:
         self._pending.append((number, blob, sign(digest, self._identity.sign)))
         self._head = RecordRef(number, digest)
 
-    def _add_again(self, rows: Sequence[tuple[int, bytes, bytes]]) -> None:
+    def _renumber_and_add(self, rows: Sequence[tuple[int, bytes, bytes]]) -> None:
         """Appends records that were pending, with new numbers, because the record before them is gone."""
         for _, blob, _ in rows:
             try:
                 self._add_pending(decode(blob))
             except (RemoteError, LocalError):
+                logger.debug("dropping a journal record that can't be renumbered")
                 self.counters["append_dropped"] += 1
 
     def _require_fsync(self) -> None:
-        self._owes_fsync = True
+        self._needs_fsync = True
         self._is_refusal_reported = False
 
     def _has_pending(self) -> bool:
@@ -223,7 +232,7 @@ class JournalWriter:
 
     def _submit(self, change: Change) -> None:
         for draft in change.records:
-            _encode(draft)  # the caller gets the LocalError, not the commit
+            _encode(draft)  # raises LocalError to the caller now, instead of failing the transaction later
         if self._closed:
             change.error = Refused("journal_full", "the journal is closed")
             change.done.set()
@@ -242,27 +251,31 @@ class JournalWriter:
 
     def _start(self, change: Change) -> None:
         self._cancel_timer()
-        own_start = len(self._pending)
+        change_start = len(self._pending)
         if change.follows is not None:
             self._head = change.follows(self._head)
         for draft in change.records:
             self._add_pending(draft)
+
         facts = self._pending_facts | change.facts
         statements = [journal_tables.put_fact(key, text) for key, text in facts.items()]
         statements += [*self._pending_statements, *change.statements]
         if self._head != self._committed:
             statements.append(journal_tables.put_link("head", self._head))
-        transaction = Transaction(list(self._pending), statements, durable=change.durable or self._owes_fsync)
+
+        transaction = Transaction(
+            list(self._pending), statements, durable=change.durable or self._needs_fsync
+        )
         commit = _Commit(
             change,
             transaction,
-            own_start,
+            change_start,
             dict(self._pending_facts),
             len(self._pending_statements),
-            self._owes_fsync,
+            self._needs_fsync,
         )
         self._running = commit
-        self._owes_fsync = False
+        self._needs_fsync = False
         self._run(commit, self._file.write)
 
     def _run(self, commit: _Commit, work: Callable[[Transaction], None]) -> None:
@@ -275,7 +288,7 @@ class JournalWriter:
             write_in_order(work, transaction).add_done_callback(lambda _: self._finish(commit))
 
     def _finish(self, commit: _Commit) -> None:
-        """Takes over the result of a transaction, and starts the next one."""
+        """Processes the result of a transaction, and starts the next one."""
         if commit is not self._running:
             return  # a blocking call has finished this commit
         change = commit.change
@@ -284,24 +297,28 @@ class JournalWriter:
         if error is not None and change.may_replace_file and is_damaged(error):
             change.may_replace_file = False
             self._file.close_reader()
+            # A copy, so that a late callback of the failed write doesn't match the running commit.
             self._running = msgspec.structs.replace(commit)
             self._run(self._running, self._file.replace_after)
             return
+
         self._running = None
-        grew = error is None and bool(transaction.records)
+        has_new_records = error is None and bool(transaction.records)
         if error is None:
             self._apply(commit)
             change.done.set()
         else:
             self._undo(commit)
             self._retry_or_refuse(commit, error)
+
         self._start_next()
         if self._has_pending() and self._running is None and running_loop() is not None:
             self._commit_soon()
-        if grew:
+        if has_new_records:
             self.on_commit()
 
     def _apply(self, commit: _Commit) -> None:
+        """Updates the in-memory state after a successful commit."""
         change = commit.change
         records = commit.transaction.records
         self._failing = False
@@ -309,26 +326,29 @@ class JournalWriter:
             self._committed = _link_of(records[-1])
         del self._pending[: len(records)]
         del self._pending_statements[: commit.statement_count]
+
         for key, text in commit.facts.items():
             if self._pending_facts[key] == text:  # else the fact has changed again
                 del self._pending_facts[key]
         for key, text in change.facts.items():
             if key not in self._pending_facts:
                 self._set_cached_fact(key, text)
+
         self._base = change.base or self._base
-        is_too_long = self._committed.id - self._base.id > self._keep + PRUNE_SLACK_RECORDS
+        is_too_long = self._committed.id - self._base.id > self._keep_records + PRUNE_SLACK_RECORDS
         if is_too_long and not any(queued.base for queued in self._changes):
             self._queue_pruning()
 
     def _undo(self, commit: _Commit) -> None:
         """Removes the records of a failed change. All other writes wait for the next commit."""
-        self._owes_fsync |= commit.owed_fsync
+        self._needs_fsync |= commit.needed_fsync
         if commit.change.records:
             later = self._pending[len(commit.transaction.records) :]
-            self._drop_pending(commit.own_start)
-            self._add_again(later)
+            self._drop_pending(commit.change_start)
+            self._renumber_and_add(later)
 
     def _retry_or_refuse(self, commit: _Commit, error: Exception) -> None:
+        """Queues a failed change again if the damaged file was replaced. Otherwise fails it with `journal_full`."""
         change = commit.change
         replacement = commit.transaction.replacement
         if isinstance(replacement, Replacement):
@@ -338,6 +358,7 @@ class JournalWriter:
             if change.base is None:  # the new file has nothing to prune
                 self._changes.appendleft(change)
             return
+
         if replacement is not None:
             self.problems.append(
                 f"journal {self.path}: {error}, and a new one could not be created: {replacement}"
@@ -348,22 +369,26 @@ class JournalWriter:
         self._failing = True
         change.error = Refused("journal_full", f"the journal can't be written: {self.read_only or error}")
         change.done.set()
-        if commit.owed_fsync and not self._is_refusal_reported:
+        if commit.needed_fsync and not self._is_refusal_reported:
             self._is_refusal_reported = True
             self.on_refused(change.error)
 
     def _queue_pruning(self) -> None:
         try:
-            found = self._db.execute(
+            row = self._db.execute(
                 "SELECT id, blob FROM records WHERE id <= ? ORDER BY id DESC LIMIT 1",
-                (self._committed.id - self._keep,),
+                (self._committed.id - self._keep_records,),
             ).fetchone()
-            if found is None:
+            if row is None:
                 return
-            base = RecordRef(found[0], record_hash(found[1]))
-        except (sqlite3.Error, TypeError):
+            number, blob = row
+            base = RecordRef(number, record_hash(blob))
+        except (sqlite3.Error, TypeError) as error:
+            logger.debug("pruning the journal failed: %s", type(error).__name__)
             self.counters["prune_failed"] += 1
             return
+
+        logger.debug("pruning the journal up to record %d", base.id)
         record = self._draft("chain.pruned", {"upto": base.id, "hash": base.hash})
         statements = [
             ("DELETE FROM records WHERE id <= ?", (base.id,)),
@@ -374,8 +399,8 @@ class JournalWriter:
     def _commit_soon(self) -> None:
         """Commits after a delay, or at once if many records wait or no event loop runs."""
         loop = running_loop()
-        is_crowded = len(self._pending) >= FLUSH_AT_RECORDS and not self._failing
-        if loop is None or is_crowded:
+        is_batch_full = len(self._pending) >= FLUSH_AT_RECORDS and not self._failing
+        if loop is None or is_batch_full:
             self.start_commit()
         elif self._timer is None:
             self._timer = loop.call_later(
@@ -395,25 +420,30 @@ class JournalWriter:
 
     # -- damage
 
-    def _continue_in(self, new: Replacement) -> None:
+    def _continue_in(self, replacement: Replacement) -> None:
         """Continues in a new file, with the rows of the damaged one that could be read."""
         self.problems.append(
-            f"journal {self.path}: {new.reason}; moved to {new.aside.name} and started a new one"
+            f"journal {self.path}: {replacement.reason}; moved to {replacement.aside.name} and started a new one"
         )
-        self._facts = new.rows.facts
-        self._pending_facts = dict(new.rows.facts)
-        self._pending_statements[:0] = [(journal_tables.INSERT_WHOLE_OP, op) for op in new.rows.ops]
-        self._restart_chain(new.rows.head, {"reason": new.reason, "moved_to": new.aside.name})
+        self._facts = replacement.rows.facts
+        self._pending_facts = dict(replacement.rows.facts)
+        self._pending_statements[:0] = [(journal_tables.INSERT_WHOLE_OP, op) for op in replacement.rows.ops]
+        self._restart_chain(
+            replacement.rows.head, {"reason": replacement.reason, "moved_to": replacement.aside.name}
+        )
 
     def _restart_chain(self, after: RecordRef | None, cause: dict[str, str]) -> None:
-        """Starts the chain of an empty file with a `chain.damage` record. Without `after`, the last number is unknown."""
+        """Starts the chain in an empty file with a `chain.damage` record.
+
+        `after` is the last record of the previous file, or None if that is unknown.
+        """
         after = after or RecordRef(unused_number(self._now_ms()), genesis_hash(self._identity.pub))
         waiting = self._pending
         self._pending = []
         self._base = self._committed = self._head = after
         self.counters["journal_replaced"] += 1
-        self._add_pending(self._draft("chain.damage", {"first": None, "last": after.id, **cause}))
-        self._add_again(waiting)
+        self._add_pending(self._draft(DAMAGE_KIND, {"first": None, "last": after.id, **cause}))
+        self._renumber_and_add(waiting)
         self._pending_statements.append(journal_tables.put_link("base", after))
 
 
@@ -425,4 +455,5 @@ def _encode(record: Record) -> bytes:
 
 
 def _link_of(row: tuple[int, bytes, bytes]) -> RecordRef:
-    return RecordRef(row[0], record_hash(row[1]))
+    number, blob, _ = row
+    return RecordRef(number, record_hash(blob))

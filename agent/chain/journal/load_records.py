@@ -12,21 +12,28 @@ from agent.core.host_metrics import HOST_METRICS
 from discovery.errors import RemoteError
 
 PROBE_RECORDS = 16
-"""Count of numbers that are searched for the next record before all later ones are. Numbers jump where a file
-was lost."""
+"""Size of the range in which a search first looks for the next record, before it scans all later numbers.
+
+Record numbers can jump after a lost file.
+"""
 READ_BYTES = 64 * 1024
-"""Size of the records read between two pauses: about a millisecond of work."""
+"""Number of bytes to read between two chances to yield to the event loop: about a millisecond of work."""
 READ_RECORDS_MAX = 100_000
-"""Limit of one search; a node keeps fewer records of its own chain."""
+"""Maximum number of records that one search reads, which is more than a journal retains."""
 SAMPLES_MAX = 512
 COUNT_MAX = 100_000
 FIGURES_KEY = "figures"
-"""Key of a load record with the means of `HOST_METRICS` since the record before, as nodes send them. New in 0.4.0."""
+"""Body key of a load record with the means of `HOST_METRICS` since the previous record, in wire units.
+
+New in 0.4.0.
+"""
 
 Sample = tuple[int, *tuple[int | None, ...]]
-"""`(at_ms, cpu, mem, disk, running, total, *figures)`: time in Unix milliseconds by the node's clock, load in permille of
-the host, number of running daemons, and number of daemons that run or should run. None if the value was not
-recorded."""
+"""One load sample: `(at_ms, cpu, mem, disk, running, total, *metrics)`.
+
+`at_ms` is Unix time by the node's clock. CPU, memory and disk are in permille. `running` counts the running daemons,
+and `total` those that run or should run. Unrecorded values are None.
+"""
 
 
 class Source(Protocol):
@@ -45,18 +52,20 @@ def samples(
     head: RecordRef,
     from_ms: int,
     to_ms: int,
-    most: int = SAMPLES_MAX,
+    limit: int = SAMPLES_MAX,
 ) -> Iterator[Sample | None]:
-    """Yields the samples from `from_ms` to `to_ms`, oldest first, at most `most` of them, from the records
-    after `base` up to `head`. It yields None in between, where a caller that must not block for long can pause."""
-    present = 0
+    """Yields up to `limit` load samples from `from_ms` to `to_ms`, oldest first.
+
+    Also yields None between batches, where an async caller can yield to the event loop.
+    """
+    count = 0
     for record in records(source, chain, writer, base, head, from_ms, to_ms):
         if record is None:
             yield None
         elif record.kind == VITALS_KIND:
-            if present == most:
+            if count == limit:
                 return
-            present += 1
+            count += 1
             yield sample_of(record)
 
 
@@ -70,55 +79,69 @@ def records(
     to_ms: int,
     kinds: Sequence[str] = (),
 ) -> Iterator[Record | None]:
-    """Yields the records of a time span by binary search, without reading the earlier ones; None as in
-    `samples`. Times in a chain grow, except where the clock of its node was set back. With `kinds` most records of
-    other kinds are left out."""
-    marks = tuple(kind.encode() for kind in kinds)
+    """Yields the records from `from_ms` to `to_ms`, and None between batches, where an async caller can pause.
 
-    def read(first: int, last: int, limit_bytes: int) -> list[Record]:
-        return _read_records(source, chain, writer, first, last, limit_bytes)
-
-    def next_from(number: int) -> Record | None:
-        near = read(number, min(number + PROBE_RECORDS - 1, head.id), 1)
-        found = near or read(number, head.id, 1)
-        return found[0] if found else None
-
-    last = next_from(head.id)
-    if last is None or last.emitted_at_ms < from_ms:
+    `kinds` is a cheap prefilter, which skips most but not all records of other kinds.
+    """
+    low = _first_number_since(source, chain, writer, base, head, from_ms)
+    if low is None:
         return
-    low, high = base.id + 1, head.id
-    while low < high:
-        middle = (low + high) // 2
-        found = next_from(middle)
-        if found is None or found.emitted_at_ms >= from_ms:
-            high = middle
-        else:
-            low = found.id + 1
-    looked = 0
-    while low <= head.id and looked < READ_RECORDS_MAX:
-        some = _read_records(source, chain, writer, low, head.id, READ_BYTES, marks)
-        if not some:
+
+    patterns = tuple(kind.encode() for kind in kinds)
+    read_count = 0
+    while low <= head.id and read_count < READ_RECORDS_MAX:
+        batch = _read_records(source, chain, writer, low, head.id, READ_BYTES, patterns)
+        if not batch:
             return
-        for record in some:
+        for record in batch:
             if record.emitted_at_ms > to_ms:
                 return
             if record.emitted_at_ms >= from_ms:
                 yield record
-        looked += len(some)
-        low = some[-1].id + 1
+        read_count += len(batch)
+        low = batch[-1].id + 1
         yield None
+
+
+def _first_number_since(
+    source: Source, chain: str, writer: bytes, base: RecordRef, head: RecordRef, from_ms: int
+) -> int | None:
+    """Finds the first record number at or after `from_ms` by binary search. Returns None if there is none.
+
+    The search assumes ascending times, which holds unless the node's clock was set back.
+    """
+
+    def next_from(number: int) -> Record | None:
+        nearby = _read_records(source, chain, writer, number, min(number + PROBE_RECORDS - 1, head.id), 1)
+        batch = nearby or _read_records(source, chain, writer, number, head.id, 1)
+        return batch[0] if batch else None
+
+    newest = next_from(head.id)
+    if newest is None or newest.emitted_at_ms < from_ms:
+        return None
+
+    low = base.id + 1
+    high = head.id
+    while low < high:
+        middle = (low + high) // 2
+        record = next_from(middle)
+        if record is None or record.emitted_at_ms >= from_ms:
+            high = middle
+        else:
+            low = record.id + 1
+    return low
 
 
 def newest_ms(source: Source, chain: str, writer: bytes, head: RecordRef) -> int | None:
     """Returns the time of the newest readable record, or None if none of the last records can be read."""
-    found = _read_records(source, chain, writer, max(1, head.id - PROBE_RECORDS), head.id, READ_BYTES)
-    return found[-1].emitted_at_ms if found else None
+    batch = _read_records(source, chain, writer, max(1, head.id - PROBE_RECORDS), head.id, READ_BYTES)
+    return batch[-1].emitted_at_ms if batch else None
 
 
 def oldest_ms(source: Source, chain: str, writer: bytes, base: RecordRef, head: RecordRef) -> int:
     """Returns the time of the oldest readable record, or 0 if none of the first records can be read."""
-    found = _read_records(source, chain, writer, base.id + 1, min(base.id + PROBE_RECORDS, head.id), 1)
-    return found[0].emitted_at_ms if found else 0
+    batch = _read_records(source, chain, writer, base.id + 1, min(base.id + PROBE_RECORDS, head.id), 1)
+    return batch[0].emitted_at_ms if batch else 0
 
 
 def _read_records(
@@ -128,33 +151,41 @@ def _read_records(
     first: int,
     last: int,
     limit_bytes: int,
-    marks: Sequence[bytes] = (),
+    patterns: Sequence[bytes] = (),
 ) -> list[Record]:
-    """Returns these records. With `marks` only those that have one of them in their bytes, and the last one."""
-    found = []
-    for parcel in source.fetch_spans(chain, writer, [(first, last)], limit_bytes):
-        for blob, _ in parcel.rows:
-            if marks and blob is not parcel.rows[-1][0] and not any(mark in blob for mark in marks):
+    """Decodes the records from `first` to `last`, up to about `limit_bytes`.
+
+    With `patterns`, skips records that contain none of these byte strings. A run's last record is never skipped, so
+    that the caller can continue after it.
+    """
+    batch = []
+    for run in source.fetch_spans(chain, writer, [(first, last)], limit_bytes):
+        for blob, _ in run.rows:
+            if patterns and blob is not run.rows[-1][0] and not any(mark in blob for mark in patterns):
                 continue
             try:
-                found.append(decode(blob))
+                batch.append(decode(blob))
             except RemoteError:
                 continue
-    return found
+    return batch
 
 
 def sample_of(record: Record) -> Sample:
     """Returns the sample in a load record."""
     body = record.body or {}
     cpu, mem, disk = (_permille(body.get(key)) for key in ("cpu", "mem", "disk"))
-    running, total = _count(body.get("running")), _count(body.get("total"))
+    running = _count(body.get("running"))
+    total = _count(body.get("total"))
     values = (cpu, mem, disk, running, total, *figures_in(body.get(FIGURES_KEY)))
     return (record.emitted_at_ms, *values)
 
 
-def figures_in(given: object) -> list[int | None]:
-    """Returns the stored values of `HOST_METRICS`, as many as there are."""
-    values = given[: len(HOST_METRICS)] if isinstance(given, list | tuple) else ()
+def figures_in(stored: object) -> list[int | None]:
+    """Validates a record's list of `HOST_METRICS` values.
+
+    Invalid values become None, and extra values are dropped.
+    """
+    values = stored[: len(HOST_METRICS)] if isinstance(stored, list | tuple) else ()
     return [value if type(value) is int and abs(value) < 2**53 else None for value in values]
 
 

@@ -18,7 +18,7 @@ CURRENT_HOUR = "services_current_hour"
 
 
 class ServiceRecorder:
-    """Merges minutes, and appends one record when the hour changes or the agent stops."""
+    """Aggregates per-minute service usage, and appends a journal record when the hour changes or the agent stops."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -49,7 +49,7 @@ class ServiceRecorder:
 
 
 def own_periods(journal: Journal) -> Iterator[PackedPeriod]:
-    """Yields all periods of this node, including the incomplete hour."""
+    """Yields the hourly service usage from this node's journal, including the incomplete current hour."""
     current = journal.get(CURRENT_HOUR, kind=PackedPeriod)
     yield from periods_in(journal.each_containing(SERVICES_KIND.encode()))
     if current is not None:
@@ -57,11 +57,11 @@ def own_periods(journal: Journal) -> Iterator[PackedPeriod]:
 
 
 def periods_in(records: Iterable[Record]) -> Iterator[PackedPeriod]:
-    """Yields the periods among the records of a journal or of its copy."""
+    """Yields the hourly service usage in the records of a journal or its replica."""
     for record in records:
         if record.kind != SERVICES_KIND:
             continue
         try:
             yield msgspec.convert(record.body, PackedPeriod)
         except msgspec.ValidationError as error:
-            logger.debug("skipping record %d: %s", record.id, error)
+            logger.debug("skipping record %d: %s", record.id, type(error).__name__)

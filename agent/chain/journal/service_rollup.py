@@ -18,7 +18,7 @@ from agent.chain.journal.load_rollup import HOUR_MS
 SERVICES_KIND = "node.services"
 """Kind of the record with a `PackedPeriod` as its body."""
 SERVICES_MAX = 500
-"""Services in one record. Even with the longest names, they fit into RECORD_MAX_BYTES."""
+"""Maximum number of services per record. Even with the longest names, they fit into RECORD_MAX_BYTES."""
 UNPACKED_MAX_BYTES = 1 << 20
 CPU_STEPS = 100_000
 MEMORY_UNIT_BYTES = 64 * 1024
@@ -86,8 +86,8 @@ def merge_periods(first: Period, second: Period) -> Period:
     for key, usage in second.services.items():
         services[key] = merge_usage(services[key], usage) if key in services else usage
     # The extra room lets a service that started late in the hour overtake smaller ones.
-    kept = largest(services, 2 * SERVICES_MAX)
-    return Period(min(first.from_ms, second.from_ms), max(first.to_ms, second.to_ms), kept)
+    retained = largest(services, 2 * SERVICES_MAX)
+    return Period(min(first.from_ms, second.from_ms), max(first.to_ms, second.to_ms), retained)
 
 
 def largest(services: Mapping[str, ServiceUsage], count: int) -> Mapping[str, ServiceUsage]:

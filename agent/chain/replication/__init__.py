@@ -1,1 +1,1 @@
-"""Replicated feeds: their storage, the calls between members, and the choice of the nodes that hold each chain."""
+"""Replication of chains: storage, the RPC methods between members, and replica placement."""

@@ -1,8 +1,11 @@
-"""Pulls the records of a chain that a member has and this node lacks, feed by feed, in frames of limited size. Stored
-records stay, so an interrupted pull continues where it ended."""
+"""Pulls the records that this node lacks from another member, in batches of limited size.
+
+Each batch is stored at once, so an interrupted pull resumes where it stopped.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,87 +18,93 @@ from agent.chain.replication.api import (
     TraceRequest,
 )
 from agent.chain.replication.feed_server import ADMIN, ALERTS, JOBS, REQUESTS_PER_FRAME, Peer
-from agent.chain.replication.feed_store import FeedStore, TakeResult
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.feed_writer import TakeResult
 from agent.chain.verify import NODE_CHAIN, Head, RecordRun
 from discovery.rpc import Call
+
+logger = logging.getLogger(__name__)
 
 CALL_TIMEOUT_S = 10.0
 
 
 class FeedPuller:
-    """Pulls records into one store. `on_taken` gets the runs that were stored."""
+    """Pulls records from other members into a store, and calls `on_stored` with each stored batch."""
 
     def __init__(
         self,
         store: FeedStore,
         call: Call[Any],
         holders: Callable[[str], Sequence[Peer]],
-        on_taken: Callable[[str, Sequence[RecordRun]], None],
+        on_stored: Callable[[str, Sequence[RecordRun]], None],
     ) -> None:
         self._store = store
         self._call = call
         self._holders = holders
-        self._on_taken = on_taken
-        self._cut_at_members: dict[tuple[str, bytes], dict[int, int]] = {}
-        """Number up to which members have deleted a feed with missing records here, by feed and member."""
+        self._on_stored = on_stored
+        self._pruned_by_member: dict[tuple[str, bytes], dict[int, int]] = {}
+        """The number up to which each member has pruned a feed that has holes here, by (chain, writer) and member id."""
 
     async def pull(self, member: Peer, chain: str, heads: Sequence[Head]) -> int:
-        """Fetches the records after those that are here, and returns how many came. `heads`: the member's feeds."""
+        """Fetches the member's newer records, and returns how many were stored. `heads` are the member's feed heads."""
         added = 0
-        theirs = {head.writer: head for head in heads}
-        lacking = [head.writer for head in heads if self.lacks(chain, head)]
-        while lacking:
-            batch = lacking[:REQUESTS_PER_FRAME]
-            lacking = lacking[REQUESTS_PER_FRAME:]
+        remote = {head.writer: head for head in heads}
+        outdated = [head.writer for head in heads if self.lacks(chain, head)]
+        while outdated:
+            batch = outdated[:REQUESTS_PER_FRAME]
+            outdated = outdated[REQUESTS_PER_FRAME:]
             while batch:
                 before = [(writer, self._store.head_of(chain, writer)) for writer in batch]
                 pull = PullRequest(chain=chain, wants=before)
-                taken, response = await self._fetch(member, pull)
-                added += taken.added
-                for writer in {*taken.diverged, *response.diverged} & set(batch):
+                result, response = await self._fetch(member, pull)
+                added += result.added
+                for writer in {*result.diverged, *response.diverged} & set(batch):
                     await self._locate_fork(member, chain, writer)
-                moved = any(self._store.head_of(chain, writer) != link for writer, link in before)
-                batch = [w for w in batch if moved and self.lacks(chain, theirs[w])]
+                has_progressed = any(self._store.head_of(chain, writer) != link for writer, link in before)
+                batch = [writer for writer in batch if has_progressed and self.lacks(chain, remote[writer])]
         return added
 
-    def lacks(self, chain: str, theirs: Head) -> bool:
-        """Returns True if a member's feed has records that are not here."""
-        mine = self._store.heads(chain).get(theirs.writer)
-        if mine is None:
+    def lacks(self, chain: str, remote: Head) -> bool:
+        """Returns True if a member's feed head shows records or a fork that this node doesn't have."""
+        local = self._store.heads(chain).get(remote.writer)
+        if local is None:
             return True
-        if theirs.fork is not None and (mine.fork is None or theirs.fork < mine.fork):
+        if remote.fork is not None and (local.fork is None or remote.fork < local.fork):
             return True
-        if mine.fork is not None:
+        if local.fork is not None:
             return False
-        return theirs.link.id > mine.link.id or (
-            theirs.link.id == mine.link.id and theirs.link.hash != mine.link.hash
-        )
+        if remote.link.id == local.link.id:
+            return remote.link.hash != local.link.hash
+        return remote.link.id > local.link.id
 
     async def _fetch(self, member: Peer, request: PullRequest) -> tuple[TakeResult, PullResponse]:
-        """Stores the records of one frame. Returns the result, and the member's response."""
+        """Sends one pull request and stores the records. Returns (the store's result, the member's response)."""
         chain = request["chain"]
         response = await self._call(member, CHAIN_PULL, request, CALL_TIMEOUT_S)
         runs = response.parcels
-        taken = await self._store.take(chain, runs, durable=False)
-        self._on_taken(chain, runs)
-        return taken, response
+        result = await self._store.take(chain, runs, durable=False)
+        self._on_stored(chain, runs)
+        return result, response
 
     async def _locate_fork(self, member: Peer, chain: str, writer: bytes) -> None:
-        """Finds the first record of a feed that differs between two nodes and fetches the other one, which
-        proves the fork."""
+        """Finds the first record at which the member's copy of a feed differs, and fetches it as proof of the fork."""
+        logger.debug("chain %s: differs at node %016x, locating the fork", chain, member.id)
         last = min(self._store.head_of(chain, writer).id, 2**40)
         while last > 0:
             first = max(1, last - feed_server.TRACE_RECORDS + 1)
             trace = TraceRequest(chain=chain, writer=writer, first=first, last=last)
             response = await self._call(member, CHAIN_TRACE, trace, CALL_TIMEOUT_S)
-            theirs = dict(response.hashes)
-            mine = dict(self._store.hashes(chain, writer, first, last))
-            differ = sorted(n for n in mine.keys() & theirs.keys() if mine[n] != theirs[n])
-            if differ and (differ[0] > first or first == 1):
-                pull = PullRequest(chain=chain, spans=[(writer, [(differ[0], differ[0])])])
+            remote = dict(response.hashes)
+            local = dict(self._store.hashes(chain, writer, first, last))
+            shared = local.keys() & remote.keys()
+            fork = min((number for number in shared if local[number] != remote[number]), default=None)
+
+            # If the first record of this range differs too, the fork may be in an earlier range.
+            if fork is not None and (fork > first or first == 1):
+                pull = PullRequest(chain=chain, spans=[(writer, [(fork, fork)])])
                 await self._fetch(member, pull)
                 return
-            if not theirs or (mine.keys() & theirs.keys() and not differ):
+            if not remote or (shared and fork is None):
                 return
             last = first - 1
 
@@ -106,26 +115,35 @@ class FeedPuller:
             spans = list(missing.spans[:REQUESTS_PER_FRAME])
             while spans:
                 pull = PullRequest(chain=chain, spans=[(missing.writer, spans)])
-                taken, response = await self._fetch(member, pull)
-                added += taken.added
-                self._note_cut(member, chain, missing.writer, response.parcels)
-                left = [m.spans for m in self._store.missing(chain) if m.writer == missing.writer]
-                spans = list(left[0][:REQUESTS_PER_FRAME]) if left and taken.added else []
+                result, response = await self._fetch(member, pull)
+                added += result.added
+                self._track_pruning(member, chain, missing.writer, response.parcels)
+                remaining = [
+                    feed.spans for feed in self._store.missing(chain) if feed.writer == missing.writer
+                ]
+                if not remaining or not result.added:
+                    break
+                spans = list(remaining[0][:REQUESTS_PER_FRAME])
         return added
 
-    def _note_cut(self, member: Peer, chain: str, writer: bytes, runs: Sequence[RecordRun]) -> None:
-        """Notes the missing records that a member has deleted. If all holders of a user chain have, this node
-        stops asking for them."""
-        cut = [run.start.id for run in runs if run.cut and run.writer == writer]
-        if not cut or chain == ADMIN or chain.startswith(NODE_CHAIN):
+    def _track_pruning(self, member: Peer, chain: str, writer: bytes, runs: Sequence[RecordRun]) -> None:
+        """Tracks how far a member has pruned a feed, and stops requesting records that all replicas have pruned.
+
+        For the chains of alerts and jobs, one member's report is enough.
+        """
+        pruned_numbers = [run.start.id for run in runs if run.cut and run.writer == writer]
+        if not pruned_numbers or chain == ADMIN or chain.startswith(NODE_CHAIN):
             return
-        cuts = self._cut_at_members.setdefault((chain, writer), {})
-        cuts[member.id] = max(cut)
-        keepers = [keeper.id for keeper in self._holders(chain)]
-        if chain in (ALERTS, JOBS) or all(keeper in cuts for keeper in keepers):
-            heard = [member.id] if chain in (ALERTS, JOBS) else [*keepers, member.id]
-            self._store.give_up(chain, writer, min(cuts[keeper] for keeper in heard))
+        pruned_upto = self._pruned_by_member.setdefault((chain, writer), {})
+        pruned_upto[member.id] = max(pruned_numbers)
+        holder_ids = [holder.id for holder in self._holders(chain)]
+        if chain in (ALERTS, JOBS):
+            self._store.give_up(chain, writer, pruned_upto[member.id])
+        elif all(node in pruned_upto for node in holder_ids):
+            self._store.give_up(chain, writer, min(pruned_upto[node] for node in [*holder_ids, member.id]))
 
     def forget(self, chain: str) -> None:
-        """Forgets what members have deleted of a chain that this node gives up."""
-        self._cut_at_members = {key: cuts for key, cuts in self._cut_at_members.items() if key[0] != chain}
+        """Discards the pull state of a chain that this node no longer replicates."""
+        self._pruned_by_member = {
+            key: cuts for key, cuts in self._pruned_by_member.items() if key[0] != chain
+        }

@@ -6,8 +6,8 @@ reported to the writing thread, which moves it to the quarantine.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
+import logging
 import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,13 +20,18 @@ from agent.chain.replication.feed_tables import SELECT_CONTAINING, SELECT_RECORD
 from agent.chain.sqlite_file import CACHE_PRAGMA, is_damaged, read_only_uri
 from agent.chain.verify import Feed, Head, RecordRef, RecordRun, Row, Span, feed_genesis_hash
 from discovery.bounded_dict import BoundedDict
+from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
 from discovery.identity import id_text
 
+logger = logging.getLogger(__name__)
+
 READ_ROWS = 128
+ROW_OVERHEAD_BYTES = 16
+"""Allowance for the encoding of one row in an RPC frame."""
 _NO_FEEDS: Mapping[bytes, Feed] = {}
 RECORD_BYTES_MIN = 64
-"""Minimum size of a record. If a feed counts more records than fit into its bytes, some of them are not there."""
+"""Minimum size of a record, used to detect that a feed's range of numbers overstates its record count."""
 
 
 class StoredRecord(NamedTuple):
@@ -53,8 +58,11 @@ class FetchRequest(NamedTuple):
 
 
 class FetchResult(NamedTuple):
-    """Answer to fetch requests: the runs, the writers whose feed differs from the requester's, and True if
-    there is more."""
+    """The result of `fetch`.
+
+    `diverged` lists the writers whose feed conflicts with the requester's copy. `more` is True if the size limit
+    truncated the result.
+    """
 
     runs: list[RecordRun]
     diverged: list[bytes]
@@ -62,7 +70,7 @@ class FetchResult(NamedTuple):
 
 
 class FeedReader:
-    """The reading half of `FeedStore`. Only the thread of the event loop uses it."""
+    """The base class of `FeedStore` with its read methods. Use it only on the event loop's thread."""
 
     def __init__(self, path: Path, mesh: str, *, read_only: bool = False) -> None:
         self._read_only = read_only
@@ -85,23 +93,22 @@ class FeedReader:
         return sorted(self._chains.get(chain, {}).values(), key=lambda feed: feed.node)
 
     def feeds_by_writer(self, chain: str) -> Mapping[bytes, Feed]:
-        """Returns the feeds of a chain by writer. The object is the same as long as none of the feeds has
-        changed."""
+        """Returns the feeds of a chain by writer. The object is the same as long as none of the feeds has changed."""
         return self._chains.get(chain, _NO_FEEDS)
 
     def heads(self, chain: str) -> dict[bytes, Head]:
         """Returns the version vector of a chain."""
-        return {f.writer: Head(f.writer, f.head, f.fork) for f in self.feeds(chain)}
+        return {feed.writer: Head(feed.writer, feed.head, feed.fork) for feed in self.feeds(chain)}
 
     def checksum(self, chain: str) -> bytes:
         """Returns eight bytes that are equal on two nodes with the same records of a chain."""
         return vector_checksum(self.heads(chain).values())
 
     def missing(self, chain: str | None = None) -> list[MissingRecords]:
-        """Returns the records to fetch again: damaged here, or not yet found at any member that was asked."""
-        feeds = [f for f in list(self._feeds.values()) if f.holes and chain in (None, f.chain)]
-        found = [MissingRecords(f.chain, f.writer, self._missing_spans(f)) for f in feeds]
-        return [missing for missing in found if missing.spans]
+        """Returns the ranges of records that must be fetched, because they were damaged or haven't arrived yet."""
+        feeds = [feed for feed in list(self._feeds.values()) if feed.holes and chain in (None, feed.chain)]
+        candidates = [MissingRecords(feed.chain, feed.writer, self._missing_spans(feed)) for feed in feeds]
+        return [missing for missing in candidates if missing.spans]
 
     def forked_feeds(self) -> list[Feed]:
         """Returns the feeds with a known fork."""
@@ -109,14 +116,14 @@ class FeedReader:
 
     @staticmethod
     def fork_problem(feed: Feed) -> str:
-        """Returns the message for people about a forked feed."""
-        cure = "give the node a new key with `qd rekey`"
+        """Returns the user-facing message about a forked feed, including the fix."""
+        fix = "give the node a new key with `qd rekey`"
         if feed.is_journal:
-            cure = "that node recovers automatically within a minute, once it runs version 0.5.0 or later"
+            fix = "that node recovers automatically within a minute, once it runs version 0.5.0 or later"
         return (
             f"chain {feed.chain}, records of {id_text(feed.node)}: two records {feed.fork}; later "
             f"ones are ignored: two hosts use the same key, or a disk was restored from an old "
-            f"copy; {cure}"
+            f"copy; {fix}"
         )
 
     def missing_count(self, feed: Feed) -> int:
@@ -124,71 +131,81 @@ class FeedReader:
         return sum(last - first + 1 for first, last in self._missing_spans(feed))
 
     def give_up(self, chain: str, writer: bytes, upto: int) -> None:
-        """Stops asking for the missing records up to a number, because every member that could hold them has
-        deleted them. After a restart they are asked for once more."""
+        """Stops requesting a feed's missing records up to `upto`, because the other replicas have pruned them.
+
+        After a restart they are requested once more.
+        """
+        logger.debug("chain %s: no longer requesting pruned records up to %d", chain, upto)
         self._given_up[chain, writer] = max(upto, self._given_up.get((chain, writer), 0))
 
     def _missing_spans(self, feed: Feed) -> tuple[Span, ...]:
-        gone = self._given_up.get((feed.chain, feed.writer), 0)
-        return tuple((max(first, gone + 1), last) for first, last in feed.holes if last > gone)
+        abandoned_upto = self._given_up.get((feed.chain, feed.writer), 0)
+        return tuple(
+            (max(first, abandoned_upto + 1), last) for first, last in feed.holes if last > abandoned_upto
+        )
 
     def head_of(self, chain: str, writer: bytes) -> RecordRef:
-        """Returns the newest record of a feed, which the next one follows."""
+        """Returns the number and hash of a feed's newest record, or 0 and the genesis hash for an unknown feed."""
         feed = self._feeds.get((chain, writer))
         return feed.head if feed else RecordRef(0, feed_genesis_hash(self._mesh, chain, writer))
 
-    def fetch(self, chain: str, wants: Sequence[FetchRequest], limit_bytes: int) -> FetchResult:
+    def fetch(self, chain: str, requests: Sequence[FetchRequest], limit_bytes: int) -> FetchResult:
         """Returns the records after each requested one, up to about `limit_bytes`."""
-        parcels: list[RecordRun] = []
+        runs: list[RecordRun] = []
         diverged: list[bytes] = []
-        left = limit_bytes
-        for want in wants:
-            feed = self._feeds.get((chain, want.writer))
+        bytes_left = limit_bytes
+        for request in requests:
+            feed = self._feeds.get((chain, request.writer))
             if feed is None:
                 continue
-            after = want.after
-            if after.id < feed.base.id:
-                after = feed.base
-            elif after.id <= feed.head.id and not self._has_record(feed, after):
-                diverged.append(want.writer)
-            if left <= 0:
-                return FetchResult(parcels, diverged, True)
-            proof = self._proof(feed)
+            is_pruned = request.after.id < feed.base.id
+            after = feed.base if is_pruned else request.after
+            if not is_pruned and after.id <= feed.head.id and not self._is_consistent_with(feed, after):
+                diverged.append(request.writer)
+            if bytes_left <= 0:
+                return FetchResult(runs, diverged, True)
+
+            # A forked feed is served only below the fork, together with the proof.
+            proof = self._fork_proof(feed)
             last = feed.head.id if feed.fork is None else min(feed.head.id, feed.fork - 1)
-            rows, holes, more = take_rows(self._rows(feed, after.id + 1, last), after.id + 1, left)
-            if rows or proof or after is not want.after:
-                parcels.append(RecordRun(want.writer, after, rows, holes, proof, after is not want.after))
-                left -= sum(len(blob) + len(sig) + 16 for blob, sig in [*rows, *proof])
-            if more:
-                return FetchResult(parcels, diverged, True)
-        return FetchResult(parcels, diverged, False)
+            rows, holes, has_more = take_rows(self._rows(feed, after.id + 1, last), after.id + 1, bytes_left)
+            if rows or proof or is_pruned:
+                runs.append(RecordRun(request.writer, after, rows, holes, proof, cut=is_pruned))
+                bytes_left -= wire_size(rows) + wire_size(proof)
+            if has_more:
+                return FetchResult(runs, diverged, True)
+        return FetchResult(runs, diverged, False)
 
     def fetch_spans(
         self, chain: str, writer: bytes, spans: Sequence[Span], limit_bytes: int
     ) -> list[RecordRun]:
-        """Returns the records with these numbers that are here. If some of them were deleted, the first run
-        says so (`cut`)."""
+        """Returns the stored records in the given ranges, up to about `limit_bytes`.
+
+        If some were pruned, the first run is an empty one with `cut` set.
+        """
         feed = self._feeds.get((chain, writer))
-        parcels = []
-        if feed is not None and any(first <= feed.base.id for first, _ in spans):
-            parcels.append(RecordRun(writer, feed.base, cut=True))
-        for first, last in spans if feed is not None else ():
-            assert feed is not None
+        if feed is None:
+            return []
+
+        runs = []
+        if any(first <= feed.base.id for first, _ in spans):
+            runs.append(RecordRun(writer, feed.base, cut=True))
+        for first, last in spans:
             first = max(1, first)
             rows, holes, _ = take_rows(self._rows(feed, first, min(last, feed.head.id)), first, limit_bytes)
             if rows:
-                parcels.append(RecordRun(writer, RecordRef(0, bytes(32)), rows, holes))
-                limit_bytes -= sum(len(blob) + len(sig) + 16 for blob, sig in rows)
+                runs.append(RecordRun(writer, RecordRef(0, bytes(32)), rows, holes))
+                limit_bytes -= wire_size(rows)
             if limit_bytes <= 0:
                 break
-        return parcels
+        return runs
 
     def hashes(self, chain: str, writer: bytes, first: int, last: int) -> list[RecordRef]:
-        """Returns the numbers and hashes of these records."""
+        """Returns the number and hash of each stored record from `first` to `last`."""
         feed = self._feeds.get((chain, writer))
-        return (
-            [RecordRef(n, record_hash(blob)) for n, blob, _ in self._rows(feed, first, last)] if feed else []
-        )
+        if feed is None:
+            return []
+        return [RecordRef(number, record_hash(blob)) for number, blob, _ in self._rows(feed, first, last)]
 
     def records(
         self,
@@ -198,11 +215,13 @@ class FeedReader:
         upto: int | None = None,
         containing: bytes = b"",
     ) -> Iterator[StoredRecord]:
-        """Yields the records of a chain, feed by feed, in the order of each feed. A damaged record is left out
-        and reported. The records are read in steps, so any number of them takes little memory. With `containing`
-        only records with these bytes are read."""
-        found = [self._feeds.get((chain, writer))] if writer is not None else self.feeds(chain)
-        for feed in found:
+        """Yields the records of a chain, feed by feed, in the order of each feed.
+
+        A damaged record is left out and reported. The records are read in steps, so any number of them takes little
+        memory. With `containing` only records with these bytes are read.
+        """
+        feeds = [self._feeds.get((chain, writer))] if writer is not None else self.feeds(chain)
+        for feed in feeds:
             if feed is None:
                 return
             last = feed.head.id if upto is None else min(upto, feed.head.id)
@@ -217,97 +236,113 @@ class FeedReader:
         return list(self.records(chain, writer, max(0, self.head_of(chain, writer).id - count)))
 
     def count(self, feed: Feed) -> int:
-        """Returns how many records of a feed are here. They are counted in the file if the numbers of the feed
-        jump, which happens when its writer lost its file."""
+        """Returns the number of stored records of a feed.
+
+        This queries the file only if the feed's numbers have jumped, which happens after its writer lost its own
+        file.
+        """
         if feed.records * RECORD_BYTES_MIN <= feed.bytes:
             return feed.records
         span = (row_key(feed.id, feed.base.id + 1), row_key(feed.id, feed.head.id))
-        with contextlib.suppress(sqlite3.Error):
+        with log_and_ignore(logger, "counting records", sqlite3.Error):
             sql = "SELECT count(*) FROM records WHERE id BETWEEN ? AND ?"
             return int(self._reader.execute(sql, span).fetchone()[0])
         return 0
 
-    def _proof(self, feed: Feed) -> list[Row]:
-        with contextlib.suppress(sqlite3.Error):
+    def _fork_proof(self, feed: Feed) -> list[Row]:
+        with log_and_ignore(logger, "reading the proof of a fork", sqlite3.Error):
             return feed_tables.fork_rows(self._reader, feed.id) if feed.fork is not None else []
         return []
 
     def read_note(self, key: str) -> bytes | None:
         """Returns the value that `write_note` stored, or None if it is missing or altered."""
-        with contextlib.suppress(sqlite3.Error):
+        with log_and_ignore(logger, "reading a note", sqlite3.Error):
             return feed_tables.read_note(self._reader, key)
         return None
 
-    def _has_record(self, feed: Feed, link: RecordRef) -> bool:
+    def _is_consistent_with(self, feed: Feed, link: RecordRef) -> bool:
+        """Returns False if the feed has a different record with the number of `link`."""
         if link.id == feed.head.id:
             return link.hash == feed.head.hash
         if link.id == feed.base.id:
             return link.hash == feed.base.hash
-        found = self.hashes(feed.chain, feed.writer, link.id, link.id)
-        return not found or found[0].hash == link.hash
+        stored = self.hashes(feed.chain, feed.writer, link.id, link.id)
+        return not stored or stored[0].hash == link.hash
 
     def _rows(
         self, feed: Feed, first: int, last: int, containing: bytes = b""
     ) -> Iterator[tuple[int, bytes, bytes]]:
         """Yields only rows with a valid checksum and reports the others."""
-        sql, wanted = (SELECT_CONTAINING, [containing]) if containing else (SELECT_RECORDS, [])
+        sql = SELECT_CONTAINING if containing else SELECT_RECORDS
+        filters = [containing] if containing else []
         while first <= last:
             try:
                 if self._reader_outdated:
                     self._reader.close()
-                    self._reader, self._reader_outdated = self._read_connection(), False
-                found = self._reader.execute(
-                    sql, (row_key(feed.id, first), row_key(feed.id, last), *wanted, READ_ROWS)
+                    self._reader = self._read_connection()
+                    self._reader_outdated = False
+                rows = self._reader.execute(
+                    sql, (row_key(feed.id, first), row_key(feed.id, last), *filters, READ_ROWS)
                 ).fetchall()
             except sqlite3.Error as error:
+                logger.debug("chain %s: reading failed: %s", feed.chain, type(error).__name__)
                 self.counters["read_failed"] += 1
                 self._report_damage(None, str(error), broken=is_damaged(error))
                 return
-            for row in found:
+            for row in rows:
+                key, blob, sig, _ = row
                 if feed_tables.is_intact(row):
-                    yield record_number(row[0]), row[1], row[2]
+                    yield record_number(key), blob, sig
                 else:
-                    self._report_damage((feed, record_number(row[0])), "not the bytes that were written")
-            if len(found) < READ_ROWS:
+                    self._report_damage((feed, record_number(key)), "not the bytes that were written")
+            if len(rows) < READ_ROWS:
                 return
-            first = record_number(found[-1][0]) + 1
+            first = record_number(rows[-1][0]) + 1
 
     def _read_connection(self) -> sqlite3.Connection:
         uri = read_only_uri(self.path) if self._read_only else f"{self.path.absolute().as_uri()}?mode=ro"
         db = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=1.0, check_same_thread=False)
-        with contextlib.suppress(sqlite3.Error):
+        with log_and_ignore(logger, "limiting the page cache", sqlite3.Error):
             db.execute(CACHE_PRAGMA)
         return db
 
-    def _report_damage(self, what: tuple[Feed, int] | None, reason: str, *, broken: bool = False) -> None:
+    def _report_damage(self, location: tuple[Feed, int] | None, reason: str, *, broken: bool = False) -> None:
         """Reports a damaged record, or the whole file if `broken`."""
         raise NotImplementedError
 
 
 def vector_checksum(heads: Iterable[Head]) -> bytes:
-    """Returns eight bytes for a version vector."""
+    """Returns an 8-byte checksum of a version vector: the heads of all feeds of a chain."""
     digest = hashlib.sha256()
-    for head in sorted(heads, key=lambda h: h.writer):
+    for head in sorted(heads, key=lambda head: head.writer):
         digest.update(head.writer + head.link.hash + str((head.link.id, head.fork)).encode())
     return digest.digest()[:8]
+
+
+def wire_size(rows: Iterable[Row]) -> int:
+    """Returns the approximate number of bytes that the rows take in an RPC frame."""
+    return sum(len(blob) + len(sig) + ROW_OVERHEAD_BYTES for blob, sig in rows)
 
 
 def take_rows(
     records: Iterable[tuple[int, bytes, bytes]], first: int, limit_bytes: int
 ) -> tuple[list[Row], list[Span], bool]:
-    """Returns records from number `first` on, up to `limit_bytes` but at least one; the missing numbers between
-    them; and True if there were more."""
+    """Collects records up to `limit_bytes`, but at least one.
+
+    Returns (rows, holes, has_more), where `holes` are the skipped ranges of numbers from `first` on.
+    """
     rows: list[Row] = []
     holes: list[Span] = []
-    at = first - 1
+    previous = first - 1
     for number, blob, sig in records:
-        if not is_readable(blob):  # missing for other nodes until a build that reads it runs here again
+        if not is_readable(blob):  # an unsupported format is served as a hole until this node is upgraded
             continue
-        if rows and limit_bytes < len(blob) + len(sig) + 16:
+        size = len(blob) + len(sig) + ROW_OVERHEAD_BYTES
+        if rows and limit_bytes < size:
             return rows, holes, True
-        if number > at + 1:
-            holes.append((at + 1, number - 1))
+        if number > previous + 1:
+            holes.append((previous + 1, number - 1))
         rows.append((blob, sig))
-        limit_bytes -= len(blob) + len(sig) + 16
-        at = number
+        limit_bytes -= size
+        previous = number
     return rows, holes, False

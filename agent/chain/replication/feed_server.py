@@ -1,10 +1,11 @@
-"""Answers the calls of other members about chains, and decides which chains this node keeps.
+"""Serves other members' replication requests, and decides which chains this node replicates.
 
-Frames are limited in size. A longer answer is cut, and the caller asks for the rest.
+A response that exceeds the frame size is truncated, and the caller requests the rest.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
 from typing import Protocol, TypedDict
@@ -31,7 +32,7 @@ from agent.chain.replication.api import (
     VectorsRequest,
     VectorsResponse,
 )
-from agent.chain.replication.feed_reader import FetchRequest, FetchResult
+from agent.chain.replication.feed_reader import FetchRequest, FetchResult, wire_size
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.journal_feed import JournalFeed
 from agent.chain.verify import NODE_CHAIN, Feed, Head, RecordRef, RecordRun, Span
@@ -40,20 +41,29 @@ from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text, node_id
 from discovery.rpc import Method, Request, Response, to_wire
 
+logger = logging.getLogger(__name__)
+
 ADMIN = "admin"
 ALERTS = "mesh/alerts"
-"""The chain of sent notifications and their receivers (`agent.alerts`). Builds that don't know it keep nothing
-of it."""
+"""The chain of sent notifications and their receivers (`agent.alerts`).
+
+Versions without alerts don't replicate it.
+"""
 JOBS = "mesh/jobs"
-"""The chain with the steps of jobs (`agent.jobs`). 0.1.0 and 0.2.0 keep nothing of it."""
+"""The chain with the steps of jobs (`agent.jobs`). Versions 0.1.0 and 0.2.0 don't replicate it."""
 REPLICATED_EVERYWHERE = frozenset({ADMIN, ALERTS, JOBS})
 """Chains that every node replicates."""
-ALERT_PUSH_ALL_MAX, ALERT_PUSH_MEMBERS = 48, 16
-"""Up to ALERT_PUSH_ALL_MAX members get an alert record at once. In a larger mesh only ALERT_PUSH_MEMBERS get it
-at once and the others by push/pull, because an alert is no reason to open a thousand connections."""
+ALERT_PUSH_ALL_MAX = 48
+ALERT_PUSH_MEMBERS = 16
+"""Number of members to which an alert record is pushed if more than ALERT_PUSH_ALL_MAX are present.
+
+The others fetch it after a gossip push/pull, so that an alert doesn't open a thousand connections.
+"""
 PULL_BYTES = 64 * 1024
-"""Maximum size of the records in one frame (a single larger record also fits). Reading them takes a few
-milliseconds. A frame may have 1 MiB."""
+"""Maximum size of the records in one frame (a single larger record also fits).
+
+Reading them takes a few milliseconds. A frame may have 1 MiB.
+"""
 HEADS_PER_FRAME = 5000
 REQUESTS_PER_FRAME = 1000
 TRACE_RECORDS = 1024
@@ -127,20 +137,22 @@ class FeedServer:
         me: int,
         members: Callable[[], Mapping[int, Peer]],
         journal: JournalFeed | None = None,
-        there: Callable[[], Mapping[int, Peer]] | None = None,
+        present_peers: Callable[[], Mapping[int, Peer]] | None = None,
     ) -> None:
         self.store = store
         self.counters: Counter[str] = Counter()
         self.held_chains: set[str] = set()
         """User chains of which this node has to keep a replica."""
         self.holders_of: Callable[[str], Collection[int]] | None = None
-        """Returns the nodes that hold a user chain, if that is known. Without it every member is asked, and one
-        that does not keep the chain refuses."""
+        """Returns the ids of the nodes that replicate a user chain.
+
+        If unset, all members are contacted, and those without a replica refuse.
+        """
         self.non_hosts: Callable[[], Set[int]] = frozenset
-        """Returns the nodes that keep no chains of other nodes."""
+        """Returns the ids of the members that aren't hosts, and so don't replicate other nodes' journals."""
         self._me = me
         self._members = members
-        self._present_peers = there or self._present_members
+        self._present_peers = present_peers or self._present_members
         """Returns the other members that are present."""
         self._journal = journal
         self._postmortems = BoundedDict[int, tuple[RecordRef, Postmortem]](CACHED_POSTMORTEMS_MAX)
@@ -165,6 +177,7 @@ class FeedServer:
 
         async def respond(link: _Caller, params: object) -> object:
             if link.login.node is None:
+                logger.debug("%s: refused, the caller is not a member", method.name)
                 raise Refused("login", "not a member")
             try:
                 request = method.decode_request(params)
@@ -179,6 +192,7 @@ class FeedServer:
         return {method.name: respond}
 
     def _malformed(self, method_name: str) -> Refused:
+        logger.debug("%s: refused a malformed request", method_name)
         self.counters["malformed"] += 1
         return Refused("malformed", f"{method_name}: invalid request")
 
@@ -189,8 +203,8 @@ class FeedServer:
         if writers is not None:
             return VectorsResponse([heads[writer] for writer in writers if writer in heads])
         after = request.get("after", b"")
-        found = [heads[writer] for writer in sorted(heads) if writer > after]
-        return VectorsResponse(found[:HEADS_PER_FRAME], more=len(found) > HEADS_PER_FRAME)
+        remaining = [heads[writer] for writer in sorted(heads) if writer > after]
+        return VectorsResponse(remaining[:HEADS_PER_FRAME], more=len(remaining) > HEADS_PER_FRAME)
 
     async def _serve_pull(self, request: PullRequest) -> PullResponse:
         chain = request["chain"]
@@ -200,9 +214,9 @@ class FeedServer:
         runs = list(fetched.runs)
         bytes_left = PULL_BYTES
         for writer, spans in request.get("spans", []):
-            found = source.fetch_spans(chain, writer, spans[:REQUESTS_PER_FRAME], bytes_left)
-            runs += found
-            bytes_left -= sum(len(blob) + len(sig) + 16 for run in found for blob, sig in run.rows)
+            span_runs = source.fetch_spans(chain, writer, spans[:REQUESTS_PER_FRAME], bytes_left)
+            runs += span_runs
+            bytes_left -= sum(wire_size(run.rows) for run in span_runs)
             if bytes_left <= 0:
                 break
         return PullResponse(runs, fetched.diverged, fetched.more)
@@ -211,10 +225,11 @@ class FeedServer:
         chain = request["chain"]
         runs = request["parcels"]
         if not self.is_kept(chain) or self._is_own(chain):
+            logger.debug("refused a push for a chain that this node doesn't replicate")
             raise Refused("not_held", f"chain {chain}: this node keeps no copy")
-        taken = await self.store.take(chain, runs, durable=not is_only_load(runs))
-        self._on_runs_taken(chain, runs)
-        return PushResponse(list(taken.heads.values()))
+        result = await self.store.take(chain, runs, durable=not is_only_load(runs))
+        self._on_runs_stored(chain, runs)
+        return PushResponse(list(result.heads.values()))
 
     async def _serve_trace(self, request: TraceRequest) -> TraceResponse:
         chain = request["chain"]
@@ -229,13 +244,13 @@ class FeedServer:
 
     def rows(self) -> list[ReplicaRow]:
         """Returns the rows of `qd chains`: each chain of which this node has a feed, and its newest records."""
-        found = [self._row(chain, self.store.feeds(chain)) for chain in self.store.chains()]
-        if (journal := self._journal) is not None:
-            found.append(self._row(journal.chain, [journal.feed()]))
-        return sorted(found, key=lambda row: row["chain"])
+        rows = [self._row(chain, self.store.feeds(chain)) for chain in self.store.chains()]
+        if self._journal is not None:
+            rows.append(self._row(self._journal.chain, [self._journal.feed()]))
+        return sorted(rows, key=lambda row: row["chain"])
 
     def _row(self, chain: str, feeds: Sequence[Feed]) -> ReplicaRow:
-        listed: list[_FeedRow] = [
+        feed_rows: list[_FeedRow] = [
             {
                 "node": id_text(feed.node),
                 "records": self._count(chain, feed),
@@ -249,13 +264,13 @@ class FeedServer:
             "chain": chain,
             "own": self._is_own(chain),
             "kept": self.is_kept(chain),
-            "records": sum(each["records"] for each in listed),
+            "records": sum(each["records"] for each in feed_rows),
             "bytes": sum(feed.bytes for feed in feeds) if not self._is_own(chain) else None,
-            "missing": sum(each["missing"] for each in listed),
+            "missing": sum(each["missing"] for each in feed_rows),
             "unsupported": [
                 problem for (name, _), problem in self.store.unsupported.items() if name == chain
             ],
-            "feeds": listed,
+            "feeds": feed_rows,
         }
 
     def _count(self, chain: str, feed: Feed) -> int:
@@ -267,7 +282,7 @@ class FeedServer:
     # -- placement
 
     def is_kept(self, chain: str, live: set[int] | None = None) -> bool:
-        """Returns True if this node has to keep a replica of a chain. `live`: the present hosts, if known."""
+        """Returns True if this node must replicate a chain. `live` optionally supplies the ids of the present hosts."""
         if chain in REPLICATED_EVERYWHERE or chain in self.held_chains or self._is_own(chain):
             return True
         if chain.startswith(NODE_CHAIN):
@@ -275,22 +290,30 @@ class FeedServer:
         return False
 
     def holders(self, chain: str) -> list[Peer]:
-        """Returns the other present members that have to get new records of a chain at once, and so most likely have the
-        newest ones."""
+        """Returns the other present members to which new records of a chain are pushed.
+
+        They are the most likely to be up to date.
+        """
         members = self._present_peers()
         if chain.startswith(NODE_CHAIN):
-            return [members[n] for n in self._placement.holders(chain, self._hosts()) if n in members]
+            return [
+                members[node] for node in self._placement.holders(chain, self._hosts()) if node in members
+            ]
         if chain not in REPLICATED_EVERYWHERE and self.holders_of is not None:
-            return [members[n] for n in self.holders_of(chain) if n in members]
+            return [members[node] for node in self.holders_of(chain) if node in members]
         if chain == ALERTS and len(members) > ALERT_PUSH_ALL_MAX:
-            return [members[n] for n in rendezvous.holders(chain, members, ALERT_PUSH_MEMBERS)]
+            return [members[node] for node in rendezvous.holders(chain, members, ALERT_PUSH_MEMBERS)]
         return list(members.values())
 
     def _hosts(self) -> set[int]:
         return {self._me, *self._present_peers()} - self.non_hosts()
 
     def _present_members(self) -> Mapping[int, Peer]:
-        return {m.id: m for m in self._members().values() if m.present and m.id != self._me}
+        return {
+            member.id: member
+            for member in self._members().values()
+            if member.present and member.id != self._me
+        }
 
     def _is_own(self, chain: str) -> bool:
         return self._journal is not None and chain == self._journal.chain
@@ -298,15 +321,15 @@ class FeedServer:
     def _source(self, chain: str) -> _Source:
         return self._journal if self._journal is not None and self._is_own(chain) else self.store
 
-    def _kept_chains(self) -> list[str]:
+    def _replicated_chains(self) -> list[str]:
         own = [self._journal.chain] if self._journal is not None else []
         live = self._hosts()
         return [*own, *(chain for chain in self.store.chains() if self.is_kept(chain, live))]
 
     def local_postmortem(self, node: int) -> Postmortem | None:
-        """Returns the summary of a node's last records as far as they are held here, or None."""
+        """Returns a summary of a node's last journal records from the local replica, or None without a replica."""
         chain = rendezvous.node_chain(node)
-        feeds = [f for f in self.store.feeds(chain) if node_id(f.writer) == node]
+        feeds = [feed for feed in self.store.feeds(chain) if node_id(feed.writer) == node]
         if not feeds:
             return None
         head = feeds[0].head
@@ -316,13 +339,16 @@ class FeedServer:
             cached = self._postmortems[node] = (head, fold_postmortem(stored.record for stored in records))
         return cached[1]
 
-    def _on_runs_taken(self, chain: str, parcels: Sequence[RecordRun]) -> None:
-        """Does nothing here. Subclasses override it to react to runs that were stored."""
+    def _on_runs_stored(self, chain: str, runs: Sequence[RecordRun]) -> None:
+        """A hook for subclasses, called after received records have been stored."""
 
 
 def is_only_load(runs: Sequence[RecordRun]) -> bool:
-    """Returns True if these runs have records of a host's load, and nothing else. Those come every minute, and get no
-    fsync: a copy that loses them in a power cut fetches them again."""
+    """Returns True if the runs contain only load samples.
+
+    These arrive every minute and are stored without an fsync, because a replica can fetch them again after a power
+    cut.
+    """
     blobs = [blob for run in runs for blob, _ in run.rows]
     try:
         return bool(blobs) and all(decode(blob).kind == VITALS_KIND for blob in blobs)

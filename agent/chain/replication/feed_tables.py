@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import sqlite3
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -11,7 +12,15 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.record import SIGNATURE_CONTEXT, UnsupportedVersion, decode, is_readable, record_hash
+from agent.chain.record import (
+    DAMAGE_KIND,
+    SIGNATURE_CONTEXT,
+    Record,
+    UnsupportedVersion,
+    decode,
+    is_readable,
+    record_hash,
+)
 from agent.chain.sqlite_file import QUARANTINE_MAX, WAL_PAGES_MAX, NewerFormat
 from agent.chain.verify import (
     FORKED,
@@ -25,13 +34,20 @@ from agent.chain.verify import (
     resumes,
     subtract_span,
 )
+from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
 from discovery.identity import verify
+
+logger = logging.getLogger(__name__)
 
 SCHEMA_VERSION = 1
 NUMBER_BITS = 40
 """Bits of a row's key that hold the record number. The bits above them hold the id of the feed."""
 TAIL_CHECKED = 16
+CHECKSUM_BYTES = 16
+SALVAGE_BATCH = 50
+SALVAGE_MISSES_MAX = 10_000
+"""Number of unreadable keys after which the recovery of a damaged table stops."""
 
 TABLES = """
 CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID;
@@ -64,13 +80,13 @@ def record_number(key: int) -> int:
 
 
 def checksum(*parts: bytes) -> bytes:
-    return hashlib.sha256(b"".join(parts)).digest()[:16]
+    return hashlib.sha256(b"".join(parts)).digest()[:CHECKSUM_BYTES]
 
 
 def is_intact(row: tuple[Any, ...]) -> bool:
     """Returns True if the bytes of a row match its checksum."""
-    key, blob, sig, kept = row
-    return isinstance(blob, bytes) and isinstance(sig, bytes) and kept == _row_sum(key, blob, sig)
+    key, blob, sig, stored = row
+    return isinstance(blob, bytes) and isinstance(sig, bytes) and stored == _row_sum(key, blob, sig)
 
 
 def _row_sum(key: int, blob: bytes, sig: bytes) -> bytes:
@@ -83,13 +99,16 @@ def _feed_sum(feed: int, chain: str, writer: bytes, ends: bytes) -> bytes:
 
 def put_feed(db: sqlite3.Connection, feed: Feed) -> None:
     ends = msgspec.msgpack.encode(_Ends(feed.base, feed.head, feed.fork))
-    check = _feed_sum(feed.id, feed.chain, feed.writer, ends)
-    db.execute(PUT_FEED, (feed.id, feed.chain, feed.writer, ends, check))
+    row_checksum = _feed_sum(feed.id, feed.chain, feed.writer, ends)
+    db.execute(PUT_FEED, (feed.id, feed.chain, feed.writer, ends, row_checksum))
 
 
 def put_rows(db: sqlite3.Connection, feed: int, rows: Iterable[tuple[int, bytes, bytes, int]]) -> None:
-    keyed = [(row_key(feed, n), at, blob, sig) for n, blob, sig, at in rows]
-    db.executemany(PUT_RECORD, [(*row, _row_sum(row[0], row[2], row[3])) for row in keyed])
+    values = []
+    for number, blob, sig, at_ms in rows:
+        key = row_key(feed, number)
+        values.append((key, at_ms, blob, sig, _row_sum(key, blob, sig)))
+    db.executemany(PUT_RECORD, values)
 
 
 def put_fork(db: sqlite3.Connection, feed: int, fork: Fork) -> None:
@@ -97,17 +116,20 @@ def put_fork(db: sqlite3.Connection, feed: int, fork: Fork) -> None:
 
 
 def fork_rows(db: sqlite3.Connection, feed: int) -> list[Row]:
-    found = db.execute("SELECT proof FROM forks WHERE feed = ?", (feed,)).fetchone()
+    row = db.execute("SELECT proof FROM forks WHERE feed = ?", (feed,)).fetchone()
     try:
-        return msgspec.msgpack.decode(found[0], type=list[tuple[bytes, bytes]]) if found else []
+        return msgspec.msgpack.decode(row[0], type=list[tuple[bytes, bytes]]) if row else []
     except (msgspec.MsgspecError, TypeError):
+        logger.debug("feed %d: the proof of its fork is unreadable", feed)
         return []
 
 
 def resumed_at(db: sqlite3.Connection, feed: Feed) -> int:
     """Returns the number of the last record that resumes a journal after a fork; 0 if none is here."""
+    if not feed.is_journal:
+        return 0
     span = (row_key(feed.id, 0), row_key(feed.id, NUMBER_MAX))
-    rows = db.execute(SELECT_CONTAINING, (*span, FORKED.encode(), -1)) if feed.is_journal else ()
+    rows = db.execute(SELECT_CONTAINING, (*span, FORKED.encode(), -1))  # -1 means no limit
     records = (decode(row[1]) for row in rows if is_intact(row) and is_readable(row[1]))
     return max((record.id for record in records if resumes(record)), default=0)
 
@@ -121,10 +143,11 @@ def put_note(db: sqlite3.Connection, key: str, value: bytes) -> None:
 def read_note(db: sqlite3.Connection, key: str) -> bytes | None:
     """Returns the value stored under a key, or None if it is missing or altered."""
     row = db.execute("SELECT value FROM meta WHERE key = ?", (f"note {key}",)).fetchone()
-    kept = row[0] if row is not None else None
-    if not isinstance(kept, bytes) or kept[:16] != checksum(key.encode(), kept[16:]):
+    stored = row[0] if row is not None else None
+    if not isinstance(stored, bytes):
         return None
-    return kept[16:]
+    value = stored[CHECKSUM_BYTES:]
+    return value if stored[:CHECKSUM_BYTES] == checksum(key.encode(), value) else None
 
 
 def read_row(db: sqlite3.Connection, feed: Feed, number: int) -> Row | None:
@@ -133,8 +156,7 @@ def read_row(db: sqlite3.Connection, feed: Feed, number: int) -> Row | None:
 
 
 def quarantine(db: sqlite3.Connection, key: int, reason: str, now_ms: int) -> bool:
-    """Moves a record from its feed to the quarantine, where people can look at its bytes. Returns False if
-    there is no such record."""
+    """Moves a record to the `quarantine` table for later inspection. Returns False if there is no such record."""
     moved = db.execute(
         "INSERT INTO quarantine (id, blob, sig, reason, found_ms)"
         " SELECT id, blob, sig, ?, ? FROM records WHERE id = ?",
@@ -149,8 +171,10 @@ def quarantine(db: sqlite3.Connection, key: int, reason: str, now_ms: int) -> bo
 
 
 def prepare(db: sqlite3.Connection, mesh: str) -> None:
-    """Creates the missing tables. Raises NewerFormat for a file of a newer build and ValueError for a file of
-    another mesh."""
+    """Creates the missing tables.
+
+    Raises NewerFormat for a file of a newer build and ValueError for a file of another mesh.
+    """
     db.execute("PRAGMA journal_mode=WAL")
     db.execute(f"PRAGMA wal_autocheckpoint={WAL_PAGES_MAX}")
     db.execute("PRAGMA synchronous=NORMAL")
@@ -158,7 +182,8 @@ def prepare(db: sqlite3.Connection, mesh: str) -> None:
         db.executescript(f"BEGIN; {TABLES} COMMIT;")
         db.execute("INSERT OR IGNORE INTO meta VALUES ('schema', ?), ('mesh', ?)", (SCHEMA_VERSION, mesh))
     meta = dict(db.execute("SELECT key, value FROM meta").fetchall())
-    if isinstance(schema := meta.get("schema"), int) and SCHEMA_VERSION < schema < 1000:
+    schema = meta.get("schema")
+    if isinstance(schema, int) and SCHEMA_VERSION < schema < 1000:
         raise NewerFormat(
             f"written by a newer version (schema {schema}, this version knows {SCHEMA_VERSION})"
         )
@@ -167,70 +192,75 @@ def prepare(db: sqlite3.Connection, mesh: str) -> None:
 
 
 def load(db: sqlite3.Connection, mesh: str) -> tuple[list[Feed], list[tuple[str | None, str]]]:
-    """Returns the feeds, and a message with the chain (if known) for each altered row. The data of an altered
-    feed row is restored from the records."""
+    """Loads all feeds, and rebuilds corrupt rows of the `feeds` table from the records.
+
+    Returns (feeds, problems), where each problem is (chain name or None, message) for one corrupt row.
+    """
     feeds: list[Feed] = []
     problems: list[tuple[str | None, str]] = []
-    for number, chain, writer, ends, check in db.execute("SELECT * FROM feeds ORDER BY id").fetchall():
+    for feed_id, chain, writer, packed_ends, row_checksum in db.execute(
+        "SELECT * FROM feeds ORDER BY id"
+    ).fetchall():
         if not isinstance(chain, str) or not isinstance(writer, bytes) or len(writer) != 32:
-            problems.append((None, f"feed {number} of the chains: its row was altered"))
+            problems.append((None, f"feed {feed_id} of the chains: its row was altered"))
             continue
-        intact = isinstance(ends, bytes) and check == _feed_sum(number, chain, writer, ends)
-        try:
-            found = msgspec.msgpack.decode(ends, type=_Ends) if intact else None
-        except msgspec.MsgspecError:
-            found = None
-        if found is None:
-            problems.append((chain, f"chain {chain}: the row of its feed {number} was altered"))
-            found = _ends_from_records(db, number, mesh, chain, writer)
-            if found is None:
-                continue
-        feeds.append(
-            _with_size_and_holes(db, Feed(number, chain, writer, found.base, found.head, found.fork))
+        is_row_intact = isinstance(packed_ends, bytes) and row_checksum == _feed_sum(
+            feed_id, chain, writer, packed_ends
         )
+        try:
+            ends = msgspec.msgpack.decode(packed_ends, type=_Ends) if is_row_intact else None
+        except msgspec.MsgspecError:
+            ends = None
+        if ends is None:
+            problems.append((chain, f"chain {chain}: the row of its feed {feed_id} was altered"))
+            ends = _ends_from_records(db, feed_id, mesh, chain, writer)
+            if ends is None:
+                continue
+        feeds.append(_with_size_and_holes(db, Feed(feed_id, chain, writer, ends.base, ends.head, ends.fork)))
     return feeds, problems
 
 
 def stray_keys(db: sqlite3.Connection, feeds: Iterable[Feed]) -> list[int]:
-    """Returns the keys of records that belong to no feed, because their key or the row of their feed was
-    altered."""
-    spans = {f.id: (f.base.id, f.head.id) for f in feeds}
-    counted = sum(head - base for base, head in spans.values())
-    counted -= sum(last - first + 1 for f in feeds for first, last in f.holes)
-    if db.execute("SELECT count(*) FROM records").fetchone()[0] == counted:
+    """Returns the keys of records that belong to no feed, because their key or the row of their feed was altered."""
+    spans = {feed.id: (feed.base.id, feed.head.id) for feed in feeds}
+    expected_count = sum(head - base for base, head in spans.values())
+    expected_count -= sum(last - first + 1 for feed in feeds for first, last in feed.holes)
+    if db.execute("SELECT count(*) FROM records").fetchone()[0] == expected_count:
         return []
-    found = []
+    strays = []
     for (key,) in db.execute("SELECT id FROM records"):
         base, head = spans.get(key >> NUMBER_BITS, (0, -1))
         if not base < record_number(key) <= head:
-            found.append(key)
-    return found
+            strays.append(key)
+    return strays
 
 
 def _ends_from_records(
     db: sqlite3.Connection, feed: int, mesh: str, chain: str, writer: bytes
 ) -> _Ends | None:
     """Returns base and head of a feed, read from its oldest and newest record, or None if these are not by this
-    writer."""
+    writer.
+    """
     span = (row_key(feed, 0), row_key(feed, NUMBER_MAX))
     ends = []
     for order in ("ASC", "DESC"):
         sql = f"SELECT id, blob, sig FROM records WHERE id BETWEEN ? AND ? ORDER BY id {order} LIMIT 1"
         row = db.execute(sql, span).fetchone()
-        if (
-            row is None
-            or not isinstance(row[1], bytes)
-            or not verify(writer, SIGNATURE_CONTEXT + record_hash(row[1]), row[2])
-        ):
+        if row is None:
             return None
-        ends.append(row)
-    first = decode(ends[0][1])
+        key, blob, sig = row
+        if not isinstance(blob, bytes) or not verify(writer, SIGNATURE_CONTEXT + record_hash(blob), sig):
+            return None
+        ends.append((key, blob))
+
+    (_, oldest_blob), (newest_key, newest_blob) = ends
+    first = decode(oldest_blob)
     base = RecordRef(first.id - 1, first.prev)
     if first.id == 1 and first.prev != feed_genesis_hash(mesh, chain, writer):
         return None
     proof = fork_rows(db, feed)
     fork = decode(proof[0][0]).id if proof else None
-    return _Ends(base, RecordRef(record_number(ends[1][0]), record_hash(ends[1][1])), fork)
+    return _Ends(base, RecordRef(record_number(newest_key), record_hash(newest_blob)), fork)
 
 
 def _with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
@@ -242,85 +272,100 @@ def _with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
     ).fetchone()
     holes: list[Span] = []
     if count != feed.head.id - feed.base.id:
-        at = feed.base.id
+        previous = feed.base.id
         for (key,) in db.execute("SELECT id FROM records WHERE id BETWEEN ? AND ? ORDER BY id", span):
-            if record_number(key) > at + 1:
-                holes.append((at + 1, record_number(key) - 1))
-            at = record_number(key)
-        if at < feed.head.id:
-            holes.append((at + 1, feed.head.id))
-    if holes:  # before the end of a fork, other nodes may have records of the other branch
+            if record_number(key) > previous + 1:
+                holes.append((previous + 1, record_number(key) - 1))
+            previous = record_number(key)
+        if previous < feed.head.id:
+            holes.append((previous + 1, feed.head.id))
+    if holes:
+        # Don't refill holes below a resolved fork: other nodes may have records of the other branch there.
         holes = subtract_span(holes, (0, resumed_at(db, feed)))
     return msgspec.structs.replace(feed, holes=tuple(holes), bytes=size)
 
 
 def check_records(
-    db: sqlite3.Connection, feed: Feed, first: int, last: int, most: int
+    db: sqlite3.Connection, feed: Feed, first: int, last: int, limit: int
 ) -> tuple[list[tuple[int, RemoteError]], int]:
-    """Verifies the records `first`…`last` of a feed, at most `most` of them: checksum, signature, number and
-    link. Returns the errors by number, and the last number looked at. An UnsupportedVersion error means that
-    the record is intact as far as this build can tell."""
-    wrong: list[tuple[int, RemoteError]] = []
-    before: RecordRef | None = feed.base if first == feed.base.id + 1 else None
-    seen = first - 1
-    for row in db.execute(SELECT_RECORDS, (row_key(feed.id, first), row_key(feed.id, last), most)):
-        number = seen = record_number(row[0])
+    """Verifies the checksum, signature, number and link of up to `limit` records from `first` to `last`.
+
+    Returns (errors, last checked number), where each error is (number, exception). UnsupportedVersion doesn't
+    indicate damage.
+    """
+    errors: list[tuple[int, RemoteError]] = []
+    previous: RecordRef | None = feed.base if first == feed.base.id + 1 else None
+    last_checked = first - 1
+    for row in db.execute(SELECT_RECORDS, (row_key(feed.id, first), row_key(feed.id, last), limit)):
+        key, blob, sig, _ = row
+        number = last_checked = record_number(key)
         try:
             if not is_intact(row):
                 raise RemoteError("not the bytes that were written")
-            digest = record_hash(row[1])
-            if not verify(feed.writer, SIGNATURE_CONTEXT + digest, row[2]):
+            digest = record_hash(blob)
+            if not verify(feed.writer, SIGNATURE_CONTEXT + digest, sig):
                 raise RemoteError("its bytes don't fit the writer's signature")
-            record = decode(row[1])
-            if record.id != number:
-                raise RemoteError(f"it calls itself record {record.id}")
-            follows = before is not None and before.id == number - 1 and before.hash != record.prev
-            if follows and record.kind != "chain.damage":
-                raise RemoteError(f"doesn't follow record {number - 1}")
-            before = RecordRef(number, digest)
+            _check_link(decode(blob), number, previous)
+            previous = RecordRef(number, digest)
         except RemoteError as error:
-            wrong.append((number, error))
-            before = RecordRef(number, digest) if isinstance(error, UnsupportedVersion) else None
-    if seen < first or seen >= last:
-        seen = last
-    if (
-        seen >= feed.head.id
-        and before is not None
-        and before.id == feed.head.id
-        and before.hash != feed.head.hash
-    ):
-        wrong.append((before.id, RemoteError("not the record that was written")))
-    return wrong, seen
+            errors.append((number, error))
+            previous = RecordRef(number, digest) if isinstance(error, UnsupportedVersion) else None
+
+    if last_checked < first or last_checked >= last:
+        last_checked = last
+    head = feed.head
+    has_wrong_head = previous is not None and previous.id == head.id and previous.hash != head.hash
+    if last_checked >= head.id and has_wrong_head:
+        errors.append((head.id, RemoteError("not the record that was written")))
+    return errors, last_checked
+
+
+def _check_link(record: Record, number: int, previous: RecordRef | None) -> None:
+    """Raises RemoteError if a record is stored under the wrong number, or doesn't link to its predecessor."""
+    if record.id != number:
+        raise RemoteError(f"it calls itself record {record.id}")
+    is_link_broken = previous is not None and previous.id == number - 1 and previous.hash != record.prev
+    # A damage record links to the last record before a loss, and the lost records may have been restored since.
+    if is_link_broken and record.kind != DAMAGE_KIND:
+        raise RemoteError(f"doesn't follow record {number - 1}")
 
 
 def salvage(path: Path) -> Iterator[tuple[str, tuple[Any, ...]]]:
     """Yields the rows of a damaged file, table by table, as far as SQLite can read them."""
-    with contextlib.suppress(sqlite3.Error), contextlib.closing(sqlite3.connect(path, timeout=1.0)) as db:
+    with (
+        log_and_ignore(logger, "recovering the damaged chains", sqlite3.Error),
+        contextlib.closing(sqlite3.connect(path, timeout=1.0)) as db,
+    ):
         for table, key in (("feeds", "id"), ("records", "id"), ("forks", "feed")):
-            at, missed = -1, 0
-            while missed < 10_000:
-                try:
-                    sql = f"SELECT * FROM {table} WHERE {key} > ? ORDER BY {key} LIMIT 50"
-                    rows = db.execute(sql, (at,)).fetchall()
-                except sqlite3.Error:
-                    rows = _rows_one_by_one(db, table, key, at)
-                    missed += 50 - len(rows)
-                    at = max([at + 50, *(row[0] for row in rows)])
-                    yield from ((table, row) for row in rows)
-                    if missed >= 10_000:
-                        break
-                    continue
-                if not rows:
-                    break
-                at = rows[-1][0]
-                yield from ((table, row) for row in rows)
+            for row in _salvage_table(db, table, key):
+                yield table, row
 
 
-def _rows_one_by_one(db: sqlite3.Connection, table: str, key: str, at: int) -> list[tuple[Any, ...]]:
-    found = []
-    for each in range(at + 1, at + 51):
+def _salvage_table(db: sqlite3.Connection, table: str, key: str) -> Iterator[tuple[Any, ...]]:
+    """Yields the readable rows of a table in batches, and retries a failed batch row by row."""
+    sql = f"SELECT * FROM {table} WHERE {key} > ? ORDER BY {key} LIMIT {SALVAGE_BATCH}"
+    after = -1
+    missed = 0
+    while missed < SALVAGE_MISSES_MAX:
+        try:
+            rows = db.execute(sql, (after,)).fetchall()
+        except sqlite3.Error:
+            rows = _rows_one_by_one(db, table, key, after)
+            missed += SALVAGE_BATCH - len(rows)
+            after = max([after + SALVAGE_BATCH, *(row[0] for row in rows)])
+        else:
+            if not rows:
+                break
+            after = rows[-1][0]
+        yield from rows
+    logger.debug("recovered the table %s, skipping %d keys", table, missed)
+
+
+def _rows_one_by_one(db: sqlite3.Connection, table: str, key: str, after: int) -> list[tuple[Any, ...]]:
+    rows = []
+    for row_id in range(after + 1, after + SALVAGE_BATCH + 1):
         with contextlib.suppress(sqlite3.Error):
-            row = db.execute(f"SELECT * FROM {table} WHERE {key} = ?", (each,)).fetchone()
+            row = db.execute(f"SELECT * FROM {table} WHERE {key} = ?", (row_id,)).fetchone()
             if row is not None:
-                found.append(row)
-    return found
+                rows.append(row)
+    return rows

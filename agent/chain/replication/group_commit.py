@@ -1,5 +1,6 @@
-"""A thread that runs jobs in groups: all jobs that arrive while it waits for the disk share the next commit and
-its fsync."""
+"""A thread that runs jobs in groups: all jobs that arrive while it waits for the disk share the next commit and its
+fsync.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +24,11 @@ CLOSE_TIMEOUT_S = 10.0
 
 
 class Job(msgspec.Struct):
-    """A function to run in the writing thread. `loop` and `future` belong to the caller that waits for the
-    result, if there is one. `exclusive`: no other job shares its commit."""
+    """A function to run in the writer thread.
+
+    `loop` and `future` deliver the result to a waiting caller, if there is one. An `exclusive` job runs outside the
+    shared transaction.
+    """
 
     work: Callable[[], Any]
     durable: bool = False
@@ -38,25 +42,27 @@ class Job(msgspec.Struct):
         if future is None or self.loop is None:
             return
 
-        def set_it() -> None:
+        def resolve_future() -> None:
             if not future.done():
                 if error is None:
                     future.set_result(result)
                 else:
                     future.set_exception(error)
 
-        call_on_loop(self.loop, set_it)
+        call_on_loop(self.loop, resolve_future)
 
 
 def call_on_loop(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *args: Any) -> None:
-    """Calls a function on an event loop. Does nothing if the loop has ended, because its callers ended with it."""
+    """Schedules a call on an event loop from another thread. Does nothing if the loop is closed."""
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(call, *args)
 
 
 class GroupCommit:
-    """A thread that calls `commit` with each group of waiting jobs, and `end` after the last one. Only the last
-    job of a group can be `exclusive`."""
+    """A thread that calls `commit` with each group of waiting jobs, and `end` after the last one.
+
+    Only the last job of a group can be `exclusive`.
+    """
 
     def __init__(self, name: str, commit: Callable[[list[Job]], None], end: Callable[[], None]) -> None:
         self.closed = False
@@ -76,8 +82,10 @@ class GroupCommit:
             self._waiting.put(job)
 
     async def run(self, work: Callable[[], T], durable: bool) -> T:
-        """Returns the result of `work` after its commit, which is on disk if `durable`. Refused `journal_full`
-        after `close`."""
+        """Returns the result of `work` after its commit, which is on disk if `durable`.
+
+        Raises Refused `journal_full` after `close`.
+        """
         if self.closed:
             raise Refused("journal_full", "the chains are closed")
         loop = asyncio.get_running_loop()
@@ -94,17 +102,17 @@ class GroupCommit:
     def _serve(self) -> None:
         while (job := self._waiting.get()) is not None:
             jobs = [job]
-            ended = False
+            is_closing = False
             while not jobs[-1].exclusive and len(jobs) < JOBS_PER_COMMIT:
                 try:
-                    following = self._waiting.get_nowait()
+                    next_job = self._waiting.get_nowait()
                 except queue.Empty:
                     break
-                if following is None:
-                    ended = True
+                if next_job is None:
+                    is_closing = True
                     break
-                jobs.append(following)
+                jobs.append(next_job)
             run_watched(partial(self._commit, jobs))
-            if ended:
+            if is_closing:
                 break
         self._end()

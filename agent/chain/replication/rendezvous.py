@@ -1,5 +1,7 @@
-"""The choice of the nodes that hold replicas of a chain, by rendezvous hashing. All nodes compute the same
-result, and few replicas move when a node leaves. Pure."""
+"""The choice of the nodes that hold replicas of a chain, by rendezvous hashing.
+
+All nodes compute the same result, and few replicas move when a node leaves. Pure.
+"""
 
 from __future__ import annotations
 
@@ -12,45 +14,51 @@ from discovery.identity import id_text
 
 REPLICAS_PER_CHAIN = 3
 CACHED_CHAINS_MAX = 256
-"""Number of chains whose holders are cached: those that a node holds, and a few that others ask for."""
+"""Maximum number of chains with a cached placement: enough for a node's own replicas and a few lookups."""
 
 
 def node_chain(node: int) -> str:
-    """Returns the name of a node's own action chain."""
+    """Returns the chain name of a node's journal."""
     return NODE_CHAIN + id_text(node)
 
 
 def holders(chain: str, live: Iterable[int], count: int = REPLICAS_PER_CHAIN) -> list[int]:
-    """Returns the `count` nodes that hold a chain, best first. A node doesn't hold its own chain."""
-    able = [node for node in set(live) if node_chain(node) != chain]
-    return sorted(able, key=lambda node: _weight(chain, node), reverse=True)[:count]
+    """Returns the `count` nodes that replicate a chain, highest hash first.
+
+    A node never replicates its own journal.
+    """
+    candidates = [node for node in set(live) if node_chain(node) != chain]
+    return sorted(candidates, key=lambda node: _weight(chain, node), reverse=True)[:count]
 
 
 class ReplicaPlacement:
-    """A cache of `holders` for a mesh that changes little. A new node costs one hash per chain. A node that
-    leaves costs one hash per node for each chain that it held."""
+    """A cache of `holders` for a mesh that changes little.
+
+    A new node costs one hash per chain. A node that leaves costs one hash per node for each chain that it held.
+    """
 
     def __init__(self) -> None:
         self._live: set[int] = set()
-        self._known = BoundedDict[str, list[int]](CACHED_CHAINS_MAX)
+        self._cache = BoundedDict[str, list[int]](CACHED_CHAINS_MAX)
 
     def holders(self, chain: str, live: set[int]) -> list[int]:
-        """Returns the nodes that hold a chain, of those that are present."""
+        """Returns the ids of the nodes among `live` that replicate a chain."""
         if live != self._live:
             self._update_members(live)
-        found = self._known.get(chain)
-        if found is None:
-            found = self._known[chain] = holders(chain, live)
-        return found
+        holder_ids = self._cache.get(chain)
+        if holder_ids is None:
+            holder_ids = self._cache[chain] = holders(chain, live)
+        return holder_ids
 
     def _update_members(self, live: set[int]) -> None:
-        gone, come = self._live - live, live - self._live
+        departed = self._live - live
+        joined = live - self._live
         self._live = live
-        for chain, held in list(self._known.items()):
-            if not gone.isdisjoint(held):
-                del self._known[chain]
-            elif come:
-                self._known[chain] = holders(chain, [*held, *come])
+        for chain, holder_ids in list(self._cache.items()):
+            if not departed.isdisjoint(holder_ids):
+                del self._cache[chain]
+            elif joined:
+                self._cache[chain] = holders(chain, [*holder_ids, *joined])
 
 
 def _weight(chain: str, node: int) -> tuple[bytes, int]:

@@ -1,20 +1,19 @@
-"""Replicates chains between members: a commit is pushed at once, and two nodes whose checksums differ pull from
-each other.
+"""Replicates chains between members, by pushing each commit and by pulling when checksums differ.
 
-Every push/pull of the gossip layer carries eight bytes per chain (`note`). If they differ, the nodes compare
-version vectors, and the node that lacks records pulls them (`FeedPuller`). `FeedStore` verifies each record
-before it stores it.
+Every gossip push/pull carries an 8-byte checksum per chain. On a mismatch, the nodes compare version vectors, and the
+node that lacks records pulls them (`FeedPuller`). `FeedStore` verifies each record before storing it.
 
-A commit returns when the record is on disk here and, if other members are present, on one of them. Before the
-first commit of a process the node asks others for the head of its own feed. So a node that was set back to an
-old copy of its disk fetches its later records and does not write others with the same numbers. Its
-journal can't wait for that, and is resumed above the records that its holders have.
+A commit returns when the record is on disk locally and on one other member, if any is present. Before its first
+commit, a process fetches the head of its own feed from other members ("settling"). This prevents a node that was
+restored from an old disk image from reusing record numbers. The journal can't wait for that, so it is resumed above
+the records of its replicas instead.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -45,49 +44,59 @@ from agent.chain.verify import NODE_CHAIN, Head, RecordRef, RecordRun
 from agent.process.event_log import wall_ms
 from agent.process.tasks import PEER_ERRORS, report_failure
 from agent.process.ticker import longer_when_idle, tick, tick_or_event
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
 from discovery.rpc import Call
 from discovery.wording import counted
 
+logger = logging.getLogger(__name__)
+
 STATE_CHAINS_MAX = 512
 SETTLE_TIMEOUT_S = 1.0
 SETTLE_GRACE_S = 0.2
-"""Time that other members get to answer after the first answer."""
+"""Extra time to wait for more responses after the first member has returned the head of this node's feed."""
 SETTLE_MEMBERS = 3
 SETTLE_RETRY_S = 5.0
 REPLICATED_TIMEOUT_S = 2.0
 """Time that a commit waits for another node before it is reported as `local`."""
 PARALLEL_CALLS = 16
 TICK_S = 1.0
-"""Time in which changes of the members are collected, and after which a failed push is tried again."""
+"""Delay for batching membership changes, and before a failed push is retried."""
 IDLE_TICK_S = 5.0
 JOURNAL_PUSH_S = 0.2
-"""Time in which journal records are collected before they are sent together. The journal itself collects for
-0.2 s. So everything that a node recorded more than half a second before its end is at the holders of its
-journal."""
-MEND_EVERY_S = 5.0
+"""Delay for batching journal records before a push.
+
+The journal buffers for another 0.2 s, so the replicas have all records that a node wrote more than half a second
+before it died.
+"""
+REPAIR_INTERVAL_S = 5.0
 NEIGHBOURS_PER_SIDE = 3
-"""Number of nodes on either side, in the order of ids, with which a new member compares its chains. They have a
-link to it anyway. Push/pull reaches the others."""
+"""Number of neighbours on each side of the id ring with which a new member syncs its chains.
+
+They are connected to it anyway. The other members sync after a gossip push/pull.
+"""
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """A committed record: its place, its stamp, and the nodes that had it when the commit returned."""
+    """The result of a commit: the record's number, hash and stamp, and its replication status."""
 
     link: RecordRef
     stamp: Stamp
     recorded: str
-    """`local` or `replicated`."""
+    """`replicated` if another node has confirmed the record, and otherwise `local`."""
     by: tuple[int, ...] = ()
     """Nodes that have confirmed the record."""
     reason: str | None = None
-    """Reason for `local` if other members were present."""
+    """The reason why the record wasn't replicated although other members were present."""
 
 
 class Replicator(FeedServer):
-    """The chains of one node within its mesh. `call` calls a member.
-    `there()` returns the other present members, if the caller has that list already."""
+    """Commits records, and keeps this node's chains in sync with the mesh.
+
+    `call` sends an RPC request to a member. The optional `present_peers()` returns the other present members, which
+    avoids filtering `members()`.
+    """
 
     def __init__(
         self,
@@ -95,12 +104,12 @@ class Replicator(FeedServer):
         *,
         me: int,
         members: Callable[[], Mapping[int, Peer]],
-        there: Callable[[], Mapping[int, Peer]] | None = None,
+        present_peers: Callable[[], Mapping[int, Peer]] | None = None,
         call: Call[Any],
         journal: JournalFeed | None = None,
         now_ms: Callable[[], int] = wall_ms,
     ) -> None:
-        super().__init__(store, me=me, members=members, journal=journal, there=there)
+        super().__init__(store, me=me, members=members, journal=journal, present_peers=present_peers)
         self.clock = HybridClock()
         self._call = call
         self._now_ms = now_ms
@@ -111,6 +120,7 @@ class Replicator(FeedServer):
         self._has_work = asyncio.Event()
         """Set when the next tick is due within TICK_S."""
         self._waiting: list[tuple[str, int, asyncio.Future[int]]] = []
+        """The commits that await a confirmation, as (chain, record number, future)."""
         self._own_head_fetched: set[str] = set()
         self._settled_at: dict[str, float] = {}
         self._settling: dict[str, asyncio.Task[None]] = {}
@@ -119,14 +129,15 @@ class Replicator(FeedServer):
         self._present: set[int] = set()
         self._last_announced: tuple[RecordRef, list[int]] | None = None
         self._journal_holders: list[Peer] | None = None
-        """Holders of the journal. None: members came or left, so they must be computed again."""
-        self._was_away = False
-        """True if this node has only just met most of the present members. They may then lack what it wrote
-        meanwhile."""
-        self._journal_due: asyncio.TimerHandle | None = None
-        self._mended_at = time.monotonic()
-        self._mend_turn = 0
-        self._puller = FeedPuller(store, call, self.holders, self._on_runs_taken)
+        """The members that replicate this node's journal. Reset to None when the membership changes."""
+        self._has_rejoined = False
+        """True if most present members have just appeared, as after a partition, and so may lack this node's recent
+        records.
+        """
+        self._journal_push_timer: asyncio.TimerHandle | None = None
+        self._repaired_at = time.monotonic()
+        self._repair_round = 0
+        self._puller = FeedPuller(store, call, self.holders, self._on_runs_stored)
         self.upkeep = StoreUpkeep(store, members, now_ms)
         self._slots = asyncio.Semaphore(PARALLEL_CALLS)
 
@@ -141,9 +152,11 @@ class Replicator(FeedServer):
         *,
         timeout_s: float = REPLICATED_TIMEOUT_S,
     ) -> Committed:
-        """Appends a record to this node's feed of a chain that all nodes merge, with the stamp of the hybrid
-        clock as `hlc` in its body. Returns when the record is on disk here and on another present member, or
-        after `timeout_s`. Refused as by `FeedStore.append`."""
+        """Appends a record to this node's feed of a shared chain, with a hybrid clock stamp as `hlc` in its body.
+
+        Returns when the record is on disk locally and on another present member, or after `timeout_s`. Raises the
+        errors of `FeedStore.append`.
+        """
         await self._settle(chain)
         stamp = self.clock.issue(self._now_ms())
         stamped = {**(body or {}), "hlc": list(stamp)}
@@ -151,6 +164,7 @@ class Replicator(FeedServer):
         others = self.holders(chain)
         if not others:
             return Committed(link, stamp, "local")
+
         confirmed: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._waiting.append((chain, link.id, confirmed))
         self.push(chain)
@@ -160,6 +174,7 @@ class Replicator(FeedServer):
             async with asyncio.timeout(timeout_s):
                 await confirmed
         except TimeoutError:
+            logger.debug("chain %s: no member confirmed record %d in time", chain, link.id)
             problem = f"none of {counted(len(others), 'other node')} confirmed it within {timeout_s:g} s"
             return Committed(link, stamp, "local", (), problem)
         finally:
@@ -168,10 +183,10 @@ class Replicator(FeedServer):
 
     def confirmed_by(self, chain: str, number: int) -> list[int]:
         """Returns the members that have confirmed a record of this node's feed."""
-        return [node for (node, name), known in self._acked.items() if name == chain and known.id >= number]
+        return [node for (node, name), acked in self._acked.items() if name == chain and acked.id >= number]
 
     def push(self, chain: str) -> None:
-        """Sends this node's feed of a chain to its holders, in the background."""
+        """Sends this node's new records of a chain to its replicas, in the background."""
         for member in self.holders(chain):
             self._push_soon(member, chain)
 
@@ -182,181 +197,217 @@ class Replicator(FeedServer):
             self._spawn(self._pushing, key, self._push(member, chain))
 
     async def _push(self, member: Peer, chain: str) -> None:
-        source = self._source(chain)
-        pub = self.store.pub
+        """Pushes this node's feed to one member. After an error other than a refusal, schedules a retry."""
         key = (member.id, chain)
         journal = self._journal if self._is_own(chain) else None
         try:
-            if journal is not None and key not in self._acked:  # first, so that no record of a fork is sent
-                for held in await self._fetch_heads(member, chain):
-                    self._acked[key] = await self._journal_start(member, journal, held)
-            while (head := source.heads(chain).get(pub)) is not None:
-                known = self._acked.get(key)
-                if known is not None and known.id >= head.link.id:
-                    return
-                # most likely only the new record is missing there; the member checks the link
-                if known is None:
-                    known = RecordRef(head.link.id - 1, bytes(32))
-                given = source.fetch(chain, [FetchRequest(pub, known)], feed_server.PULL_BYTES)
-                if not given.runs:
-                    return
-                async with self._slots:
-                    response = await self._call(
-                        member, CHAIN_PUSH, PushRequest(chain=chain, parcels=given.runs), CALL_TIMEOUT_S
-                    )
-                theirs = next((h for h in response.heads if h.writer == pub), None)
-                if theirs is None:
-                    return
-                link = theirs.link if journal is None else await self._journal_start(member, journal, theirs)
-                stuck = key in self._acked and link.id <= self._acked[key].id
-                self._acked[key] = link
-                self._confirm(chain, member.id, link.id)
-                if stuck or (theirs.fork is not None and journal is None):
-                    return
+            if journal is not None and key not in self._acked:
+                # Check the replica's head first, so that no record of a forked branch is sent.
+                for remote in await self._fetch_heads(member, chain):
+                    self._acked[key] = await self._journal_start(member, journal, remote)
+            await self._push_batches(member, chain, journal)
         except QuarterdeckError as error:
+            logger.debug("chain %s: push to node %016x failed: %s", chain, member.id, type(error).__name__)
             self.counters["push_failed"] += 1
             self._acked.pop(key, None)
             if not isinstance(error, Refused):
                 self._failed_pushes.add(key)
                 self._has_work.set()
 
-    async def _journal_start(self, member: Peer, journal: JournalFeed, theirs: Head) -> RecordRef:
-        """Returns the link after which a holder needs the journal. If it has records of another branch, that is where
-        the journal was resumed, now or before."""
-        if theirs.fork is None and not journal.is_foreign(theirs.link):
-            return theirs.link
-        if max(number := theirs.link.id, theirs.fork or 0) >= journal.resumed_at():
+    async def _push_batches(self, member: Peer, chain: str, journal: JournalFeed | None) -> None:
+        """Sends records until the member is up to date or stops making progress. `journal` is None for other chains."""
+        source = self._source(chain)
+        pub = self.store.pub
+        key = (member.id, chain)
+        while (head := source.heads(chain).get(pub)) is not None:
+            acked = self._acked.get(key)
+            if acked is None:
+                # The member most likely lacks only the newest record. It verifies the link itself.
+                acked = RecordRef(head.link.id - 1, bytes(32))
+            elif acked.id >= head.link.id:
+                return
+            batch = source.fetch(chain, [FetchRequest(pub, acked)], feed_server.PULL_BYTES)
+            if not batch.runs:
+                return
+
+            request = PushRequest(chain=chain, parcels=batch.runs)
+            async with self._slots:
+                response = await self._call(member, CHAIN_PUSH, request, CALL_TIMEOUT_S)
+            remote = next((each for each in response.heads if each.writer == pub), None)
+            if remote is None:
+                return
+
+            link = remote.link
+            if journal is not None:
+                link = await self._journal_start(member, journal, remote)
+            is_stuck = key in self._acked and link.id <= self._acked[key].id
+            self._acked[key] = link
+            self._confirm(chain, member.id, link.id)
+            # Only a journal can be resumed after a fork.
+            is_frozen = remote.fork is not None and journal is None
+            if is_stuck or is_frozen:
+                logger.debug("chain %s: node %016x accepts no records after %d", chain, member.id, link.id)
+                return
+
+    async def _journal_start(self, member: Peer, journal: JournalFeed, remote: Head) -> RecordRef:
+        """Returns the record after which to push the journal to a replica whose head is `remote`.
+
+        If the replica has a forked branch, resolves the fork if necessary, so that the push starts with the record
+        that resumes the journal.
+        """
+        if remote.fork is None and not journal.is_foreign(remote.link):
+            return remote.link
+
+        number = remote.link.id
+        if max(number, remote.fork or 0) >= journal.resumed_at():
             pub = self.store.pub
             request = PullRequest(
-                chain=journal.chain, wants=[(pub, theirs.link)], spans=[(pub, [(number, number)])]
+                chain=journal.chain, wants=[(pub, remote.link)], spans=[(pub, [(number, number)])]
             )
             response = await self._call(member, CHAIN_PULL, request, CALL_TIMEOUT_S)
             await journal.end_fork(response.parcels)
-        return (
-            RecordRef(journal.resumed_at() - 1, bytes(32)) if journal.resumed_at() > number else theirs.link
-        )
+        if journal.resumed_at() > number:
+            return RecordRef(journal.resumed_at() - 1, bytes(32))
+        return remote.link
 
     def _confirm(self, chain: str, node: int, number: int) -> None:
-        for name, wanted, future in self._waiting:
-            if name == chain and wanted <= number and not future.done():
+        for name, awaited_number, future in self._waiting:
+            if name == chain and awaited_number <= number and not future.done():
                 future.set_result(node)
 
+    def _is_settle_due(self, chain: str) -> bool:
+        """Returns True if this node's own feed head hasn't been fetched yet, and no attempt was made recently."""
+        if chain in self._own_head_fetched:
+            return False
+        return time.monotonic() - self._settled_at.get(chain, -SETTLE_RETRY_S) >= SETTLE_RETRY_S
+
     async def _settle(self, chain: str) -> None:
-        """Asks other members for the head of this node's own feed, once per process."""
-        now = time.monotonic()
-        if (
-            chain in self._own_head_fetched
-            or now - self._settled_at.get(chain, -SETTLE_RETRY_S) < SETTLE_RETRY_S
-        ):
+        """Fetches the head of this node's own feed from other members, once per process, so that no number is reused."""
+        if not self._is_settle_due(chain):
             return
         if not _is_running(self._settling, chain):
             self._spawn(self._settling, chain, self._fetch_own_head(chain))
         await asyncio.shield(self._settling[chain])
 
     async def _fetch_own_head(self, chain: str) -> None:
-        # The next members in id order: this node keeps links to them, and not every node asks the same ones.
-        keepers = sorted(self.holders(chain), key=lambda member: (member.id < self._me, member.id))
-        others = keepers[:SETTLE_MEMBERS]
+        # Use the next members in id order: they are already connected, and the load spreads across the mesh.
+        holders = sorted(self.holders(chain), key=lambda member: (member.id < self._me, member.id))
+        others = holders[:SETTLE_MEMBERS]
         if others and self.store.knows_own_head(chain):
             self._settled_at[chain] = time.monotonic()
 
-        async def ask(member: Peer) -> bool:
-            try:
-                async with asyncio.timeout(SETTLE_TIMEOUT_S):
-                    request = VectorsRequest(chain=chain, writers=[self.store.pub])
-                    response = await self._call(member, CHAIN_VECTORS, request, SETTLE_TIMEOUT_S)
-                    heads = response.heads
-                    await self._puller.pull(member, chain, [h for h in heads if h.writer == self.store.pub])
-            except (QuarterdeckError, TimeoutError):
-                self.counters["settle_failed"] += 1
-                return False
-            return True
-
-        asking = [asyncio.ensure_future(ask(member)) for member in others]
-        answered: list[bool] = []
-        try:
-            for first in asyncio.as_completed(asking, timeout=SETTLE_TIMEOUT_S):
-                answered.append(await first)
-                if answered[-1]:
-                    break
-            if asking:  # members that answer as quickly count too, and a stopped one delays nobody
-                await asyncio.wait(asking, timeout=SETTLE_GRACE_S)
-        except TimeoutError:
-            self.counters["settle_failed"] += 1
-        finally:
-            for task in asking:
-                task.cancel()
-        if any(answered) or not others:
+        has_response = await self._pull_own_feed_from_any(others, chain)
+        if has_response or not others:
             await self.store.confirm_own_head(chain)
-        if any(answered):
+        if has_response:
             self._own_head_fetched.add(chain)
         for stored in self.store.tail(chain, self.store.pub, 1):
             self._observe_stamp(stored.record.body)
 
+    async def _pull_own_feed_from_any(self, members: Sequence[Peer], chain: str) -> bool:
+        """Pulls this node's own feed from several members in parallel. Returns True if at least one pull succeeded."""
+        requests = [asyncio.ensure_future(self._pull_own_feed(member, chain)) for member in members]
+        has_response = False
+        try:
+            for request in asyncio.as_completed(requests, timeout=SETTLE_TIMEOUT_S):
+                has_response = await request
+                if has_response:
+                    break
+            if requests:
+                # Include members that respond almost as quickly, without waiting long for an unresponsive one.
+                await asyncio.wait(requests, timeout=SETTLE_GRACE_S)
+        except TimeoutError:
+            logger.debug("chain %s: fetching this node's own head timed out", chain)
+            self.counters["settle_failed"] += 1
+        finally:
+            for task in requests:
+                task.cancel()
+        return has_response
+
+    async def _pull_own_feed(self, member: Peer, chain: str) -> bool:
+        """Pulls any of this node's own records that only the member has. Returns False on an error or a timeout."""
+        try:
+            async with asyncio.timeout(SETTLE_TIMEOUT_S):
+                request = VectorsRequest(chain=chain, writers=[self.store.pub])
+                response = await self._call(member, CHAIN_VECTORS, request, SETTLE_TIMEOUT_S)
+                own_heads = [head for head in response.heads if head.writer == self.store.pub]
+                await self._puller.pull(member, chain, own_heads)
+        except (QuarterdeckError, TimeoutError) as error:
+            logger.debug(
+                "chain %s: settling with node %016x failed: %s", chain, member.id, type(error).__name__
+            )
+            self.counters["settle_failed"] += 1
+            return False
+        return True
+
     # -- between members
 
-    def note(self) -> list[list[str | bytes]]:
-        """Returns the checksum of each chain that this node keeps, for a push/pull."""
+    def checksums(self) -> list[list[str | bytes]]:
+        """Returns `[chain, checksum]` for each chain that this node replicates, to send with a gossip push/pull."""
         return [
-            [chain, self._source(chain).checksum(chain)] for chain in self._kept_chains()[:STATE_CHAINS_MAX]
+            [chain, self._source(chain).checksum(chain)]
+            for chain in self._replicated_chains()[:STATE_CHAINS_MAX]
         ]
 
-    def _kept_chains(self) -> list[str]:
-        return [chain for chain in super()._kept_chains() if chain not in self.upkeep.expired]
+    def _replicated_chains(self) -> list[str]:
+        return [chain for chain in super()._replicated_chains() if chain not in self.upkeep.expired]
 
-    def heard(self, node: int, note: object, *, act: bool = False) -> None:
-        """Handles the checksums of a member. With `act`, this node pulls the chains that differ and that it
-        keeps."""
+    def handle_checksums(self, node: int, checksums: object, *, act: bool = False) -> None:
+        """Handles the chain checksums from a member's push/pull.
+
+        With `act`, pulls each replicated chain that differs.
+        """
         member = self._members().get(node)
-        if member is None or not isinstance(note, list | tuple):
+        if member is None or not isinstance(checksums, list | tuple):
             return
-        for entry in note[:STATE_CHAINS_MAX]:
+        for entry in checksums[:STATE_CHAINS_MAX]:
             match entry:
-                case [str(chain), bytes(mark)] if act and not self._is_own(chain) and self.is_kept(chain):
-                    if self.store.checksum(chain) != mark:
+                case [str(chain), bytes(checksum)] if act and not self._is_own(chain) and self.is_kept(chain):
+                    if self.store.checksum(chain) != checksum:
                         self.sync_soon(member, chain)
 
     def sync_soon(self, member: Peer, chain: str) -> None:
         """Pulls a chain from a member in the background."""
         key = (member.id, chain)
         if not _is_running(self._syncing, key):
-            self._spawn(self._syncing, key, self._sync_quietly(member, chain))
+            self._spawn(self._syncing, key, self._try_sync(member, chain))
 
-    async def _sync_quietly(self, member: Peer, chain: str) -> None:
+    async def _try_sync(self, member: Peer, chain: str) -> None:
         try:
             async with self._slots:
                 await self.sync(member, chain)
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("pulling a chain from node %016x failed: %s", member.id, type(error).__name__)
             self.counters["pull_failed"] += 1
 
     async def sync(self, member: Peer, chain: str) -> int:
-        """Pulls all records of a chain that a member has and this node lacks, and returns how many. Raises the
-        errors of the calls, and Refused `journal_full`; records stored before stay."""
+        """Pulls the records of a chain that this node lacks from a member, and returns their count.
+
+        Raises RPC errors and Refused `journal_full`. Records stored before an error remain.
+        """
         heads = await self._fetch_heads(member, chain)
-        if self._was_away and self._has_unsent_records(chain, heads):
-            self._was_away = False
+        if self._has_rejoined and self._has_unsent_records(chain, heads):
+            self._has_rejoined = False
             self.push(chain)
         added = await self._puller.pull(member, chain, heads)
         return added + await self._puller.repair(member, chain)
 
     def _has_unsent_records(self, chain: str, heads: Sequence[Head]) -> bool:
-        """Returns True if a node with these feeds lacks records of this node."""
-        mine = self.store.head_of(chain, self.store.pub).id
-        return mine > max((head.link.id for head in heads if head.writer == self.store.pub), default=0)
+        """Returns True if a member whose feed heads are `heads` lacks records that this node wrote."""
+        own_head = self.store.head_of(chain, self.store.pub).id
+        return own_head > max((head.link.id for head in heads if head.writer == self.store.pub), default=0)
 
     async def lacks_records(self, member: Peer, chain: str) -> bool:
-        """Returns True if a member has records of a chain that are not here. Raises the errors of the call."""
+        """Returns True if a member has records of a chain that this node lacks. Raises RPC errors."""
         return any(self._puller.lacks(chain, head) for head in await self._fetch_heads(member, chain))
 
     async def forget(self, chain: str) -> None:
-        """Ends all work on a chain that this node gives up. Other members are asked again before its next
-        record."""
-        running = [
-            task
-            for tasks in (self._pushing, self._syncing)
-            for (_, name), task in tasks.items()
-            if name == chain
-        ]
+        """Cancels all transfers of a chain that this node no longer replicates.
+
+        A later commit to the chain first fetches this node's own head again.
+        """
+        transfers = [*self._pushing.items(), *self._syncing.items()]
+        running = [task for (_, name), task in transfers if name == chain]
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
@@ -379,11 +430,13 @@ class Replicator(FeedServer):
                 return heads
             after = page[-1].writer
 
-    def _on_runs_taken(self, chain: str, parcels: Sequence[RecordRun]) -> None:
+    def _on_runs_stored(self, chain: str, runs: Sequence[RecordRun]) -> None:
         """Advances the clock to the newest record of each stored run."""
-        if not chain.startswith(NODE_CHAIN):
-            for parcel in parcels:
-                for stored in self.store.tail(chain, parcel.writer, 1) if parcel.rows else ():
+        if chain.startswith(NODE_CHAIN):
+            return
+        for run in runs:
+            if run.rows:
+                for stored in self.store.tail(chain, run.writer, 1):
                     self._observe_stamp(stored.record.body)
 
     def _observe_stamp(self, body: Mapping[str, Any] | None) -> None:
@@ -393,40 +446,46 @@ class Replicator(FeedServer):
     # -- the last records of a node
 
     async def postmortem(self, node: int) -> FoundPostmortem:
-        """Returns the summary of a node's action chain from this node or another holder: `{page, source,
-        age_ms}`. `source` is the id of the node that has it. `age_ms` is the time since the newest record by
-        this node's clock, or None without a record. Refused `unknown` if no node that can be asked has any
-        record."""
+        """Returns the summary of a node's last journal records, from the most up-to-date replica.
 
-        async def ask(member: Peer) -> tuple[Postmortem | None, int]:
+        In the result, `source` is the id of the node with that replica, and `age_ms` is the age of the newest record
+        by the local clock, or None without records. Raises Refused `unknown` if no reachable node has a replica.
+        """
+
+        async def query(member: Peer) -> tuple[Postmortem | None, int]:
             try:
                 response = await self._call(member, CHAIN_LATEST, LatestRequest(node=node), SETTLE_TIMEOUT_S)
                 return response.page, member.id
-            except QuarterdeckError:
+            except QuarterdeckError as error:
+                logger.debug(
+                    "requesting a postmortem from node %016x failed: %s", member.id, type(error).__name__
+                )
                 return None, member.id
 
-        keepers = self.holders(rendezvous.node_chain(node))
-        responses = [(self.local_postmortem(node), self._me), *await asyncio.gather(*map(ask, keepers))]
-        if all(page is None for page, _ in responses):  # former holders, from before members came or left
-            others = (member for member in self.holders(ADMIN) if member not in keepers)
-            responses = await asyncio.gather(*map(ask, others))
-        found = [(page, source) for page, source in responses if page is not None]
-        if not found:
+        holders = self.holders(rendezvous.node_chain(node))
+        responses = [(self.local_postmortem(node), self._me), *await asyncio.gather(*map(query, holders))]
+        if all(page is None for page, _ in responses):
+            # The placement may have changed with the membership, so any member may have an older replica.
+            logger.debug("node %016x: no current holder has its journal, trying all members", node)
+            others = (member for member in self.holders(ADMIN) if member not in holders)
+            responses = await asyncio.gather(*map(query, others))
+        candidates = [(page, source) for page, source in responses if page is not None]
+        if not candidates:
             raise Refused("unknown", f"node {id_text(node)}: no node here has its action chain")
-        page, source = max(found, key=lambda each: each[0].newest or 0)
+        page, source = max(candidates, key=lambda each: each[0].newest or 0)
         age_ms = None if page.last_at_ms is None else max(0, self._now_ms() - page.last_at_ms)
         return {"page": msgspec.to_builtins(page), "source": id_text(source), "age_ms": age_ms}
 
     # -- periodic work
 
     async def run(self) -> None:
-        """Follows the members and the journal, and repairs gaps, until it is cancelled."""
+        """Runs the replication loop until cancelled: handles membership changes, pushes the journal and repairs gaps."""
         if self._journal is not None:
-            self._journal.on_commit(self._journal_grew)
+            self._journal.on_commit(self._schedule_journal_push)
         try:
             while True:
                 self._has_work.clear()
-                with contextlib.suppress(Refused):
+                with log_and_ignore(logger, "maintaining the chains", Refused):
                     await self.tick()
                 if await tick_or_event(longer_when_idle(IDLE_TICK_S), self._has_work):
                     await tick(TICK_S)
@@ -434,18 +493,17 @@ class Replicator(FeedServer):
             await self.stop()
 
     def members_changed(self) -> None:
-        """Has the next tick compare the members with those of the last one."""
+        """Wakes the replication loop to handle a membership change."""
         self._has_work.set()
 
     async def tick(self) -> None:
-        """Does the work that is due now."""
+        """Runs one iteration of the replication loop: membership changes, pushes, repairs and store maintenance."""
         if self._present_peers().keys() != self._present:
             self._on_members_changed(set(self._present_peers()))
-        if self._present and ADMIN not in self._own_head_fetched and ADMIN not in self._settling:
-            # the first commit would otherwise wait for this
-            last = self._settled_at.get(ADMIN, -SETTLE_RETRY_S)
-            if time.monotonic() - last >= SETTLE_RETRY_S:
-                self._spawn(self._settling, ADMIN, self._fetch_own_head(ADMIN))
+        if self._present and ADMIN not in self._settling and self._is_settle_due(ADMIN):
+            # Fetch the head in advance, so that the first commit needn't wait for it.
+            self._spawn(self._settling, ADMIN, self._fetch_own_head(ADMIN))
+
         for node, chain in list(self._failed_pushes):
             member = self._members().get(node)
             if member is not None and member.present:
@@ -453,37 +511,40 @@ class Replicator(FeedServer):
             else:
                 self._failed_pushes.discard((node, chain))
         self._push_journal()
-        if (now := time.monotonic()) - self._mended_at >= MEND_EVERY_S:
-            self._mended_at = now
+
+        now = time.monotonic()
+        if now - self._repaired_at >= REPAIR_INTERVAL_S:
+            self._repaired_at = now
             self._repair()
         await self.upkeep.run_due()
 
     def _on_members_changed(self, present: set[int]) -> None:
-        """Compares chains with members that came, and forgets what members that left had confirmed."""
-        if come := present - self._present:
-            self._was_away = 2 * len(come) > len(present)
-            chains = {ADMIN, *self._kept_chains()}
-            for near in self._new_neighbours(come, present):
+        """Syncs chains with neighbours that have joined, and discards the acknowledgements of departed members."""
+        joined = present - self._present
+        if joined:
+            self._has_rejoined = 2 * len(joined) > len(present)
+            chains = {ADMIN, *self._replicated_chains()}
+            for neighbour in self._new_neighbours(joined, present):
                 for chain in chains:
                     if not self._is_own(chain):
-                        self.sync_soon(near, chain)
-        stay = present - come
-        self._acked = {key: link for key, link in self._acked.items() if key[0] in stay}
+                        self.sync_soon(neighbour, chain)
+        remaining = present - joined
+        self._acked = {key: link for key, link in self._acked.items() if key[0] in remaining}
         self._present = present
         self._journal_holders = None
 
-    def _journal_grew(self) -> None:
-        if self._journal_due is None:
-            # the loop has ended, and with it this node's part in the mesh
+    def _schedule_journal_push(self) -> None:
+        if self._journal_push_timer is None:
+            # Without a running loop, the node has already left the mesh.
             with contextlib.suppress(RuntimeError):
                 loop = asyncio.get_running_loop()
-                self._journal_due = loop.call_later(JOURNAL_PUSH_S, self._push_journal)
+                self._journal_push_timer = loop.call_later(JOURNAL_PUSH_S, self._push_journal)
 
     def _push_journal(self) -> None:
         """Sends new journal records to their holders."""
-        if self._journal_due is not None:
-            self._journal_due.cancel()
-            self._journal_due = None
+        if self._journal_push_timer is not None:
+            self._journal_push_timer.cancel()
+            self._journal_push_timer = None
         if self._journal is None:
             return
         if self._journal_holders is None:
@@ -495,43 +556,55 @@ class Replicator(FeedServer):
             for holder in holders:
                 self._push_soon(holder, self._journal.chain)
 
-    def _new_neighbours(self, come: set[int], present: set[int]) -> list[Peer]:
-        """Returns the new members with which this node has to compare chains. Each side pulls what the other
-        wrote."""
-        ring, members = sorted({*present, self._me}), self._members()
-        at = ring.index(self._me)
-        near = {
-            ring[(at + step) % len(ring)] for step in range(-NEIGHBOURS_PER_SIDE, NEIGHBOURS_PER_SIDE + 1)
+    def _new_neighbours(self, joined: set[int], present: set[int]) -> list[Peer]:
+        """Returns the members in `joined` that are near this node on the id ring.
+
+        Each side pulls the other's records.
+        """
+        ring = sorted({*present, self._me})
+        members = self._members()
+        own_index = ring.index(self._me)
+        neighbours = {
+            ring[(own_index + step) % len(ring)]
+            for step in range(-NEIGHBOURS_PER_SIDE, NEIGHBOURS_PER_SIDE + 1)
         }
-        return [members[node] for node in near & come if node in members]
+        return [members[node] for node in neighbours & joined if node in members]
 
     def _repair(self) -> None:
-        """Fetches missing records from one member after another, one per call."""
-        lacking = {missing.chain for missing in self.store.missing()}
-        lost = self._journal is not None and self._journal.missing()
-        if not (lacking or lost) or not (live := sorted(self._present_peers())):
+        """Starts to fetch missing records. Successive calls try the members in round-robin order."""
+        incomplete_chains = {missing.chain for missing in self.store.missing()}
+        has_journal_gaps = self._journal is not None and bool(self._journal.missing())
+        if not incomplete_chains and not has_journal_gaps:
             return
-        self._mend_turn += 1
-        member = self._members().get(live[self._mend_turn % len(live)])
-        for chain in lacking:
+        live = sorted(self._present_peers())
+        if not live:
+            return
+
+        self._repair_round += 1
+        member = self._members().get(live[self._repair_round % len(live)])
+        for chain in incomplete_chains:
+            # Any member may have the admin chain or an old replica of a journal. Other chains have known holders.
             if chain != ADMIN and not chain.startswith(NODE_CHAIN):
-                if keepers := sorted(self.holders(chain), key=lambda keeper: keeper.id):
-                    self.sync_soon(keepers[self._mend_turn % len(keepers)], chain)
+                holders = sorted(self.holders(chain), key=lambda holder: holder.id)
+                if holders:
+                    self.sync_soon(holders[self._repair_round % len(holders)], chain)
             elif member is not None:
                 self.sync_soon(member, chain)
+
         if member is not None and self._journal is not None and self._journal.missing():
             key = (member.id, self._journal.chain)
             if not _is_running(self._syncing, key):
                 self._spawn(self._syncing, key, self._repair_journal(member, self._journal))
 
     async def _repair_journal(self, member: Peer, journal: JournalFeed) -> None:
-        """Asks a member for the records that the journal lost."""
+        """Restores the journal's lost records from a member's replica."""
         spans = journal.missing()[:REQUESTS_PER_FRAME]
         request = PullRequest(chain=journal.chain, spans=[(self.store.pub, spans)])
         try:
             response = await self._call(member, CHAIN_PULL, request, CALL_TIMEOUT_S)
             runs = response.parcels
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("repairing the journal from node %016x failed: %s", member.id, type(error).__name__)
             self.counters["pull_failed"] += 1
             return
         restored = await journal.fill(runs)
@@ -541,22 +614,24 @@ class Replicator(FeedServer):
         """Cancels all work in the background."""
         if self._journal is not None:
             self._journal.on_commit(lambda: None)
-        if self._journal_due is not None:
-            self._journal_due.cancel()
-            self._journal_due = None
+        if self._journal_push_timer is not None:
+            self._journal_push_timer.cancel()
+            self._journal_push_timer = None
         tasks = [*self._pushing.values(), *self._syncing.values(), *self._settling.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _spawn(self, among: dict[Any, Any], key: Any, work: Any) -> asyncio.Task[Any]:
+    def _spawn(self, tasks: dict[Any, Any], key: Any, work: Any) -> asyncio.Task[Any]:
+        """Runs the coroutine `work` in the background, and registers it as `tasks[key]` until it finishes."""
         task = asyncio.get_running_loop().create_task(work)
-        among[key] = task
+        tasks[key] = task
 
-        def done(ended: asyncio.Task[Any]) -> None:
-            if among.get(key) is ended:
-                del among[key]
-            if not ended.cancelled() and (error := ended.exception()) is not None:
+        def done(finished: asyncio.Task[Any]) -> None:
+            if tasks.get(key) is finished:
+                del tasks[key]
+            error = None if finished.cancelled() else finished.exception()
+            if error is not None:
                 self.counters["task_failed"] += 1
                 if not isinstance(error, PEER_ERRORS):
                     report_failure("chains", error)
@@ -565,7 +640,7 @@ class Replicator(FeedServer):
         return task
 
 
-def _is_running(among: Mapping[Any, asyncio.Task[Any]], key: Any) -> bool:
+def _is_running(tasks: Mapping[Any, asyncio.Task[Any]], key: Any) -> bool:
     """Returns True if a task is still active. A task that has ended stays in the table until its callbacks ran."""
-    task = among.get(key)
+    task = tasks.get(key)
     return task is not None and not task.done()

@@ -15,7 +15,7 @@ ADMIN = "admin"
 
 
 class RetentionCut(NamedTuple):
-    """The last record to delete of a feed, with the number of deleted records and their bytes."""
+    """The prefix of a feed to delete: its last record, its record count and its size."""
 
     last: RecordRef
     records: int
@@ -30,33 +30,37 @@ def records_to_drop(
     before_ms: int,
     floor: Mapping[bytes, int] | None,
 ) -> dict[bytes, RetentionCut]:
-    """Returns what to delete by writer: the records older than `before_ms`, and the oldest ones beyond
-    `keep_bytes` in total, whoever wrote them. Records above the `floor` of a feed stay, and so does the newest
-    one."""
-    over = sum(feed.bytes for feed in feeds.values()) - keep_bytes
-    found: dict[bytes, RetentionCut] = {}
-    for writer, at_ms, link, size in merge(
-        *(_droppable_records(db, feed, floor) for feed in feeds.values()), key=lambda row: row[1]
-    ):
-        if at_ms >= before_ms and over <= 0:
+    """Returns the prefix to delete from each writer's feed.
+
+    Selects the records older than `before_ms`, and then the oldest of any feed until the chain fits into
+    `keep_bytes`. A feed's newest record and those above its `floor` are retained.
+    """
+    excess_bytes = sum(feed.bytes for feed in feeds.values()) - keep_bytes
+    cuts: dict[bytes, RetentionCut] = {}
+    candidates = [_droppable_records(db, feed, floor) for feed in feeds.values()]
+    oldest_first = merge(*candidates, key=lambda row: row[1])
+    for writer, at_ms, link, size in oldest_first:
+        if at_ms >= before_ms and excess_bytes <= 0:
             break
-        over -= size
-        before = found.get(writer, RetentionCut(link, 0, 0))
-        found[writer] = RetentionCut(link, before.records + 1, before.bytes + size)
-    return found
+        excess_bytes -= size
+        cut = cuts.get(writer, RetentionCut(link, 0, 0))
+        cuts[writer] = RetentionCut(link, cut.records + 1, cut.bytes + size)
+    return cuts
 
 
 def _droppable_records(
     db: sqlite3.Connection, feed: Feed, floor: Mapping[bytes, int] | None
 ) -> Iterator[tuple[bytes, int, RecordRef, int]]:
-    """Yields each record that may be deleted, oldest first: its writer, its time, its link and its size. The
-    time is never earlier than that of the records before."""
-    most = feed.head.id - 1
+    """Yields (writer, time, link, size) for each record that may be deleted, oldest first.
+
+    Times are adjusted to never decrease, so that several feeds can be merged by time.
+    """
+    last_deletable = feed.head.id - 1
     if floor is not None or feed.chain == ADMIN:
-        most = min(most, (floor or {}).get(feed.writer, 0))
+        last_deletable = min(last_deletable, (floor or {}).get(feed.writer, 0))
     sql = "SELECT id, at_ms, blob, length(sig) FROM records WHERE id BETWEEN ? AND ? ORDER BY id"
-    latest = 0
-    span = (row_key(feed.id, feed.base.id + 1), row_key(feed.id, most))
+    latest_ms = 0
+    span = (row_key(feed.id, feed.base.id + 1), row_key(feed.id, last_deletable))
     for key, at_ms, blob, sig_size in db.execute(sql, span):
-        latest = max(latest, at_ms)
-        yield feed.writer, latest, RecordRef(record_number(key), record_hash(blob)), len(blob) + sig_size
+        latest_ms = max(latest_ms, at_ms)
+        yield feed.writer, latest_ms, RecordRef(record_number(key), record_hash(blob)), len(blob) + sig_size

@@ -112,7 +112,7 @@ class Net:
         for node in self.nodes.values():
             for other in self.nodes.values():
                 if node is not other and self.connected(node.identity.id, other.identity.id):
-                    node.replicas.heard(other.identity.id, other.replicas.note(), act=True)
+                    node.replicas.handle_checksums(other.identity.id, other.replicas.checksums(), act=True)
 
 
 @contextlib.asynccontextmanager

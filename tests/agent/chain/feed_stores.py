@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from agent.chain.replication import feed_store as feeds_room
 from agent.chain.replication.feed_reader import FetchRequest
-from agent.chain.replication.feed_store import Draft, FeedStore
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.feed_writer import Draft, TakeResult
 from discovery.identity import Identity
 
 ME = Identity.from_seed(b"f" * 32)
@@ -37,9 +37,7 @@ async def filled(path: Path, count: int = 50, identity: Identity = ME, chain: st
         await store.append_all(chain, [Draft("n", {"n": n}, at_ms=n) for n in range(1, count + 1)])
 
 
-async def copied(
-    source: FeedStore, to: FeedStore, chain: str = "admin", limit: int = 10**6
-) -> feeds_room.TakeResult:
+async def copied(source: FeedStore, to: FeedStore, chain: str = "admin", limit: int = 10**6) -> TakeResult:
     """Brings `to` up to `source`, as replication does."""
     while True:
         wants = [FetchRequest(w, to.head_of(chain, w)) for w in source.heads(chain)]

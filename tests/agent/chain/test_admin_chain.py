@@ -24,7 +24,8 @@ from agent.chain.admin.admin_record import ADMIN, OP, RESULT, result_body
 from agent.chain.admin.audit_reader import AuditReader
 from agent.chain.hlc import HybridClock, Stamp
 from agent.chain.replication.feed_reader import FetchRequest
-from agent.chain.replication.feed_store import Draft, FeedStore
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.feed_writer import Draft
 from agent.chain.verify import RecordRef, RecordRun, feed_genesis_hash
 from agent.core.ops import message as opmessage
 from discovery.identity import Identity, id_text
@@ -355,7 +356,7 @@ def test_audit_is_listed_once_and_read_page_by_page(tmp_path: Path, read: list[i
         read.clear()
         rows, at, pages = [], 0, 0
         while at is not None:
-            page = await audit.page(listed, at, lambda row: row, with_bytes=True, most_bytes=20_000)
+            page = await audit.page(listed, at, lambda row: row, with_bytes=True, max_bytes=20_000)
             assert len(str(page["rows"])) < 40_000
             rows += page["rows"]
             at, pages = page["next"], pages + 1

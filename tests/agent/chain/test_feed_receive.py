@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from agent.chain import record
 from agent.chain.record import DISPATCHED, Record, encode, record_hash, sign
 from agent.chain.replication.feed_reader import FetchRequest
-from agent.chain.replication.feed_store import Draft
+from agent.chain.replication.feed_writer import Draft
 from agent.chain.verify import Feed, Head, RecordRef, RecordRun, feed_genesis_hash, verify_run
 from discovery.errors import Refused
 from discovery.identity import Identity, id_text, verify
@@ -55,10 +55,10 @@ def test_records_that_are_not_their_writers_are_refused_and_counted(path: Path, 
             rows = mine.fetch("admin", [FetchRequest(ME.pub, start)], 10**6).runs[0].rows
             broken = [*rows[:4], (rows[4][0][:-1] + b"\x01", rows[4][1])]
             taken = await replica.take("admin", [RecordRun(ME.pub, start, broken)], durable=False)
-            assert taken.heads[ME.pub].link.id == 4 and "record 5" in taken.trouble[0]
+            assert taken.heads[ME.pub].link.id == 4 and "record 5" in taken.problems[0]
             unsigned = forged(OTHER, 5, replica.head_of("admin", ME.pub).hash, {"n": 5})
             taken = await replica.take("admin", [RecordRun(ME.pub, start, [unsigned])], durable=False)
-            assert taken.added == 0 and taken.trouble
+            assert taken.added == 0 and taken.problems
             elsewhere = await replica.take("notes", [RecordRun(ME.pub, start, rows)], durable=False)
             assert elsewhere.added == 0 and elsewhere.diverged == [ME.pub]
             assert replica.counters["record_refused"] >= 2
@@ -81,7 +81,7 @@ def test_record_of_another_version_is_kept_out_and_named(path: Path) -> None:
             row = (newer, sign(record_hash(newer), OTHER.sign))
             taken = await store.take("admin", [RecordRun(OTHER.pub, start, [row])], durable=False)
             assert taken.added == 0
-            assert "chain record of version 9, this build reads 1" in taken.trouble[0]
+            assert "chain record of version 9, this build reads 1" in taken.problems[0]
             assert id_text(OTHER.id) in store.problems[0]
             assert list(store.unsupported) == [("admin", OTHER.pub)]
             await store.take("admin", [RecordRun(OTHER.pub, start, [row])], durable=False)

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from agent.chain.record import genesis_hash
-from agent.chain.replication.feed_store import Draft, FeedStore
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.feed_writer import Draft
 from agent.chain.verify import feed_genesis_hash
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text

@@ -163,7 +163,7 @@ def test_newest_of_the_journal_is_with_its_holders_before_the_next_tick(
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
             one.journal.append_blocking("event")
-            assert one.replicas._journal_due is None, "who has stopped tells nobody"
+            assert one.replicas._journal_push_timer is None, "who has stopped tells nobody"
 
     asyncio.run(scenario())
 
@@ -218,7 +218,7 @@ def test_records_that_a_journal_lost_come_back_from_a_holder(tmp_path: Path) -> 
             assert one.journal.missing() == [(20, 21), (50, 50), (80, 80)]
             foreign = forged(two.identity, 50)
             assert await one.journal.fill([foreign, (b"", b"")]) == 0
-            one.replicas._mended_at -= 10
+            one.replicas._repaired_at -= 10
             await net.tick()
             await async_wait_until(lambda: one.journal.missing() == [], step_s=0.005)
             assert one.replicas.counters["journal_mended"] == 4

@@ -13,7 +13,7 @@ import pytest
 
 from agent.chain.hlc import Stamp
 from agent.chain.replication import feed_server
-from agent.chain.replication.feed_store import Draft
+from agent.chain.replication.feed_writer import Draft
 from agent.chain.replication.replicator import ADMIN
 from discovery import sshsig
 from discovery.errors import Refused, RemoteError, Unreachable
@@ -273,7 +273,7 @@ def test_damage_is_mended_from_whichever_member_has_it(tmp_path: Path) -> None:
                 lambda: one.store._quarantine(ADMIN, one.identity.pub, 3, "found altered"), False
             )
             assert one.store.missing(ADMIN)
-            one.replicas._mended_at -= 10
+            one.replicas._repaired_at -= 10
             await one.replicas.tick()
             await async_wait_until(lambda: not one.store.missing(ADMIN), step_s=0.005)
             assert one.admin.state() == state
@@ -306,9 +306,11 @@ def test_nonsense_from_a_member_is_refused_and_changes_nothing(tmp_path: Path) -
             with pytest.raises(Refused) as refused:
                 await serve(one.replicas, "chain_push", {"chain": "not-mine", "parcels": []})
             assert refused.value.code == "not_held"
-            one.replicas.heard(two.identity.id, [["admin"], 3, ["admin", "x"], [None, b""]], act=True)
-            one.replicas.heard(12345, [["admin", b"12345678"]], act=True)
-            one.replicas.heard(two.identity.id, {"admin": 1}, act=True)
+            one.replicas.handle_checksums(
+                two.identity.id, [["admin"], 3, ["admin", "x"], [None, b""]], act=True
+            )
+            one.replicas.handle_checksums(12345, [["admin", b"12345678"]], act=True)
+            one.replicas.handle_checksums(two.identity.id, {"admin": 1}, act=True)
 
             async def lies(member: Any, method: Any, *_: Any) -> Any:
                 return method.decode_response({"heads": [[b"short", [1, b"x"]]]})

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from agent.chain.replication.feed_reader import FetchRequest
-from agent.chain.replication.feed_store import CHECKPOINT_COMMITS, Draft, FeedStore
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.feed_writer import CHECKPOINT_COMMITS, Draft
 from agent.chain.replication.group_commit import Job
 from agent.chain.sqlite_file import CHECKPOINT_BYTES
 from agent.chain.verify import RecordRef, RecordRun

@@ -34,10 +34,10 @@ def test_copy_of_a_former_node_is_deleted_and_not_fetched_back(tmp_path: Path) -
             await net.nodes.pop(gone.identity.id).close()
             net.now_ms += 90 * DAY_MS - 1
             await two.replicas.upkeep.retain()
-            assert gone.chain in dict(two.replicas.note())
+            assert gone.chain in dict(two.replicas.checksums())
             net.now_ms += 2
             await two.replicas.upkeep.retain()
-            assert gone.chain in two.store.chains() and gone.chain not in dict(two.replicas.note())
+            assert gone.chain in two.store.chains() and gone.chain not in dict(two.replicas.checksums())
             net.now_ms += DAY_MS
             await one.replicas.upkeep.retain()
             assert one.store.chains() == [two.chain], "a member's copy stays, whatever its clock says"

@@ -37,7 +37,7 @@ def find(records: list[Any], minute: float, since: int | None = None) -> list[Us
     for record in records:
         if reader.from_ms <= record.emitted_at_ms <= reader.to_ms:
             reader.add(record)
-    return None if reader.found is None else reader.found.services
+    return None if reader.best_match is None else reader.best_match.services
 
 
 def test_each_minute_is_found_with_its_names_and_takes_few_bytes() -> None:

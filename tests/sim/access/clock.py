@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from agent.chain.replication import feed_store
+from agent.chain.replication import feed_writer
 from agent.chain.replication.group_commit import Job
 from discovery.identity import Identity
 from tests.virtual_clock import TURN_S, InlineLoop, VirtualClock
@@ -80,7 +80,7 @@ class ImmediateCommit:
 def run_everything_on(patch: pytest.MonkeyPatch, loop: SimulatedLoop) -> None:
     """Makes `asyncio.run` and the stores use the loop."""
     patch.setattr(asyncio, "run", loop.run_until_complete)
-    patch.setattr(feed_store, "GroupCommit", ImmediateCommit)
+    patch.setattr(feed_writer, "GroupCommit", ImmediateCommit)
 
 
 def seed_randomness(patch: pytest.MonkeyPatch, seed: int) -> None:

@@ -10,7 +10,8 @@ import pytest
 
 from agent.chain.admin.admin_record import ADMIN, OP
 from agent.chain.journal.journal import STANDING, Journal
-from agent.chain.replication.feed_store import Draft, FeedStore
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.feed_writer import Draft
 from agent.context.node_folder import NodeFolder
 from agent.core.ops.operators_file import parse_operators
 from agent.core.settings.config import load

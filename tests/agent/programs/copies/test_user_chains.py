@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from agent.chain.replication import rendezvous, replicator
-from agent.chain.replication.feed_store import Draft, FeedStore
+from agent.chain.replication.feed_store import FeedStore
+from agent.chain.replication.feed_writer import Draft
 from agent.chain.replication.replicator import Replicator
 from agent.core.ops.message import APPEND_MAX_BYTES, NAMESPACE, build_op, decode_op, new_ulid
 from agent.programs.copies import user_chains
@@ -479,7 +480,7 @@ def test_expired_records_are_deleted_except_the_newest(
 def test_returning_holder_does_not_wait_for_deleted_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replicator, "MEND_EVERY_S", 0.05)
+    monkeypatch.setattr(replicator, "REPAIR_INTERVAL_S", 0.05)
     monkeypatch.setattr(replicator, "TICK_S", 0.05)
 
     async def go() -> None:
